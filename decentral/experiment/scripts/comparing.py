@@ -1,9 +1,14 @@
-"""Runs a command in all variants, in turns, and keeps what each run has measured."""
+"""Runs a user's command repeatedly in each variant, and records what every run measured.
+
+The variants take turns, so that a drift of the machine's speed affects all of them alike.
+"""
 
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from math import ceil
 from pathlib import Path
+from typing import NamedTuple
 
 from decentral.errors import ConfigError
 from decentral.experiment.report.tables import describe_settings
@@ -16,7 +21,7 @@ from decentral.experiment.scripts.document import (
 )
 from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival, summarize_steps
-from decentral.experiment.scripts.results import compute_ratios, rate_trial
+from decentral.experiment.scripts.results import compute_ratios, to_candidate
 from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.tuning import VariantTuner
@@ -29,16 +34,18 @@ UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python
 
 @dataclass(frozen=True)
 class Plan:
-    """What to compare, and how long.
+    """What `decentral compare` is asked to do.
 
     Args:
-        command: that starts the script, with its launcher.
-        variants: empty to choose them by what the script does.
-        rates: learning rates of which each variant uses the best; empty to leave them.
-        trials: of a search for each variant's best settings, in place of `rates`.
-        steps: after which a run ends.
-        seconds: of training after which a run ends.
-        network: to emulate, as `transport.emulate` in YAML.
+        command: the command that starts the script, including its launcher.
+        variants: the variants to compare; if empty, they are chosen by the method that the script itself uses.
+        repetitions: number of runs of each variant.
+        target: the value at which a run ends; None to compare the time of a step.
+        rates: learning rates to try, of which each variant then uses its best; empty to try none.
+        trials: maximum number of trials in a search for each variant's best settings, in place of `rates`.
+        steps: number of steps after which a run ends.
+        seconds: seconds of training after which a run ends.
+        network: the network to emulate, as the YAML of `transport.emulate`.
     """
 
     command: Sequence[str]
@@ -52,7 +59,7 @@ class Plan:
     network: str | None = None
 
     def __post_init__(self) -> None:
-        read_emulation(self.variables)
+        read_emulation(self.variables)  # refuses an invalid `network` before any run
 
     @property
     def is_tuned(self) -> bool:
@@ -61,15 +68,24 @@ class Plan:
 
     @property
     def variables(self) -> dict[str, str]:
-        """Those of all runs."""
+        """Environment variables that the runs of all variants get."""
         return {} if self.network is None else {EMULATE: self.network}
+
+
+class _JobSize(NamedTuple):
+    """Size of the job that the command starts."""
+
+    ranks: int
+    hosts: int
+    cores: int
+    """Cores that a rank may use, on the host with the fewest."""
 
 
 class ScriptComparer:
     """Compares variants of a script.
 
     Args:
-        folder: of the comparison, with a folder for each run.
+        folder: folder of the comparison, in which each run gets a subfolder.
         log: called with a line about each run.
     """
 
@@ -77,31 +93,33 @@ class ScriptComparer:
         self._plan = plan
         self._folder = folder.resolve()
         self._log = log
-        self._variants = _list_results(plan.variants or [Variant(SCRIPT, {})])
-        self._shape = 1, 1, 1  # ranks, hosts, and cores of a host
+        self._variants = _build_records(plan.variants or [Variant(SCRIPT, {})])
+        self._job = _JobSize(ranks=1, hosts=1, cores=1)  # until a run has told
 
     def run(self) -> None:
-        """Run all variants in turns, in an order that is turned at each repetition.
+        """Tune the variants if the plan says so, then run their repetitions, rotating the order each time.
 
         Raises:
             ConfigError: the command cannot be started, or no variant has finished a run.
             KeyboardInterrupt: the user has interrupted it; what was measured is kept.
         """
-        has_begun = False
-        if not self._plan.variants:  # the script's own method decides what to compare it with
-            if not self._plan.is_tuned:
-                self._repeat(self._variants[0], 0)
-                has_begun = True
+        already_run = None  # the variant whose first repetition is done
+        if not self._plan.variants:
+            # Run the script as it is first: its own method decides what to compare it with.
+            script = self._variants[0]
+            if self._plan.is_tuned:
+                self._tune(script)
             else:
-                self._tune(self._variants[0])
-            self._variants += _list_results(choose_variants(self._variants[0].method))
+                self._repeat(script, 0)
+                already_run = script
+            self._variants += _build_records(choose_variants(script.method))
         for variant in self._variants:
             if self._plan.is_tuned and not variant.trials:
                 self._tune(variant)
         for repetition in range(self._plan.repetitions):
-            turn = repetition % len(self._variants)
-            for variant in [*self._variants[turn:], *self._variants[:turn]]:
-                is_done = has_begun and repetition == 0 and variant is self._variants[0]
+            start = repetition % len(self._variants)
+            for variant in [*self._variants[start:], *self._variants[:start]]:
+                is_done = repetition == 0 and variant is already_run
                 if variant.error is None and not is_done:
                     self._repeat(variant, repetition)
         if not self.has_runs:
@@ -111,21 +129,21 @@ class ScriptComparer:
     def _tune(self, variant: ScriptVariant) -> None:
         """Choose a variant's settings for its repetitions."""
 
-        def run(variables: Mapping[str, str], label: str, most_s: float | None) -> ScriptRun | str:
-            return self._run(variant, variables, label, 0, most_s)
+        def run(variables: Mapping[str, str], label: str, max_seconds: float | None) -> ScriptRun | str:
+            return self._run(variant, variables, label, 0, max_seconds)
 
         assert self._plan.target is not None
         best = VariantTuner(variant, self._plan.target, run).tune(self._plan.rates, self._plan.trials)
         if best.error is None:
-            self._log(f"{variant.name}: {describe_settings(rate_trial(best, self._plan.target))}")
+            self._log(f"{variant.name}: {describe_settings(to_candidate(best, self._plan.target))}")
 
     def _repeat(self, variant: ScriptVariant, repetition: int) -> None:
         """Run a variant once, and keep its measurement or its error."""
-        found = self._run(variant, variant.variables, str(repetition), repetition)
-        if isinstance(found, str):
-            variant.error = found
+        result = self._run(variant, variant.variables, str(repetition), repetition)
+        if isinstance(result, str):
+            variant.error = result
         else:
-            variant.runs.append(found)
+            variant.runs.append(result)
             self.write()  # now, since the comparison may be killed
 
     def _run(
@@ -134,49 +152,55 @@ class ScriptComparer:
         variables: Mapping[str, str],
         label: str,
         repetition: int,
-        most_s: float | None = None,
+        max_seconds: float | None = None,
     ) -> ScriptRun | str:
-        """Run the command once; return what was measured, or what went wrong."""
+        """Run the command once; return what was measured, or a text that says what went wrong.
+
+        Args:
+            variables: environment variables that select the variant and its settings.
+            label: name of the run's folder within the variant's.
+            max_seconds: seconds of training after which the run ends, in place of the plan's.
+        """
         plan = self._plan
         target = self._plan.target
         folder = self._folder / method_folder_name(self._variants.index(variant), variant.name) / label
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         pattern = target.pattern.pattern if target and target.pattern else None
-        measurement = Measurement(str(folder), plan.steps, most_s or plan.seconds, target is not None, pattern)
+        measurement = Measurement(str(folder), plan.steps, max_seconds or plan.seconds, target is not None, pattern)
         variables = {**variables, **plan.variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
         variant.method = logs.method or variant.method
         variant.transport = logs.transport or variant.transport
         values = [] if target is None else logs.list_values(target, outcome.printed)
-        error = outcome.error or _find_gap(logs)
+        error = outcome.error or _explain_missing_steps(logs)
         if error is None and target is not None and not values:
-            error = _explain_missing(logs, target)
+            error = _explain_missing_values(logs, target)
         if error is not None:
             self._log(f"{variant.name} {label} failed: {error}; its output is in {folder / LOG_FILE}")
             return error
         if pattern is not None and len(logs.events) > 1 and not logs.find("print"):
             self._log(f"{variant.name} {label}: {UNKNOWN_RANKS}")
-        self._observe_ranks(logs)
+        self._record_job_size(logs)
         run = ScriptRun(
             repetition=repetition,
             **summarize_steps([*logs.find("end").values()]),
             arrived_s=None if target is None else find_arrival(values, target),
-            last_value=None if target is None else target.choose_worst(own[-1][1] for own in values),
+            last_value=None if target is None else target.choose_worst(samples[-1][1] for samples in values),
             other_cores=outcome.other_cores,
         )
         self._log(f"{variant.name} {label}: {_describe_run(run, target)}")
         return run
 
-    def _observe_ranks(self, logs: RunLogs) -> None:
-        methods = logs.find("method").values()
-        hosts = {event["host"] for event in methods}
-        self._shape = len(methods), len(hosts), min(event["cores"] for event in methods)
+    def _record_job_size(self, logs: RunLogs) -> None:
+        events = logs.find("method").values()  # one of each rank
+        hosts = {event["host"] for event in events}
+        self._job = _JobSize(ranks=len(events), hosts=len(hosts), cores=min(event["cores"] for event in events))
 
     @property
     def has_runs(self) -> bool:
-        """Whether a run has ended well."""
+        """Whether at least one run has succeeded."""
         return any(variant.runs for variant in self._variants)
 
     def build_document(self) -> ScriptComparison:
@@ -184,8 +208,8 @@ class ScriptComparer:
         has_target = self._plan.target is not None
         variants = self._variants
         measured = [variant for variant in variants if variant.runs]
-        baseline = next((each for each in measured if each.method.startswith("DDP(")), next(iter(measured), None))
-        ranks, hosts, cores = self._shape
+        baseline = _choose_baseline(measured)
+        ranks, hosts, cores = self._job
         return ScriptComparison(
             command=list(self._plan.command),
             target=None if self._plan.target is None else str(self._plan.target),
@@ -198,7 +222,7 @@ class ScriptComparer:
             variants=variants,
             baseline=None if baseline is None else baseline.name,
             ratios={} if baseline is None else compute_ratios(measured, baseline, has_target),
-            notes=build_notes(variants, baseline, has_target, -(-ranks // hosts), cores),
+            notes=build_notes(variants, baseline, has_target, ceil(ranks / hosts), cores),
             versions=collect_versions(),
         )
 
@@ -209,13 +233,21 @@ class ScriptComparer:
         return document
 
 
-def _list_results(variants: Sequence[Variant]) -> list[ScriptVariant]:
-    """Return the variants as the document has them, without runs yet."""
+def _choose_baseline(variants: Sequence[ScriptVariant]) -> ScriptVariant | None:
+    """Return the first variant that trains by DDP, or else the first of all; None if there are no variants."""
+    for variant in variants:
+        if variant.method.startswith("DDP("):
+            return variant
+    return variants[0] if variants else None
+
+
+def _build_records(variants: Sequence[Variant]) -> list[ScriptVariant]:
+    """Return an empty record for each variant, to which its runs are added."""
     return [ScriptVariant(name=variant.name, variables=dict(variant.variables)) for variant in variants]
 
 
-def _find_gap(logs: RunLogs) -> str | None:
-    """Return why a run that ended well has measured nothing; None if it has."""
+def _explain_missing_steps(logs: RunLogs) -> str | None:
+    """Return why a run that exited without an error lacks the timings of its steps; None if it has them."""
     if not logs.find("method"):
         return "it ended without a call of decentral.wrap, which makes a loop train by each method"
     if missing := sorted(logs.events.keys() - logs.find("end").keys()):
@@ -228,7 +260,7 @@ def _find_gap(logs: RunLogs) -> str | None:
     return None
 
 
-def _explain_missing(logs: RunLogs, target: Target) -> str:
+def _explain_missing_values(logs: RunLogs, target: Target) -> str:
     """Return why a run has no value to compare with the target."""
     steps = next(iter(logs.find("end").values()))["steps"]
     if target.pattern is not None:

@@ -1,4 +1,7 @@
-"""The record of the runs of a user's program; `results.build_comparison` makes a comparison of it."""
+"""The document `script-comparison.json`, which records every run of a user's script.
+
+`comparing.py` writes it, and `results.build_comparison` turns it into a `Comparison`.
+"""
 
 from pathlib import Path
 
@@ -13,7 +16,7 @@ DOCUMENT_FILE = "script-comparison.json"
 
 
 class ScriptRun(Document):
-    """One run of the command that has ended well."""
+    """Measurements of one successful run of the command."""
 
     repetition: int
     steps: int
@@ -27,9 +30,9 @@ class ScriptRun(Document):
     step_bytes: float
     """Bytes that the busiest rank sends in a step."""
     arrived_s: float | None = None
-    """Seconds of training until the last rank reached the target; null if one did not, or there is none."""
+    """Seconds of training until the last rank reached the target; null if a rank did not, or without a target."""
     last_value: float | None = None
-    """Last value of the worst rank."""
+    """Last value of the target's quantity, at the rank where it is worst."""
     other_cores: float | None = None
     """Cores that other programs kept busy meanwhile; null if not known."""
 
@@ -38,8 +41,9 @@ class RateTrial(Document):
     """A run with settings that were tried before the comparison."""
 
     lr: str
+    """A learning rate such as `0.1`, or a factor of the script's own rate such as `x3`."""
     options: dict[str, int | float | str] = Field(default={})
-    """Those of the method that a search has moved or could move."""
+    """Values of the method's options that a search can change."""
     arrived_s: float | None
     last_value: float | None
     error: str | None = None
@@ -50,9 +54,9 @@ class ScriptVariant(Document):
 
     name: str
     variables: dict[str, str]
-    """Environment variables that make the script run so."""
+    """Environment variables that select this variant."""
     method: str = ""
-    """What the script said that it trains by."""
+    """The method as `decentral.wrap` described it, such as `DDP(...)`; empty before the first run."""
     transport: str | None = None
     """What carried its messages; null if it sends none."""
     error: str | None = None
@@ -62,10 +66,10 @@ class ScriptVariant(Document):
 
 
 class SpeedRatio(Document):
-    """How many times as fast as the baseline a variant is."""
+    """Speed-up of a variant over the baseline, with its confidence interval; see `PairedRatio`."""
 
     median: float | None
-    """Null if infinite: the baseline did not arrive."""
+    """Null if it is infinite, because the baseline did not reach the target."""
     low: float
     high: float | None
     pairs: int
@@ -85,16 +89,16 @@ class ScriptComparison(Document):
     cores: int
     """Cores that a rank may use on its host."""
     network: str | None = None
-    """What `--emulate` said; null without it."""
+    """The value of `--emulate`; null without that flag."""
     trials: int | None = None
-    """What `--trials` said; null without it."""
+    """The value of `--trials`; null without that flag."""
     variants: list[ScriptVariant]
     baseline: str | None
     """Variant that the others are compared with; null if none has finished a run."""
     ratios: dict[str, SpeedRatio]
-    """By the name of each other variant: the speed-ups of the comparison."""
+    """Speed-up over the baseline, by the name of each other variant."""
     notes: list[str]
-    """Why the figures may not mean what they seem to."""
+    """Caveats about the measurements, such as a busy machine."""
     versions: dict[str, str]
 
 
@@ -102,7 +106,7 @@ def read_script_comparison(folder: Path) -> ScriptComparison:
     """Read the document in a run folder.
 
     Raises:
-        ConfigError: it cannot be read, or is none.
+        ConfigError: the file cannot be read, or has other content.
     """
     path = folder / DOCUMENT_FILE
     try:

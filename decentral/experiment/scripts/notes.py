@@ -1,4 +1,4 @@
-"""Says when the figures of a script's variants mean little."""
+"""Caveats that are printed with a script's comparison, such as a busy machine or too few repetitions."""
 
 from collections.abc import Sequence
 from math import inf
@@ -14,11 +14,11 @@ BUSY_SHARE = 0.1
 def build_notes(
     variants: Sequence[ScriptVariant], baseline: ScriptVariant | None, has_target: bool, ranks: int, cores: int
 ) -> list[str]:
-    """Return reasons why the figures may not mean what they seem to, one sentence each.
+    """Return the reasons why the measurements may mislead, one sentence each.
 
     Args:
-        ranks: on one host.
-        cores: of that host, that a rank may use.
+        ranks: number of ranks on one host.
+        cores: number of that host's cores that a rank may use.
     """
     runs = [run for variant in variants for run in variant.runs]
     notes = []
@@ -27,9 +27,9 @@ def build_notes(
             f"{ranks} ranks share {cores} cores: they wait for the processor more than for messages, and on machines "
             "with a core or a GPU for each rank the result may be another."
         )
-    others = median([run.other_cores for run in runs if run.other_cores is not None] or [0.0])
-    if others > BUSY_SHARE * cores:
-        notes.append(f"Other programs kept {others:.1f} of {cores} cores busy; repeat it on an idle machine.")
+    other_cores = median([run.other_cores for run in runs if run.other_cores is not None] or [0.0])
+    if other_cores > BUSY_SHARE * cores:
+        notes.append(f"Other programs kept {other_cores:.1f} of {cores} cores busy; repeat it on an idle machine.")
     if baseline is not None:
         notes += _describe_scatter(variants, baseline, has_target)
     pairs = min((len(variant.runs) for variant in variants if variant.runs), default=0)
@@ -45,12 +45,14 @@ def build_notes(
 
 def _describe_scatter(variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool) -> list[str]:
     """Return a note if the repetitions of a variant differ more than the variants do."""
-    costs = {each.name: [run.arrived_s if has_target else run.step_s for run in each.runs] for each in variants}
-    known = {name: [cost for cost in own if cost is not None] for name, own in costs.items()}
-    medians = {name: median(own) for name, own in known.items() if own}
+    costs_by_name = {}
+    for variant in variants:
+        times = [run.arrived_s if has_target else run.step_s for run in variant.runs]
+        costs_by_name[variant.name] = [seconds for seconds in times if seconds is not None]
+    medians = {name: median(costs) for name, costs in costs_by_name.items() if costs}
     if len(medians) < 2 or baseline.name not in medians:
         return []
-    spreads = {name: (max(known[name]) - min(known[name])) / middle for name, middle in medians.items()}
+    spreads = {name: (max(costs_by_name[name]) - min(costs_by_name[name])) / middle for name, middle in medians.items()}
     widest = max(spreads, key=lambda name: spreads[name])
     difference = max(abs(middle / medians[baseline.name] - 1) for middle in medians.values())
     if spreads[widest] <= difference or spreads[widest] == inf:

@@ -1,8 +1,7 @@
-"""The runs of a script as a `Comparison`, from which the table and the page of every comparison are made."""
+"""Converts the record of a script's runs to a `Comparison`, so that it gets the tables and reports of experiments."""
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import asdict
 from typing import Any
 
 from decentral.experiment.comparison.search import select_best
@@ -18,28 +17,36 @@ from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.arguments.overrides import parse_rate
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
+"""None for each required field of `SeedResult`, most of which a script does not measure."""
 
 
 def build_comparison(record: ScriptComparison) -> Comparison:
-    """Return the comparison of those variants that have run: a variant is a method, and a repetition a seed."""
+    """Return the comparison of the variants that have run: a variant becomes a method, and a repetition a seed."""
     target = None if record.target is None else Target.parse(record.target)
-    metric = MetricDescription(name=target.name, better="higher" if target.is_least else "lower") if target else None
+    metric = None
+    if target is not None:
+        metric = MetricDescription(name=target.name, better="higher" if target.is_least else "lower")
     methods = []
-    for variant in (variant for variant in record.variants if variant.runs or variant.error):
+    for variant in record.variants:
+        if not variant.runs and not variant.error:
+            continue
         runs = _list_runs(variant, target)
+        candidates = [to_candidate(trial, target) for trial in variant.trials]
         methods.append(
             MethodResult(
                 name=variant.name,
                 algorithm=variant.method,
                 topology=None,
                 baseline=variant.name == record.baseline,
-                tuning=select_best([rate_trial(each, target) for each in variant.trials]) if variant.trials else None,
+                tuning=select_best(candidates) if candidates else None,
                 per_seed=runs,
                 run_kind="repetition",
                 **compute_medians(runs, metric),
             )
         )
-    setup = {"hosts": record.hosts, "cores": record.cores, "network": record.network, "trials": record.trials}
+    setup = ScriptSetup(
+        hosts=record.hosts, cores=record.cores, network=record.network, trials=record.trials, notes=record.notes
+    )
     return Comparison(
         experiment=next((word for word in record.command if word.endswith(".py")), record.command[0]),
         command=shlex.join(record.command),
@@ -48,13 +55,13 @@ def build_comparison(record: ScriptComparison) -> Comparison:
         rounds=max((run.steps for variant in record.variants for run in variant.runs), default=0),
         seeds=[*range(record.repetitions)],
         score="metric",
-        target=target and target.value,
+        target=target.value if target else None,
         metric=metric,
         parameters=0,
         versions=record.versions,
         topologies={},
         methods=compare_with_best_baseline(methods),
-        script=ScriptSetup.model_validate(setup | {"notes": record.notes}),
+        script=setup,
     )
 
 
@@ -68,16 +75,24 @@ def compute_ratios(
 
     ratios = {}
     for variant in variants:
-        if variant is not baseline and (ratio := compare_runs(read_costs(variant), read_costs(baseline))):
-            finite = {"median": to_finite(ratio.median), "high": to_finite(ratio.high)}
-            ratios[variant.name] = SpeedRatio(**asdict(ratio) | finite, finding=ratio.finding)
+        if variant is baseline:
+            continue
+        if ratio := compare_runs(read_costs(variant), read_costs(baseline)):
+            ratios[variant.name] = SpeedRatio(
+                median=to_finite(ratio.median),
+                low=ratio.low,
+                high=to_finite(ratio.high),
+                pairs=ratio.pairs,
+                finding=ratio.finding,
+            )
     return ratios
 
 
-def rate_trial(trial: RateTrial, target: Target | None) -> Candidate:
-    """Return a trial as the search of every comparison ranks it."""
+def to_candidate(trial: RateTrial, target: Target | None) -> Candidate:
+    """Convert a script's trial to a `Candidate`, which the search can rank."""
     rate, factor = parse_rate(trial.lr)
     value = to_finite(trial.last_value)
+    is_higher_better = target is not None and target.is_least
     return Candidate(
         lr=factor if rate is None else rate,
         is_factor=rate is None,
@@ -86,12 +101,12 @@ def rate_trial(trial: RateTrial, target: Target | None) -> Candidate:
         loss=value,
         failure=trial.error,
         seconds_to_target=trial.arrived_s,
-        score=value if value is None or (target and target.is_least) else -value,
+        score=value if value is None or is_higher_better else -value,
     )
 
 
 def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult]:
-    """Return the runs that ended well, and the one after which there were no more."""
+    """Return a variant's successful runs, followed by its failed run if it has one."""
 
     def convert(run: ScriptRun) -> dict[str, Any]:
         return {

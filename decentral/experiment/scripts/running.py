@@ -1,4 +1,7 @@
-"""Runs the user's command once, watches its output, and ends it when it has reached the target."""
+"""Runs the user's command once, and asks its ranks to stop when they have reached the target.
+
+The calling thread polls the ranks' logs, while a second thread copies the command's output to a file.
+"""
 
 import os
 import re
@@ -16,22 +19,24 @@ from typing import IO
 
 from decentral.errors import ConfigError
 from decentral.experiment.scripts.machine_load import MachineLoad
-from decentral.experiment.scripts.rank_logs import RunLogs, Sighting, find_arrival
+from decentral.experiment.scripts.rank_logs import RunLogs, TimedValue, find_arrival
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.measurement.step_log import STOP_FILE
 from decentral.runtime.launch.process_settings import end_with_parent
 
 LOG_FILE = "output.log"
 LOOK_S = 0.1
+"""Seconds between two polls of a running command."""
 SETTLE_S = 1.0
 """Seconds for which the target must stay reached, since other ranks may report a moment later."""
 HINT_S = 60.0
-"""Seconds after which a line says that the script has not called `decentral.wrap`; it may never end by itself."""
+"""Seconds after which the user is told if the script has not called `decentral.wrap`, since it may never end."""
 END_S = 10.0
-"""Seconds that an interrupted command has to end."""
-_ERROR = re.compile(r"(?:\[(?:rank|default) ?\d+\]:? ?)?((?:\w+\.)*\w*(?:Error|Exception)\b.*)")
-_OWN_ERROR = "decentral: "
-_OF_LAUNCHERS = ("ChildFailedError", "SignalException")
+"""Seconds that an interrupted command gets to end after each signal."""
+_PYTHON_ERROR = re.compile(r"(?:\[(?:rank|default) ?\d+\]:? ?)?((?:\w+\.)*\w*(?:Error|Exception)\b.*)")
+_DECENTRAL_PREFIX = "decentral: "
+_LAUNCHER_ERRORS = ("ChildFailedError", "SignalException")
+"""Errors by which a launcher says that a rank has failed, but not why."""
 
 
 @dataclass
@@ -39,13 +44,13 @@ class Outcome:
     """How a run has ended.
 
     Attributes:
-        error: what its output says of a failure; None if it ended well.
-        printed: by `time()`, the values that the target's pattern found in the output.
+        error: the cause of its failure, taken from its output; None if it succeeded.
+        printed: (`time()`, value) for each match of the target's pattern in the output.
         other_cores: cores that other programs kept busy on average; None if not known.
     """
 
     error: str | None = None
-    printed: list[Sighting] = field(default_factory=list)
+    printed: list[TimedValue] = field(default_factory=list)
     other_cores: float | None = None
 
 
@@ -56,16 +61,17 @@ def run_command(
     target: Target | None,
     log: Callable[[str], None] = lambda _: None,
 ) -> Outcome:
-    """Run a command to its end.
+    """Run a command until it ends.
 
     Args:
-        variables: environment variables beside those of this process.
-        folder: for its output, and in which its ranks write.
-        log: called with a line if the command does not train.
+        variables: environment variables to add to those of this process.
+        folder: folder for the command's output and for the logs of its ranks.
+        target: the value at which the ranks are asked to stop; None to let them run.
+        log: called with a hint if the command does not begin to train.
 
     Raises:
         ConfigError: there is no such program.
-        KeyboardInterrupt: the user has interrupted it; it has ended then.
+        KeyboardInterrupt: the user has interrupted the run; the command has been ended.
     """
     outcome = Outcome()
     load = MachineLoad()
@@ -94,7 +100,7 @@ def run_command(
     try:
         _watch(process, folder, target, outcome, log)
     except BaseException:
-        _end(process)
+        _terminate(process)
         raise
     finally:
         reader.join(timeout=END_S)
@@ -104,8 +110,8 @@ def run_command(
     return outcome
 
 
-def _read_output(stream: IO[str], path: Path, target: Target | None, printed: list[Sighting]) -> None:
-    """Write the output to a file as it comes, and look for the target's number."""
+def _read_output(stream: IO[str], path: Path, target: Target | None, printed: list[TimedValue]) -> None:
+    """Copy the output to a file as it comes, and append the matches of the target's pattern to `printed`."""
     with path.open("w", encoding="utf-8") as log:
         for line in stream:
             at = time()
@@ -138,23 +144,32 @@ def _watch(
             (folder / STOP_FILE).touch()
 
 
-def _end(process: subprocess.Popen[str]) -> None:
-    """End a command and all that it has started: launchers pass the first signal on to their ranks."""
+def _terminate(process: subprocess.Popen[str]) -> None:
+    """End a command and all that it has started.
+
+    SIGTERM comes first, so that a launcher can pass it on to its ranks. SIGKILL always follows, for what is left of the
+    process group.
+    """
     for number in (signal.SIGTERM, signal.SIGKILL):
         with suppress(ProcessLookupError):
             os.killpg(process.pid, number)
         with suppress(subprocess.TimeoutExpired):
             process.wait(timeout=END_S)
-            if number == signal.SIGKILL:
-                return
 
 
 def describe_failure(path: Path, code: int) -> str:
     """Return the line of a command's output that says why it has failed, with its exit code."""
     lines = [line.strip() for line in path.read_text(encoding="utf-8", errors="replace").splitlines()]
-    lines = [line for line in lines if line and not any(name in line for name in _OF_LAUNCHERS)]
-    errors = [found[1] for line in lines if (found := _ERROR.fullmatch(line))]
-    # Notices look like our errors, and come before them.
-    own_errors = [line.removeprefix(_OWN_ERROR) for line in lines if line.startswith(_OWN_ERROR)]
-    how = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-    return f"{next(iter([*errors, *own_errors[-1:], *lines[-1:]]), 'it printed nothing')} ({how})"
+    lines = [line for line in lines if line and not any(name in line for name in _LAUNCHER_ERRORS)]
+    python_errors = [match[1] for match in map(_PYTHON_ERROR.fullmatch, lines) if match]
+    messages = [line.removeprefix(_DECENTRAL_PREFIX) for line in lines if line.startswith(_DECENTRAL_PREFIX)]
+    if python_errors:
+        cause = python_errors[0]
+    elif messages:
+        cause = messages[-1]  # notices have the same prefix as our errors, and come before them
+    elif lines:
+        cause = lines[-1]
+    else:
+        cause = "it printed nothing"
+    status = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+    return f"{cause} ({status})"

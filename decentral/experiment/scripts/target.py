@@ -1,4 +1,4 @@
-"""The value that a run is to reach: a number that the script reports, or one in its output."""
+"""The target of `decentral compare --until`: a value of a quantity that the script reports or prints."""
 
 import re
 from collections.abc import Iterable
@@ -15,12 +15,12 @@ _LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer
 
 @dataclass(frozen=True)
 class Target:
-    """The value that every rank which reports one has to reach.
+    """The value that a run must reach, at every rank that reports the quantity.
 
     Args:
-        name: of the number, as in `decentral.log_metrics(accuracy=...)`.
-        is_least: True if higher is better.
-        pattern: finds the number in the script's output, if the script does not report it.
+        name: name of the quantity, as in `decentral.log_metrics(accuracy=...)`.
+        is_least: whether `value` is a lower bound, so that higher is better.
+        pattern: finds the quantity in the script's output, for a script that does not report it.
     """
 
     name: str
@@ -30,22 +30,26 @@ class Target:
 
     @classmethod
     def parse(cls, text: str, pattern: str | None = None) -> "Target":
-        """Parse `accuracy=0.9`, `accuracy>=0.9` or `loss<=0.3`; with `=`, losses and errors are to fall.
+        """Parse `accuracy=0.9`, `accuracy>=0.9` or `loss<=0.3`.
+
+        With `=`, the name decides the direction: lower is better for losses and errors, and otherwise higher.
 
         Raises:
             ConfigError: the text has another form, or the pattern is not a regular expression with one group.
         """
-        found = _FORM.fullmatch(text)
+        match = _FORM.fullmatch(text)
         try:
-            value = float(found[3]) if found else None
+            value = float(match[3]) if match else None
         except ValueError:
             value = None
-        if found is None or value is None:
+        if match is None or value is None:
             raise ConfigError(
                 f"--until {one_line(text)}: required: a name and a number, as accuracy=0.9 or 'loss<=0.3'"
             )
-        is_least = found[2][0] in ">≥" or (found[2] == "=" and not _LOWER_IS_BETTER.search(found[1]))
-        return cls(found[1], value, is_least, None if pattern is None else _compile(pattern))
+        name = match[1]
+        relation = match[2]
+        is_least = relation in (">", ">=", "≥") or (relation == "=" and not _LOWER_IS_BETTER.search(name))
+        return cls(name, value, is_least, None if pattern is None else _compile(pattern))
 
     def is_met(self, value: float) -> bool:
         """Return whether a value reaches the target; NaN does not."""
@@ -56,7 +60,7 @@ class Target:
         return max(values, key=lambda value: (isnan(value), -value if self.is_least else value))
 
     def search(self, line: str) -> float | None:
-        """Return the number in a line of the script's output, if there is one."""
+        """Return the value that the pattern finds in a line of the script's output; None if it finds none."""
         return None if self.pattern is None else find_value(self.pattern, line)
 
     def __str__(self) -> str:

@@ -21,6 +21,7 @@ from decentral.integrations.loop.arguments.overrides import (
 SCRIPT = "script"
 """Name of the variant that changes nothing."""
 KEYS = {"algorithm": ALGORITHM, "topology": TOPOLOGY, "lr": RATE}
+"""The environment variable for each key of a variant's mapping."""
 _CHECKS: dict[str, Callable[[Any], object]] = {
     "algorithm": check_algorithm,
     "topology": check_topology,
@@ -34,7 +35,7 @@ class Variant:
     """One way to run the script.
 
     Args:
-        name: in tables.
+        name: the variant's name in tables.
         variables: environment variables that `decentral.wrap` reads.
     """
 
@@ -63,15 +64,16 @@ def parse_variant(text: str) -> Variant:
 
 
 def _to_variables(value: Any) -> dict[str, str]:
+    """Check the parsed value of a variant, and return the environment variables that select it."""
     if not isinstance(value, dict) or "name" in value:
         value = {"algorithm": value}
     if not value:
         raise ConfigError("found nothing; required: an algorithm, or a mapping with algorithm, topology or lr")
-    for key, each in value.items():
+    for key, setting in value.items():
         if key not in KEYS:
             raise ConfigError(f"{key}: unknown key{suggest_name(key, KEYS, loosely=True)}")
-        _CHECKS[key](each)
-    return {KEYS[key]: _format(each) for key, each in value.items()}
+        _CHECKS[key](setting)
+    return {KEYS[key]: _format(setting) for key, setting in value.items()}
 
 
 def _format(value: Any) -> str:
@@ -83,7 +85,7 @@ def parse_variants(texts: Sequence[str]) -> list[Variant]:
     """Parse the variants of a comparison.
 
     Raises:
-        ConfigError: one is invalid, or two have one name.
+        ConfigError: a variant is invalid, or two variants have the same name.
     """
     variants = [parse_variant(text) for text in texts]
     names = [variant.name for variant in variants]
@@ -95,19 +97,20 @@ def parse_variants(texts: Sequence[str]) -> list[Variant]:
 
 
 def choose_variants(method: str) -> list[Variant]:
-    """Return what to compare a script with whose own method is described so; empty if it is not known.
+    """Return the default variants to compare with a script: DDP and D-SGD, except the one that it uses itself.
 
-    A script that trains by gossip is compared with DDP, and one that trains by DDP with gossip.
+    Args:
+        method: the script's own method as `decentral.wrap` describes it; empty if it is not known.
     """
-    others = [("ddp", "DDP("), ("dsgd", "DSGD(")]
-    return [Variant(name, {ALGORITHM: name}) for name, sign in others if not method.startswith(sign)]
+    defaults = [("ddp", "DDP("), ("dsgd", "DSGD(")]
+    return [Variant(name, {ALGORITHM: name}) for name, prefix in defaults if not method.startswith(prefix)]
 
 
 def parse_rates(text: str | None) -> list[str]:
-    """Parse learning rates such as `0.03,0.1,0.3` or `x0.3,x1,x3`; None for none.
+    """Parse learning rates such as `0.03,0.1,0.3`, or factors such as `x0.3,x1,x3`; None gives an empty list.
 
     Raises:
-        ConfigError: one is no learning rate.
+        ConfigError: the text has no rates, or a part is not a learning rate.
     """
     rates = [] if text is None else [part.strip() for part in text.split(",") if part.strip()]
     if text is not None and not rates:
@@ -122,7 +125,7 @@ def parse_rates(text: str | None) -> list[str]:
 
 def check_environment() -> None:
     """Raise ConfigError if a variable is set that would change all variants."""
-    if found := next((name for name in KEYS.values() if os.environ.get(name)), None):
+    if variable := next((name for name in KEYS.values() if os.environ.get(name)), None):
         raise ConfigError(
-            f"found {found}={os.environ[found]}, which would change every variant; unset it, and use --variant"
+            f"found {variable}={os.environ[variable]}, which would change every variant; unset it, and use --variant"
         )
