@@ -1,4 +1,7 @@
-"""Run experiments from Python: simulated in this process, or on real processes by the jobs that the commands run."""
+"""`decentral.simulate`, `train` and `speedup`: the commands of the same names, as Python functions.
+
+A simulation runs in the calling process. Real ranks are started by a child process (`processes.py`).
+"""
 
 import warnings
 from collections.abc import Iterator
@@ -115,13 +118,14 @@ def speedup(
         compared = ComparisonResult(folder)
         compared.write_report()
         return compared
-    options = ["--simulated", *(["--tune"] if tune else [])]
+    options = ["--simulated", "--tune"] if tune else ["--simulated"]
     with _simulate_here("speedup", loaded, folder, *options) as (command, progress):
         compare_experiment(loaded, folder, command, progress, tune, resume is not None)
     return ComparisonResult(folder)
 
 
 def _choose_folder(name: str, out: str | PathLike[str] | None, resume: str | PathLike[str] | None) -> Path:
+    """Return the run folder: `out`, `resume`, or a new name below `runs/`."""
     if out is not None and resume is not None:
         raise ConfigError(f"found out={str(out)!r} with resume; a run resumes in its own folder, so leave out away")
     chosen = resume if out is None else out
@@ -136,7 +140,7 @@ def _run_on_processes(
     resumes: bool = False,
     tune: bool = False,
 ) -> None:
-    """Run a job that starts processes of its own; refuse code that they cannot import."""
+    """Run a job on real ranks; refuse functions and classes of `__main__`, which the ranks could not import."""
     if '"__main__:' in repr(loaded):
         raise ConfigError(
             "found a function or class of this notebook or script, which other processes cannot import; put it into a "
@@ -148,15 +152,19 @@ def _run_on_processes(
 
 @contextmanager
 def _simulate_here(verb: str, loaded: LoadedExperiment, folder: Path, *options: str) -> Iterator[tuple[str, Progress]]:
-    """Provide the command that reproduces a simulation within the context, and what shows its progress."""
+    """Set up a simulation in this process; yield the command that reproduces it, and its progress callback."""
     rounds = loaded.experiment.rounds
-    with _report(folder), write_experiment(loaded, folder) as (file, overrides), show_progress(rounds) as progress:
+    with (
+        _print_notices(folder),
+        write_experiment(loaded, folder) as (file, overrides),
+        show_progress(rounds) as progress,
+    ):
         yield format_command(verb, file, overrides, options), progress
 
 
 @contextmanager
-def _report(folder: Path) -> Iterator[None]:
-    """Print warnings on one line each, and say what is left of an interrupted run."""
+def _print_notices(folder: Path) -> Iterator[None]:
+    """Print each warning on one line, and after an interrupt say where the evaluations so far can be found."""
     with warnings.catch_warnings():
         print_warnings()
         try:

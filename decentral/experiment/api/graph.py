@@ -1,4 +1,4 @@
-"""A graph with its mixing matrix, spectrum, effective neighbors and picture."""
+"""`decentral.Graph`: a topology with its mixing matrix, spectrum and picture, for scripts and notebooks."""
 
 from contextlib import suppress
 from functools import cached_property
@@ -20,6 +20,8 @@ from decentral.topology.drawing.picture import Picture
 from decentral.topology.stochastic_matrices import Floats
 from decentral.topology.topology import Topology
 
+DEFAULT_NODES = 8
+
 
 class Graph:
     """A graph of nodes with its mixing weights and schedule.
@@ -39,18 +41,15 @@ class Graph:
         if isinstance(topology, Topology):
             self.topology = topology
             return
-        given = isinstance(topology, nx.Graph)
         if nodes is None:
-            nodes = len(topology) if given else 8
-            with suppress(ConfigError):  # which `load` raises again, with the key
-                nodes = nodes if given else gallery.count_nodes(str(topology), Path()) or nodes
+            nodes = _choose_node_count(topology)
+        is_networkx = isinstance(topology, nx.Graph)
         with prefix_errors_with_key():
-            checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if given else topology})
-            self.topology = (
-                build_from_graph(topology, checked.topology, checked.nodes)
-                if given
-                else gallery.load(checked.topology, checked.nodes, Path())
-            )
+            checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if is_networkx else topology})
+            if is_networkx:
+                self.topology = build_from_graph(topology, checked.topology, checked.nodes)
+            else:
+                self.topology = gallery.load(checked.topology, checked.nodes, Path())
 
     @property
     def networkx(self) -> nx.Graph:
@@ -79,16 +78,26 @@ class Graph:
         Raises:
             ConfigError: the mixing matrix is not doubly stochastic.
         """
-        found = compute_effective_neighbors(self.topology).at(gamma)
-        return None if found is None else found.mean
+        neighbors = compute_effective_neighbors(self.topology).at(gamma)
+        return None if neighbors is None else neighbors.mean
 
     def plot(self, matrix: bool = False) -> Picture:
         """Draw the graph, or its mixing matrix."""
         return draw_topology(self.topology, matrix)
 
     def __repr__(self) -> str:
-        found = self.analysis
-        return f"Graph {self.topology.name}: {found.nodes} nodes, {found.edges} edges, spectral gap {found.gap:.3g}"
+        analysis = self.analysis
+        size = f"{analysis.nodes} nodes, {analysis.edges} edges"
+        return f"Graph {self.topology.name}: {size}, spectral gap {analysis.gap:.3g}"
 
     def _repr_png_(self) -> Any:
         return self.plot()._repr_png_()
+
+
+def _choose_node_count(topology: str | nx.Graph) -> int:
+    """Return the size of a graph that has a fixed size, and `DEFAULT_NODES` for any other."""
+    if isinstance(topology, nx.Graph):
+        return len(topology)
+    with suppress(ConfigError):  # loading the graph raises the error again, and then names the key
+        return gallery.count_nodes(str(topology), Path()) or DEFAULT_NODES
+    return DEFAULT_NODES

@@ -1,7 +1,8 @@
-"""Call a job's function in a child process, from a script or notebook.
+"""Runs `train` or `speedup` in a child process, on behalf of a script or notebook.
 
-torch's launcher needs the main thread, and changes signal handlers, logging and environment; the caller's stay as they
-are. `python -m decentral.experiment.api.processes REQUEST` is that child.
+torch's launcher needs the main thread, and changes signal handlers, logging and the environment. A child process keeps
+all that away from the caller. The child is `python -m decentral.experiment.api.processes REQUEST_FILE`; if the job
+fails, it leaves the error's message in a file beside the request.
 """
 
 import os
@@ -39,7 +40,7 @@ def run_in_child(request: JobRequest) -> None:
     """Run a job to its end, and print its progress on this process's stderr.
 
     Raises:
-        DecentralError: the job failed; the class belongs to its exit code.
+        DecentralError: the job failed; the job's exit code decides the subclass.
     """
     if detect_launcher() is not None:
         raise ConfigError(f"a launcher started this process; run `decentral {request.verb}` under it, not from Python")
@@ -63,7 +64,8 @@ def run_in_child(request: JobRequest) -> None:
             except BaseException:
                 _stop(process)
                 raise
-        if (error_file := _locate_error(request_file)).exists():
+        error_file = _locate_error(request_file)
+        if error_file.exists():
             raise build_error(error_file.read_text(encoding="utf-8"), code)
         if code:
             raise build_error(f"the job ended with exit code {code}; its messages are above", code)
@@ -81,6 +83,7 @@ def _stop(process: "subprocess.Popen[str]") -> None:
 
 
 def _locate_error(request_file: Path) -> Path:
+    """Return the path at which the child leaves the message of its error."""
     return request_file.with_name("error.txt")
 
 
@@ -99,7 +102,10 @@ def _run_job(request: JobRequest) -> None:
 
 
 def _serve(request_file: Path) -> int:
-    """Run the requested job in this process, leave its error for the caller, and return the exit code."""
+    """Run the requested job in the child process, and return the exit code.
+
+    An error that `explain_error` knows is written to a file for the parent. Any other ends the child with a traceback.
+    """
     end_with_parent()
     print_warnings()
     try:
@@ -107,7 +113,8 @@ def _serve(request_file: Path) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:
-        if (explained := explain_error(error)) is None:
+        explained = explain_error(error)
+        if explained is None:
             raise
         _locate_error(request_file).write_text(str(explained), encoding="utf-8")
         return explained.exit_code

@@ -34,12 +34,13 @@ def is_notebook() -> bool:
 
 
 class NotebookProgress:
-    """Progress below a notebook's cell."""
+    """Progress callback that shows a bar for each run of `total` rounds below a notebook's cell."""
 
     def __init__(self, total: int) -> None:
         self._total = total
         self._shown_s = monotonic()
-        self._lines, self._texts = dict[str, str](), dict[str, str]()  # by run, as HTML and without the bar
+        self._lines: dict[str, str] = {}  # the HTML line of each run
+        self._texts: dict[str, str] = {}  # the latest evaluation of each run, as text
         self._display: Any = import_module("IPython.display")
         self._handle = self._display.display(self._display.HTML(""), display_id=True)
 

@@ -22,6 +22,7 @@ from decentral.experiment.api.graph import Graph
 from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.report import tables
+from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.figures import COLORS, TITLES, Series, draw_curves
 from decentral.experiment.report.page import write_report
@@ -67,7 +68,8 @@ class RunResult:
         self.folder = Path(folder)
         try:
             self.settings: dict[str, Any] = json.loads((self.folder / "config.json").read_bytes())
-            self.name, self.seed = str(self.settings["label"]), int(self.settings["seed"])
+            self.name = str(self.settings["label"])
+            self.seed = int(self.settings["seed"])
         except (OSError, ValueError, KeyError) as error:
             raise ConfigError(
                 f"{self.folder}: not the folder of one run, which has a readable config.json; give that of rank 0, or "
@@ -81,15 +83,15 @@ class RunResult:
 
         What was not measured is NaN, or missing if it was never measured.
         """
-        found = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
-        found["loss"] = np.array([one.loss for one in self.evaluations], dtype=float)
-        found["moved_units"] = np.array([one.moved_units for one in self.evaluations], dtype=float)
+        curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
+        curves["loss"] = np.array([row.loss for row in self.evaluations], dtype=float)
+        curves["moved_units"] = np.array([row.moved_units for row in self.evaluations], dtype=float)
         for key in NODE_CURVES:
-            if any(getattr(one, key) is not None for one in self.evaluations):
+            if any(getattr(row, key) is not None for row in self.evaluations):
                 # A run may have been resumed with a metric that it did not have before.
-                rows = [getattr(one, key) or [None] * len(one.bytes_sent) for one in self.evaluations]
-                found[key] = np.array(rows, dtype=float)
-        return {key: values for key, values in found.items() if not np.isnan(values).all()}
+                by_evaluation = [getattr(row, key) or [None] * len(row.bytes_sent) for row in self.evaluations]
+                curves[key] = np.array(by_evaluation, dtype=float)
+        return {key: values for key, values in curves.items() if not np.isnan(values).all()}
 
     def to_pandas(self) -> Any:
         """Return the curves as a pandas DataFrame by round; those of nodes have columns such as `node_accuracy 0`.
@@ -101,7 +103,8 @@ class RunResult:
 
         columns = {key: values for key, values in self.curves.items() if values.ndim == 1}
         for key, values in self.curves.items():
-            columns |= {f"{key} {node}": column for node, column in enumerate(values.T)} if values.ndim == 2 else {}
+            if values.ndim == 2:
+                columns |= {f"{key} {node}": column for node, column in enumerate(values.T)}
         return pandas.DataFrame(columns).astype({"round": int}).set_index("round")
 
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
@@ -111,13 +114,21 @@ class RunResult:
             ConfigError: there is no such curve.
         """
         y = y or ("accuracy" if "accuracy" in self.curves else "test_loss")
-        given = self.settings.get("metric")
-        section = None if given is None else Metric.model_validate(given)
-        target = section.target if section and y == "metric" else None
+        recorded_metric = self.settings.get("metric")
+        metric = None if recorded_metric is None else Metric.model_validate(recorded_metric)
+        target = metric.target if metric and y == "metric" else None
         if y in ("accuracy", "test_loss"):
             target = self.settings.get("target")
         curves = align_runs([self.evaluations])
-        series = Series(self.name, COLORS[0], "o", False, curves, (False,), describe_metric(section))
+        series = Series(
+            self.name,
+            COLORS[0],
+            marker="o",
+            dashed=False,
+            values=curves,
+            failed=(False,),
+            metric=describe_metric(metric),
+        )
         return _draw([series], x, y, target)
 
     @cached_property
@@ -169,12 +180,14 @@ class RunResult:
         inputs = self.encoding.encode(rows)
         module = self.model(which)
         with torch.no_grad():
-            return np.concatenate(
-                [self.encoding.decode(module(part)) for part in torch.split(inputs, EVALUATION_BATCH)]
-            )
+            batches = torch.split(inputs, EVALUATION_BATCH)
+            return np.concatenate([self.encoding.decode(module(batch)) for batch in batches])
 
     def _build_module(self, node: int) -> nn.Module:
-        """Build a node's module; a recorded encoding gives its sizes, so that the table may be gone or changed."""
+        """Build a node's untrained module.
+
+        If the run recorded an encoding, the sizes come from there, so that the table may since have changed or gone.
+        """
         if not (self.folder / ENCODING_FILE).exists():
             return self._prepared.task.for_node(node).build_module().cpu()
         experiment = self._experiment
@@ -186,6 +199,7 @@ class RunResult:
 
     @cached_property
     def _experiment(self) -> Experiment:
+        """The run's experiment, restored from its settings."""
         optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
         return restore_experiment(self.settings | {"optimizer": optimizer})
 
@@ -266,23 +280,26 @@ class ComparisonResult:
         return text.getvalue()
 
     def _repr_html_(self) -> str:
-        titles = ["Method", *(column.title for column in tables.select_columns(self.document))]
+        titles = ["Method", *(column.title for column in select_columns(self.document))]
         rows = [
             [row.name, *(f"{cell.text}\n{cell.spread}".strip() for cell in row.cells)]
             for row in tables.build_rows(self.document)
         ]
         head = "".join(f"<th>{escape(title)}</th>" for title in titles)
-        body = "".join(
-            "<tr>" + "".join(f"<td>{escape(cell).replace(chr(10), '<br>')}</td>" for cell in row) + "</tr>"
-            for row in rows
-        )
+        body = "".join(_format_html_row(row) for row in rows)
         caption = escape(tables.build_full_caption(self.document))
         return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table><p>{caption}</p>"
 
 
+def _format_html_row(texts: list[str]) -> str:
+    cells = [escape(text).replace("\n", "<br>") for text in texts]
+    return "<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + "</tr>"
+
+
 def _draw(series: list[Series], x: str, y: str, target: float | None) -> Picture:
+    """Draw the quantity `y` against `x`; raise ConfigError if one of them was not measured."""
+    measured = [key for key in TITLES if any(np.isfinite(method.values[key]).any() for method in series)]
     for name in (x, y):
-        known = [key for key in TITLES if any(np.isfinite(one.values[key]).any() for one in series)]
-        if name not in known:
-            raise ConfigError(f"found no curve {name!r}; there are {', '.join(known)}")
+        if name not in measured:
+            raise ConfigError(f"found no curve {name!r}; there are {', '.join(measured)}")
     return draw_curves(series, x, y, target=target)

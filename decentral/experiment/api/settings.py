@@ -1,4 +1,4 @@
-"""Experiments from a file or from Python's own values, and the commands that run them again."""
+"""Loads an experiment from a file or from Python values, and writes it out so that other processes can load it."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -43,7 +43,7 @@ def load(experiment: ExperimentSource, /, **settings: Any) -> LoadedExperiment:
     if isinstance(experiment, LoadedExperiment):
         document = experiment.document
     elif isinstance(experiment, Mapping):
-        document = Document("", to_plain(experiment), {(): (1, 1)})
+        document = Document("", to_plain(experiment), {(): (1, 1)})  # without a file, all keys are at line 1, column 1
     else:
         document = Document.read(find_experiment(Path(experiment)))
     document = replace(document, flag="")
@@ -62,6 +62,7 @@ def to_plain(value: Any) -> Any:
         return value
     if isinstance(value, Mapping):
         section = {str(key): to_plain(item) for key, item in value.items()}
+        # A networkx graph as the `name` has become a section itself, whose keys join the others.
         return {**section, **section["name"]} if isinstance(section.get("name"), dict) else section
     if isinstance(value, list | tuple):
         return [to_plain(item) for item in value]
@@ -79,12 +80,15 @@ def to_plain(value: Any) -> Any:
 def _list_edges(graph: nx.Graph) -> dict[str, Any]:
     """Return the topology section of a networkx graph."""
     valid = validate_graph(graph, len(graph), "the given graph")
-    edges = [[i, j, *([data["weight"]] if "weight" in data else [])] for i, j, data in valid.edges(data=True)]
-    return {"name": "edges", "edges": edges} | ({"directed": True} if valid.is_directed() else {})
+    edges = [[i, j, data["weight"]] if "weight" in data else [i, j] for i, j, data in valid.edges(data=True)]
+    section: dict[str, Any] = {"name": "edges", "edges": edges}
+    if valid.is_directed():
+        section["directed"] = True
+    return section
 
 
 def _name_code(code: Any) -> str:
-    """Return the name by which a function or class can be imported."""
+    """Return the name of a function or class in an experiment file: `module:name`, or `module.Name` for optimizers."""
     module = getattr(code, "__module__", None)
     name = getattr(code, "__qualname__", "")
     if module is None or not name.isidentifier():
@@ -94,9 +98,10 @@ def _name_code(code: Any) -> str:
 
 @contextmanager
 def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[Path, list[str]]]:
-    """Return the file from which another process loads the experiment, and its overrides, each as `key=value`.
+    """Yield a file from which another process can load the experiment, and the overrides to apply, as `key=value`.
 
-    Settings that come from Python are written to the run folder, which is removed again if nothing else is in it.
+    An experiment that came from a file yields that file. An experiment that came from a mapping is written into the run
+    folder; if the folder was created for this and nothing else is written there, it is removed at the end.
     """
     document = loaded.document
     if document.source:
@@ -112,7 +117,7 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[P
     write_json(file, document.tree | {"name": loaded.experiment.name, "root": str(loaded.experiment.folder)})
     try:
         yield file, []
-    except ConfigError:  # such as for the folder of another run, which keeps its own settings
+    except ConfigError:  # the folder may be that of another run, which must keep its own file
         if earlier_content is not None:
             file.write_bytes(earlier_content)
         raise

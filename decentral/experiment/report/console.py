@@ -1,4 +1,4 @@
-"""Results and tables on stdout: complete in a file or a pipe, and never wider than a terminal."""
+"""Prints results and tables on stdout. Tables are fitted to a terminal's width, and never wrapped in a file or pipe."""
 
 import re
 import sys
@@ -26,18 +26,20 @@ class _Column:
 
     @property
     def word_width(self) -> int:
+        """Width of the longest word in the title and the cells."""
         texts = (self.title, *(cell.plain for cell in self.cells))
         return max((len(word) for text in texts for word in _WORD.findall(text)), default=0)
 
     @property
     def cell_width(self) -> int:
+        """Width of the longest line in the cells."""
         return max((len(line) for cell in self.cells for line in cell.plain.split("\n")), default=0)
 
 
 def stdout() -> Console:
     """Return the console for results, which prints names as they are, and wraps lines only on a terminal."""
-    plain: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
-    return Console(**plain) if sys.stdout.isatty() else Console(**plain, soft_wrap=True, width=UNLIMITED)
+    options: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
+    return Console(**options) if sys.stdout.isatty() else Console(**options, soft_wrap=True, width=UNLIMITED)
 
 
 def print_captioned(table: "TerminalTable") -> None:
@@ -63,49 +65,50 @@ def print_table(
         text_titles: titles of the columns that are aligned to the left; by default the first.
     """
     out = stdout()
-    left = titles[:1] if text_titles is None else text_titles
+    left_aligned = titles[:1] if text_titles is None else text_titles
     columns = []
     for index, cells in enumerate(zip(*rows, strict=True)):
         title = titles[index] if titles else ""
         texts = [cell if isinstance(cell, Text) else Text(cell) for cell in cells]
-        columns.append(_Column(title, texts, not titles or title in left))
-    for number, group in enumerate(_split(columns, out.width)):
+        columns.append(_Column(title, texts, is_text=not titles or title in left_aligned))
+    for number, group in enumerate(_split_columns(columns, out.width)):
         if number:
             out.print()
-        out.print(_build(group, out.width))
+        out.print(_build_table(group, out.width))
 
 
-def _split(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
+def _split_columns(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
     """Distribute the columns over as few tables as possible, each of which begins with the first column."""
     groups = [[columns[0]]]
     for column in columns[1:]:
-        if _room([*groups[-1], column], width) < 0:
+        if _compute_spare_width([*groups[-1], column], width) < 0:
             groups.append([columns[0]])
         groups[-1].append(column)
     return groups
 
 
-def _least_widths(columns: Sequence[_Column], width: int) -> list[int]:
+def _compute_min_widths(columns: Sequence[_Column], width: int) -> list[int]:
     """Return the widths at which no word is broken, unless it is longer than half the terminal."""
     return [min(column.word_width, (width - GAP) // 2) for column in columns]
 
 
-def _room(columns: Sequence[_Column], width: int) -> int:
-    """Return how much of the width is left beside columns of the least widths."""
-    return width - sum(_least_widths(columns, width)) - GAP * (len(columns) - 1)
+def _compute_spare_width(columns: Sequence[_Column], width: int) -> int:
+    """Return how much of `width` is left if all columns have their minimum widths; negative if they do not fit."""
+    return width - sum(_compute_min_widths(columns, width)) - GAP * (len(columns) - 1)
 
 
-def _build(columns: Sequence[_Column], width: int) -> Table:
-    widths = _least_widths(columns, width)
-    room = _room(columns, width)
+def _build_table(columns: Sequence[_Column], width: int) -> Table:
+    """Build a table of at most `width` characters."""
+    widths = _compute_min_widths(columns, width)
+    spare = _compute_spare_width(columns, width)
     # What is left goes to the cells of numbers, then to those of text, then to titles.
     order = sorted(range(len(columns)), key=lambda index: columns[index].is_text)
     wanted = [(index, columns[index].cell_width) for index in order]
     wanted += [(index, len(columns[index].title)) for index in order]
-    for index, full in wanted:
-        more = max(0, min(room, full - widths[index]))
-        widths[index] += more
-        room -= more
+    for index, wanted_width in wanted:
+        extra = max(0, min(spare, wanted_width - widths[index]))
+        widths[index] += extra
+        spare -= extra
     has_titles = any(column.title for column in columns)
     table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold", show_header=has_titles)
     for column, column_width in zip(columns, widths, strict=True):

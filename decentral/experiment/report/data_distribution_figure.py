@@ -1,7 +1,8 @@
-"""The figure of each node's classes: bubbles for few nodes and classes, a heat map of shares for many."""
+"""The figure of `decentral data`: which classes each node has, as bubbles if they are few and else as a heat map."""
 
 import io
 import textwrap
+from math import ceil
 
 import matplotlib
 import numpy as np
@@ -14,7 +15,8 @@ from decentral.experiment.scoring.data_distribution import DataDistribution, com
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS
 from decentral.topology.stochastic_matrices import Floats
 
-BUBBLES = (40, 30)  # largest numbers of nodes and of classes that are drawn as bubbles
+MAX_BUBBLE_NODES = 40  # with more nodes or more classes than these, a heat map is drawn
+MAX_BUBBLE_CLASSES = 30
 MERGE_SHARE = 0.8  # share of all targets that the most frequent classes must have for the others to be drawn as one
 CELL = 0.24  # size of a bubble's cell in inches
 TITLE_CHARACTERS = 13  # characters of the title per inch of the figure's width
@@ -22,7 +24,7 @@ TITLE_CHARACTERS = 13  # characters of the title per inch of the figure's width
 
 @matplotlib.rc_context(RC_PARAMS)
 def draw_data_distribution(distribution: DataDistribution, kind: str) -> bytes:
-    """Draw the samples of each node above and their classes below, and return the picture file's content.
+    """Draw each node's number of samples above, and its classes below; return the content of the picture file.
 
     Args:
         kind: svg or png.
@@ -34,14 +36,16 @@ def draw_data_distribution(distribution: DataDistribution, kind: str) -> bytes:
     figure = Figure(figsize=(width, 1.5 + 0.18 * len(lines) + height), layout="constrained")
     if names:
         above, below = figure.subplots(2, 1, sharex=True, height_ratios=[0.8, height])
-        draw = _draw_bubbles if len(distribution.nodes) <= BUBBLES[0] and len(names) <= BUBBLES[1] else _draw_map
-        draw(below, counts)
+        if len(distribution.nodes) <= MAX_BUBBLE_NODES and len(names) <= MAX_BUBBLE_CLASSES:
+            _draw_bubbles(below, counts)
+        else:
+            _draw_map(below, counts)
         _name_classes(below, names)
     else:
         above = below = figure.subplots()
     _draw_sizes(above, distribution)
     below.set_xlabel("node", color=INK)
-    below.set_xticks(range(0, len(distribution.nodes), -(-len(distribution.nodes) // 20)))
+    below.set_xticks(range(0, len(distribution.nodes), ceil(len(distribution.nodes) / 20)))
     below.set_xlim(-0.6, len(distribution.nodes) - 0.4)
     figure.suptitle("\n".join(lines), x=0.02, ha="left", fontsize=9, color=INK)
     drawing = io.BytesIO()
@@ -61,18 +65,19 @@ def build_title(distribution: DataDistribution) -> str:
 
 
 def select_classes(distribution: DataDistribution) -> tuple[Floats, list[str]]:
-    """Return the targets by node and class, `(nodes, drawn)`, and the classes' names.
+    """Return the counts of targets to draw, `(nodes, classes)`, and the names of those classes.
 
-    If a few of many classes have most targets, as with letters, the others are merged into one.
+    If a few of many classes have most of the targets, as with letters, the rare classes are merged into one.
     """
     names = [to_printable(name) for name in distribution.classes or ()]
     counts = np.array([node.counts or [] for node in distribution.nodes], dtype=np.float64)
-    first = np.argsort(-counts.sum(axis=0), kind="stable")[: BUBBLES[1] - 1]
-    if len(names) <= BUBBLES[1] or counts[:, first].sum() < MERGE_SHARE * counts.sum():
+    frequent = np.argsort(-counts.sum(axis=0), kind="stable")[: MAX_BUBBLE_CLASSES - 1]
+    if len(names) <= MAX_BUBBLE_CLASSES or counts[:, frequent].sum() < MERGE_SHARE * counts.sum():
         return counts, names
-    rest = counts.sum(axis=1) - counts[:, first].sum(axis=1)
-    ordered = np.column_stack([rest, counts[:, first[::-1]]])
-    return ordered, [f"{len(names) - len(first)} others", *(names[index] for index in first[::-1])]
+    rare_counts = counts.sum(axis=1) - counts[:, frequent].sum(axis=1)
+    ascending = frequent[::-1]  # so that the most frequent class is drawn at the top
+    merged_counts = np.column_stack([rare_counts, counts[:, ascending]])
+    return merged_counts, [f"{len(names) - len(frequent)} others", *(names[index] for index in ascending)]
 
 
 def _draw_sizes(axes: Axes, distribution: DataDistribution) -> None:
@@ -80,7 +85,7 @@ def _draw_sizes(axes: Axes, distribution: DataDistribution) -> None:
     axes.bar(range(len(sizes)), sizes, width=0.72, color=ACCENT, alpha=0.85)
     axes.set_ylabel("samples", color=INK)
     axes.yaxis.set_major_locator(MaxNLocator(3, integer=True))
-    _plain(axes)
+    _style_frame(axes)
 
 
 def _draw_bubbles(axes: Axes, counts: Floats) -> None:
@@ -91,7 +96,7 @@ def _draw_bubbles(axes: Axes, counts: Floats) -> None:
     axes.set_ylim(-0.7, counts.shape[1] - 0.3)
     axes.grid(color=INK, alpha=0.1, linewidth=0.5)
     axes.set_axisbelow(True)
-    _plain(axes)
+    _style_frame(axes)
 
 
 def _draw_map(axes: Axes, counts: Floats) -> None:
@@ -101,18 +106,18 @@ def _draw_map(axes: Axes, counts: Floats) -> None:
     bar = axes.figure.colorbar(image, ax=axes, pad=0.02, shrink=0.9)
     bar.set_label("share of the node's targets", color=INK)
     bar.outline.set_visible(False)
-    _plain(axes)
+    _style_frame(axes)
 
 
 def _name_classes(axes: Axes, names: list[str]) -> None:
     axes.set_ylabel("class", color=INK)
-    if len(names) <= BUBBLES[1]:
+    if len(names) <= MAX_BUBBLE_CLASSES:
         axes.set_yticks(range(len(names)), names)
     else:
         axes.yaxis.set_major_locator(MaxNLocator(8, integer=True))
 
 
-def _plain(axes: Axes) -> None:
+def _style_frame(axes: Axes) -> None:
     for side, spine in axes.spines.items():
         spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
     axes.tick_params(color=INK, labelcolor=INK, width=0.6)

@@ -7,7 +7,8 @@ tones, so that figures suit light and dark pages.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import Any
+from math import ceil
+from typing import Any, NamedTuple
 
 import matplotlib
 import networkx as nx
@@ -33,9 +34,11 @@ from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, 
 from decentral.topology.stochastic_matrices import Floats
 
 COLORS = ("#3b82d6", "#d9730d", "#2e9e5b", "#9b5de5", "#d6456b", "#1a9ba8", "#a67c00", "#c04fc0")
-"""Of methods, and of a plan's streams."""
+"""Colors of methods, and of the streams of a planned topology."""
 DRAWN_EDGES = 3000
+"""Maximum number of edges in the drawing of a graph; of more, an evenly spaced selection is drawn."""
 DRAWN_NODES = 2000
+"""Maximum number of nodes of a graph that is drawn at all."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,7 @@ class Series:
     marker: str
     dashed: bool
     values: Mapping[str, Floats]
-    """For each quantity of `TITLES` (seeds, evaluations), aligned by round or index; NaN after the end of a run."""
+    """An array `(seeds, evaluations)` for each quantity of `TITLES`, with NaN after the end of a run."""
     failed: tuple[bool, ...]  # for each seed, whether the run ended early
     metric: MetricDescription | None = None  # the user's own score, if there is one
 
@@ -69,8 +72,9 @@ TITLES = {
     "disagreement": "disagreement",
     "accuracy_range": "accuracy range over nodes",
 }
-LOG_HEIGHT = {"error", "test_loss", "consensus_distance", "heterogeneity", "gradient_diversity"}
-PERCENT = {"accuracy", "error", "disagreement", "accuracy_range"}
+"""The quantities that can be drawn, with their axis titles."""
+LOG_SCALE_QUANTITIES = {"error", "test_loss", "consensus_distance", "heterogeneity", "gradient_diversity"}
+PERCENT_QUANTITIES = {"accuracy", "error", "disagreement", "accuracy_range"}
 
 
 def format_title(quantity: str, metric: MetricDescription | None = None, unit: str = "bytes") -> str:
@@ -98,60 +102,63 @@ def draw_curves(
         target: height of a horizontal line.
         small: True for one of several small figures, which have a title each and share another figure's legend.
     """
-    columns = 2 if all(len(one.name) <= 26 for one in series) else 1
-    size = (2.9, 2.0) if small else (4.7, 2.8 - 0.165 * (-len(series) // columns))
+    legend_columns = 2 if all(len(method.name) <= 26 for method in series) else 1
+    legend_rows = ceil(len(series) / legend_columns)
+    size = (2.9, 2.0) if small else (4.7, 2.8 + 0.165 * legend_rows)
     figure = Picture(figsize=size, layout="constrained")
     axes = figure.add_subplot(
-        xscale="log" if _needs_log_scale(series, x) else "linear", yscale="log" if y in LOG_HEIGHT else "linear"
+        xscale="log" if _needs_log_scale(series, x) else "linear",
+        yscale="log" if y in LOG_SCALE_QUANTITIES else "linear",
     )
-    drawn = [_draw(axes, one, x, y) for one in series]
-    _limit(axes, series, x, y, target)
-    for one in series:
-        _cross_failures(axes, one, x, y)
+    lines = [_draw_series(axes, method, x, y) for method in series]
+    _fit_axes(axes, series, x, y, target)
+    for method in series:
+        _mark_failures(axes, method, x, y)
     style_axes(axes)
     if target is not None:
         _draw_target(axes, y, target)
-    metric = next((one.metric for one in series), None)
+    metric = next((method.metric for method in series), None)
     _name_axis(axes.xaxis, x, metric)
     _name_axis(axes.yaxis, y, metric)
-    names = [one.name if len(one.name) < 46 else f"{one.name[:44]}…" for one in series]
+    names = [method.name if len(method.name) < 46 else f"{method.name[:44]}…" for method in series]
     if small:
-        axes.set_ylabel("log scale" if y in LOG_HEIGHT else "")
+        axes.set_ylabel("log scale" if y in LOG_SCALE_QUANTITIES else "")
     else:
-        figure.legend(drawn, names, loc="outside lower left", ncols=columns, frameon=False, labelcolor=INK)
+        figure.legend(lines, names, loc="outside lower left", ncols=legend_columns, frameon=False, labelcolor=INK)
     return figure
 
 
 @matplotlib.rc_context(RC_PARAMS)
 def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
-    """Draw a graph of at most `DRAWN_NODES`, and at most `DRAWN_EDGES` evenly chosen edges, as wide as their weights.
+    """Draw a graph of at most `DRAWN_NODES` nodes as SVG; an edge is the wider the larger its weight is.
 
-    `prefix` and `label` are those of `render_svg`.
+    Args:
+        prefix: starts every id in the figure; unique in the page.
+        label: text for screen readers.
     """
     figure = Picture(figsize=(2.7, 2.7))
     axes = figure.add_axes((0, 0, 1, 1), frameon=False, xticks=(), yticks=(), xlim=(-1.13, 1.13), ylim=(-1.13, 1.13))
     positions = _compute_positions(topology)
-    edges = topology.edges[:: -(-len(topology.edges) // DRAWN_EDGES) or 1]
+    stride = max(1, ceil(len(topology.edges) / DRAWN_EDGES))
+    edges = topology.edges[::stride]
     weights = np.array([abs(weight) for _, _, weight in edges])
-    thin = float(np.clip((60 / max(len(edges), 1)) ** 0.5, 0.2, 1))
-    widths = thin * (0.4 + 1.8 * weights / weights.max(initial=1e-12))
+    line_scale = float(np.clip((60 / max(len(edges), 1)) ** 0.5, 0.2, 1))  # the more edges, the thinner
+    widths = line_scale * (0.4 + 1.8 * weights / weights.max(initial=1e-12))
     colors: Any = INK
     if topology.plan is not None:  # each edge has the color of its first stream, and later streams lie below
-        groups = [*enumerate(topology.plan.groups)][::-1]
-        first = {pair: index for index, group in groups for pair in combinations(sorted(group.nodes), 2)}
-        edges = sorted((edge for edge in edges if edge[:2] in first), key=lambda edge: -first[edge[:2]])
-        colors = [choose_color(first[i, j]) for i, j, _ in edges]
-        widths = np.full(len(edges), 1.8 * thin)
-    axes.add_collection(
-        LineCollection(
-            [positions[[i, j]] for i, j, _ in edges], linewidths=widths, colors=colors, alpha=0.6 * thin**0.5
-        )
-    )
+        last_to_first = [*enumerate(topology.plan.groups)][::-1]
+        first_stream = {pair: index for index, group in last_to_first for pair in combinations(sorted(group.nodes), 2)}
+        edges = sorted((edge for edge in edges if edge[:2] in first_stream), key=lambda edge: -first_stream[edge[:2]])
+        colors = [choose_color(first_stream[i, j]) for i, j, _ in edges]
+        widths = np.full(len(edges), 1.8 * line_scale)
+    segments = [positions[[i, j]] for i, j, _ in edges]
+    axes.add_collection(LineCollection(segments, linewidths=widths, colors=colors, alpha=0.6 * line_scale**0.5))
     numbered = topology.nodes <= 20
     size = 150 if numbered else max(6.0, 2600 / topology.nodes)
     axes.scatter(positions[:, 0], positions[:, 1], s=size, c=ACCENT, zorder=2, linewidths=0)
-    for node, (x, y) in enumerate(positions if numbered else []):
-        axes.text(x, y, str(node), ha="center", va="center_baseline", size=8, color="white", weight="bold")
+    if numbered:
+        for node, (x, y) in enumerate(positions):
+            axes.text(x, y, str(node), ha="center", va="center_baseline", size=8, color="white", weight="bold")
     return render_svg(figure, prefix, label)
 
 
@@ -160,32 +167,51 @@ def choose_color(index: int) -> str:
     return COLORS[index % len(COLORS)]
 
 
-def _draw(axes: Axes, series: Series, x: str, y: str) -> Line2D:
-    at, low, middle, high = _band(series, x, y, least=0 if axes.get_xscale() == "log" else -1)
-    axes.fill_between(at, low, high, color=series.color, alpha=0.16, linewidth=0)
+def _draw_series(axes: Axes, series: Series, x: str, y: str) -> Line2D:
+    """Draw one method's median as a line within the band of its seeds, and return the line."""
+    band = _compute_band(series, x, y, x_above=0 if axes.get_xscale() == "log" else -1)
+    axes.fill_between(band.x, band.low, band.high, color=series.color, alpha=0.16, linewidth=0)
     dashes = (0, (4, 1.6)) if series.dashed else "-"
-    style: Any = {"color": series.color, "marker": series.marker, "markersize": 4, "markevery": max(1, len(at) // 8)}
-    return axes.plot(at, middle, linewidth=1.6, linestyle=dashes, **style)[0]
+    mark_every = max(1, len(band.x) // 8)
+    style: Any = {"color": series.color, "marker": series.marker, "markersize": 4, "markevery": mark_every}
+    return axes.plot(band.x, band.median, linewidth=1.6, linestyle=dashes, **style)[0]
 
 
-def _visible(values: Floats, y: str) -> npt.NDArray[np.bool_]:
-    shown: npt.NDArray[np.bool_] = np.isfinite(values) & ((values > 0) | (y not in LOG_HEIGHT))
+def _is_drawable(values: Floats, y: str) -> npt.NDArray[np.bool_]:
+    """Return which values of the quantity `y` can be drawn: the finite ones, and on a log axis only the positive."""
+    shown: npt.NDArray[np.bool_] = np.isfinite(values) & ((values > 0) | (y not in LOG_SCALE_QUANTITIES))
     return shown
 
 
-def _band(series: Series, x: str, y: str, least: float) -> tuple[Floats, Floats, Floats, Floats]:
-    """Return x above `least`, and the lowest, median and highest y, at rounds that over half of the seeds reached."""
-    shown = _visible(series.values[y], y) & (series.values[x] > least)
+class _Band(NamedTuple):
+    """The points of a curve: x, and the lowest, median and highest y over the seeds."""
+
+    x: Floats
+    low: Floats
+    median: Floats
+    high: Floats
+
+
+def _compute_band(series: Series, x: str, y: str, x_above: float) -> _Band:
+    """Return the points at which more than half of the seeds have a drawable y, and an x above `x_above`."""
+    shown = _is_drawable(series.values[y], y) & (series.values[x] > x_above)  # (seeds, evaluations)
     reached = 2 * shown.sum(axis=0) > len(shown)
-    x_values, y_values = (np.where(shown, series.values[key], np.nan)[:, reached] for key in (x, y))
+    x_values = np.where(shown, series.values[x], np.nan)[:, reached]
+    y_values = np.where(shown, series.values[y], np.nan)[:, reached]
     # In the median a failed run counts as the worst; otherwise the curve would continue with the other runs alone.
-    ended = np.isnan(series.values["round"][:, reached]) & np.array(series.failed, dtype=bool)[:, None]
-    middle = np.nanmedian(np.where(ended, -np.inf if _is_higher_better(series, y) else np.inf, y_values), axis=0)
-    return np.nanmedian(x_values, axis=0), np.nanmin(y_values, axis=0), middle, np.nanmax(y_values, axis=0)
+    has_failed = np.isnan(series.values["round"][:, reached]) & np.array(series.failed, dtype=bool)[:, None]
+    worst = -np.inf if _is_higher_better(series, y) else np.inf
+    return _Band(
+        x=np.nanmedian(x_values, axis=0),
+        low=np.nanmin(y_values, axis=0),
+        median=np.nanmedian(np.where(has_failed, worst, y_values), axis=0),
+        high=np.nanmax(y_values, axis=0),
+    )
 
 
-def _cross_failures(axes: Axes, series: Series, x: str, y: str) -> None:
-    shown = _visible(series.values[y], y)
+def _mark_failures(axes: Axes, series: Series, x: str, y: str) -> None:
+    """Draw a cross at the last point of each failed run, moved into the visible range."""
+    shown = _is_drawable(series.values[y], y)
     for seed, failed in enumerate(series.failed):
         if failed and shown[seed].any():
             last = np.flatnonzero(shown[seed])[-1]
@@ -194,27 +220,33 @@ def _cross_failures(axes: Axes, series: Series, x: str, y: str) -> None:
 
 
 def _needs_log_scale(series: Sequence[Series], x: str) -> bool:
-    costs = [cost for one in series if (cost := np.nan_to_num(one.values[x]).max(initial=0)) > 0]
+    """Whether the x axis is a cost whose total differs by more than a factor of 5 between methods."""
+    totals = [np.nan_to_num(method.values[x]).max(initial=0) for method in series]
+    costs = [total for total in totals if total > 0]
     return x != "round" and bool(costs) and max(costs) > 5 * min(costs)
 
 
-def _limit(axes: Axes, series: Sequence[Series], x: str, y: str, target: float | None) -> None:
-    pairs = [(run, failed) for one in series for run, failed in zip(one.values[y], one.failed, strict=True)]
-    shown = [(run[_visible(run, y)], failed) for run, failed in pairs if _visible(run, y).any()]
+def _fit_axes(axes: Axes, series: Sequence[Series], x: str, y: str, target: float | None) -> None:
+    """Set the limits of the axes to show the target and the runs that finished, or all runs if none did."""
+    runs = [(run, failed) for method in series for run, failed in zip(method.values[y], method.failed, strict=True)]
+    shown = [(run[_is_drawable(run, y)], failed) for run, failed in runs if _is_drawable(run, y).any()]
     fitted = [run for run, failed in shown if not failed] or [run for run, _ in shown]
     if not fitted:
         return
     heights = np.concatenate([*fitted, [] if target is None else [target]])
     # Accuracies of the first rounds are of little interest: the axis starts a little below the final ones.
-    floor = min([run[-1] for run in fitted] + [target or 1.0]) - 0.2 if y == "accuracy" else -np.inf
+    floor = -np.inf
+    if y == "accuracy":
+        final_accuracies = [run[-1] for run in fitted]
+        floor = min(*final_accuracies, target or 1.0) - 0.2
     scale = axes.yaxis.get_transform()
     low, high = scale.transform(np.array([max(heights.min(), floor), heights.max()]))
     margin = 0.05 * (high - low) or 0.05 * abs(high) or 0.1
     bottom, top = scale.inverted().transform(np.array([low - margin, high + margin]))
     axes.set_ylim(bottom, top)
     if axes.get_xscale() == "log":
-        within = [one.values[x][(one.values[y] >= bottom) & (one.values[x] > 0)] for one in series]
-        axes.set_xlim(left=0.8 * min(values.min() for values in within if values.size))
+        visible_x = [method.values[x][(method.values[y] >= bottom) & (method.values[x] > 0)] for method in series]
+        axes.set_xlim(left=0.8 * min(values.min() for values in visible_x if values.size))
 
 
 def style_axes(axes: Axes) -> None:
@@ -233,21 +265,23 @@ def _draw_target(axes: Axes, y: str, target: float) -> None:
 
 
 def _name_axis(axis: Axis, quantity: str, metric: MetricDescription | None) -> None:
+    """Give an axis the title, ticks and number format of a quantity."""
     low, high = sorted(axis.get_view_interval())
     scale, unit = byte_unit(high) if quantity == "bytes_per_node" else (1.0, "")
     title = format_title(quantity, metric, unit)
     if axis.get_scale() == "log":
         title += ", log scale"
-        # A short range of a log axis may contain only one of its usual ticks.
-        few_ticks = MaxNLocator(4, steps=[1, 2, 2.5, 5, 10])
-        axis.set_major_locator(
-            few_ticks if high < 4 * low else LogLocator(subs=(1, 2, 5) if high < 500 * low else (1,))
-        )
+        if high < 4 * low:  # so short a range of a log axis may contain only one of its usual ticks
+            axis.set_major_locator(MaxNLocator(4, steps=[1, 2, 2.5, 5, 10]))
+        else:
+            axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 500 * low else (1,)))
     else:
         axis.set_major_locator(MaxNLocator(6, steps=[1, 2, 2.5, 5, 10], integer=quantity == "round"))
     axis.set_label_text(title, color=INK)
     axis.set_minor_formatter(NullFormatter())
-    axis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value / scale, percent=quantity in PERCENT)))
+    axis.set_major_formatter(
+        FuncFormatter(lambda value, _: format_tick(value / scale, percent=quantity in PERCENT_QUANTITIES))
+    )
 
 
 def _compute_positions(topology: TopologySummary) -> Floats:
@@ -255,7 +289,7 @@ def _compute_positions(topology: TopologySummary) -> Floats:
     graph = nx.Graph()
     graph.add_nodes_from(range(topology.nodes))
     graph.add_edges_from((i, j) for i, j, _ in topology.edges)
-    hubs = [node for node, degree in graph.degree if degree == topology.nodes - 1 > 2]
+    hubs = [node for node, degree in graph.degree if degree == topology.nodes - 1 and degree > 2]
     if topology.plan is not None:  # the members of the fastest groups side by side
         layout = nx.circular_layout([*dict.fromkeys(node for group in topology.plan.groups for node in group.nodes)])
     elif all(graph.has_edge((i + 1) % topology.nodes, (j + 1) % topology.nodes) for i, j in graph.edges):
@@ -266,6 +300,6 @@ def _compute_positions(topology: TopologySummary) -> Floats:
         layout = nx.kamada_kawai_layout(graph)
     else:
         layout = nx.spring_layout(graph, seed=0, iterations=max(20, 30_000 // topology.nodes))
-    found = np.array([layout[node][::-1] for node in range(topology.nodes)], dtype=np.float64)
-    found -= (found.max(axis=0) + found.min(axis=0)) / 2
-    return np.divide(found, max(float(np.abs(found).max()), 1e-9))
+    positions = np.array([layout[node][::-1] for node in range(topology.nodes)], dtype=np.float64)
+    positions -= (positions.max(axis=0) + positions.min(axis=0)) / 2
+    return np.divide(positions, max(float(np.abs(positions).max()), 1e-9))

@@ -1,18 +1,21 @@
-"""The table of several comparisons: one row per method, one column per comparison, final scores in the cells."""
+"""The table that `decentral report` makes of several comparisons: a row per method, and a column per comparison.
+
+The cells have the final scores.
+"""
 
 import os
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
+from decentral.experiment.report.columns import Column, select_scores
 from decentral.experiment.report.page import write_page
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
 from decentral.experiment.report.quantities import format_name
-from decentral.experiment.report.tables import Cell, Column, Row
+from decentral.experiment.report.tables import Cell, Row
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
@@ -25,6 +28,14 @@ class ScoreEntry:
 
     cell: Cell
     notes: list[str]
+
+
+class JointRow(NamedTuple):
+    """One method in the table, with an entry for each comparison; None where the method was not run."""
+
+    name: str
+    baseline: bool
+    entries: list[ScoreEntry | None]
 
 
 @dataclass(frozen=True)
@@ -42,39 +53,44 @@ class JointComparison:
     @property
     def _scores(self) -> list[Column]:
         """The scores that all comparisons have."""
-        first, *others = (tables.select_scores(one) for one in self.comparisons.values())
+        first, *others = (select_scores(comparison) for comparison in self.comparisons.values())
         return [column for column in first if all(column in other for other in others)]
 
-    def build_rows(self) -> list[tuple[str, bool, list[ScoreEntry | None]]]:
-        """Return for each method its name, whether it is a baseline, and an entry per comparison; None if not run."""
+    def build_rows(self) -> list[JointRow]:
+        """Return a row for each method of any of the comparisons, with the baselines last."""
         columns = []
-        baselines = {}
+        is_baseline = {}
         for comparison in self.comparisons.values():
             pairs = zip(tables.list_methods(comparison), tables.build_rows(comparison), strict=True)
-            shown = [tables.select_scores(comparison).index(column) for column in self._scores]
-            entries = {method.name: _entry(method, row, self._scores, shown) for method, row in pairs}
-            methods = _by_name(comparison, self._graphs_matter)
+            shown = [select_scores(comparison).index(column) for column in self._scores]
+            entries = {method.name: _build_entry(method, row, self._scores, shown) for method, row in pairs}
+            methods = _index_by_name(comparison, self._graphs_matter)
             columns.append({name: entries[method.name] for name, method in methods.items()})
-            baselines.update({name: method.baseline for name, method in methods.items()})
-        names = sorted(baselines, key=lambda name: baselines[name])
-        return [(format_name(name), baselines[name], [column.get(name) for column in columns]) for name in names]
+            is_baseline.update({name: method.baseline for name, method in methods.items()})
+        names = sorted(is_baseline, key=lambda name: is_baseline[name])
+        return [
+            JointRow(format_name(name), is_baseline[name], [column.get(name) for column in columns]) for name in names
+        ]
 
     def to_document(self) -> list[dict[str, Any]]:
         """Return the table as numbers: for each method and comparison the scores with their ranges, and the rate."""
-        found: dict[str, dict[str, Any]] = {}
+        rows: dict[str, dict[str, Any]] = {}
         for title, comparison in self.comparisons.items():
-            for name, method in _by_name(comparison, self._graphs_matter).items():
+            for name, method in _index_by_name(comparison, self._graphs_matter).items():
                 numbers = {column.key: method.spread[column.key].model_dump() for column in self._scores}
-                lr = method.tuning and method.tuning.lr
+                lr = method.tuning.lr if method.tuning else None
                 privacy = {"privacy": method.privacy.model_dump()} if method.privacy else {}
-                found.setdefault(name, {"method": name})[title] = numbers | {"lr": lr} | privacy
-        return list(found.values())
+                rows.setdefault(name, {"method": name})[title] = numbers | {"lr": lr} | privacy
+        return list(rows.values())
 
     @property
     def _graphs_matter(self) -> bool:
         """Whether methods of one comparison would share a name without their graphs."""
-        counts = [Counter(_without_graph(m) for m in one.methods) for one in self.comparisons.values()]
-        return any(count > 1 for each in counts for count in each.values())
+        for comparison in self.comparisons.values():
+            names = [_name_without_graph(method) for method in comparison.methods]
+            if len(set(names)) < len(names):
+                return True
+        return False
 
 
 def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
@@ -87,17 +103,18 @@ def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
     common = Path(os.path.commonpath(resolved))
     if common in resolved or len(set(resolved)) < len(resolved):
         raise ConfigError("a run folder is given twice, or lies in another; give each comparison's own folder once")
-    found = {str(folder.relative_to(common)): read_comparison(folder / COMPARISON_FILE) for folder in resolved}
-    if scripts := [title for title, one in found.items() if one.script]:
+    comparisons = {str(folder.relative_to(common)): read_comparison(folder / COMPARISON_FILE) for folder in resolved}
+    if scripts := [title for title, comparison in comparisons.items() if comparison.script]:
         raise ConfigError(f"{scripts[0]} compares a script, which has no final scores for one table; report it alone")
-    if len(scores := {_name_score(one) for one in found.values()}) > 1:
+    scores = {_name_score(comparison) for comparison in comparisons.values()}
+    if len(scores) > 1:
         raise ConfigError(f"the scores are {' and '.join(sorted(scores))}; one table needs one kind of score")
-    return JointComparison(common, found)
+    return JointComparison(common, comparisons)
 
 
 def _name_score(comparison: Comparison) -> str:
-    own = comparison.metric if comparison.score == "metric" else None
-    return comparison.score if own is None else own.name
+    metric = comparison.metric if comparison.score == "metric" else None
+    return comparison.score if metric is None else metric.name
 
 
 def write_joint_report(joint: JointComparison) -> Path:
@@ -106,21 +123,25 @@ def write_joint_report(joint: JointComparison) -> Path:
     Raises:
         ConfigError: the page cannot be written.
     """
-    notes = {title: describe_tuning(one) for title, one in joint.comparisons.items()}
+    notes = {title: describe_tuning(comparison) for title, comparison in joint.comparisons.items()}
     rows = joint.build_rows()
     captions = build_captions(joint)
     return write_page(joint.folder, "joint.html.j2", joint=joint, rows=rows, notes=notes, captions=captions)
 
 
 def build_captions(joint: JointComparison) -> list[str]:
-    """Explain the numbers of the cells, once for all comparisons alike."""
-    captions = dict.fromkeys(tables.build_caption(one) for one in joint.comparisons.values())
-    privacy = {f"{m.name} in {title}": m.privacy for title, one in joint.comparisons.items() for m in one.methods}
+    """Return the captions of the comparisons without repeats, and the statements on their privacy."""
+    captions = dict.fromkeys(tables.build_caption(comparison) for comparison in joint.comparisons.values())
+    privacy = {
+        f"{method.name} in {title}": method.privacy
+        for title, comparison in joint.comparisons.items()
+        for method in comparison.methods
+    }
     return [*captions, *describe_statements(privacy)]
 
 
-def _entry(method: MethodResult, row: Row, scores: Sequence[Column], shown: Sequence[int]) -> ScoreEntry:
-    """Return the entry of some scores, whose cells have the indices `shown` in the row."""
+def _build_entry(method: MethodResult, row: Row, scores: Sequence[Column], shown: Sequence[int]) -> ScoreEntry:
+    """Build a method's entry from its row in one comparison; `shown` has the index of each of `scores` in that row."""
     cell, *others = (row.cells[index] for index in shown)
     named = zip(scores[1:], others, strict=True)
     words = [f"{column.title.removesuffix(' accuracy').lower()} {other.text}" for column, other in named]
@@ -128,11 +149,12 @@ def _entry(method: MethodResult, row: Row, scores: Sequence[Column], shown: Sequ
     return ScoreEntry(cell, [note for note in (*cell.spread.split("\n"), *words, row.rate) if note])
 
 
-def _by_name(comparison: Comparison, graphs_matter: bool) -> dict[str, MethodResult]:
-    return {m.name if graphs_matter else _without_graph(m): m for m in comparison.methods}
+def _index_by_name(comparison: Comparison, graphs_matter: bool) -> dict[str, MethodResult]:
+    """Return a comparison's methods by their names in the joint table, which omit the graph unless `graphs_matter`."""
+    return {method.name if graphs_matter else _name_without_graph(method): method for method in comparison.methods}
 
 
-def _without_graph(method: MethodResult) -> str:
+def _name_without_graph(method: MethodResult) -> str:
     """Return `dsgd` for a method that was named `dsgd ring` after its graph; a label of the user is kept."""
     graph = Path((method.topology or "").partition(" ")[0]).stem
     default_name = f"{method.algorithm} {graph}"

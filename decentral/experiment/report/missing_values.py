@@ -7,8 +7,17 @@ from decentral.experiment.results.comparison import PARTIAL
 from decentral.experiment.results.method_result import MethodResult
 
 NOT_REACHED = "not reached"
-TARGET_FIELDS: tuple[str, ...] = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
-TARGET_FIELDS += ("rounds_to_merged", "seconds_to_merged", "rounds_to_every_node", "seconds_to_every_node")
+TARGET_FIELDS = (
+    "rounds_to_target",
+    "bytes_to_target",
+    "seconds_to_target",
+    "samples_to_target",
+    "rounds_to_merged",
+    "seconds_to_merged",
+    "rounds_to_every_node",
+    "seconds_to_every_node",
+)
+"""Fields of `SeedResult` that are null if the target was not reached."""
 
 
 def count_missing(method: MethodResult, key: str) -> Counter[str]:
@@ -17,15 +26,18 @@ def count_missing(method: MethodResult, key: str) -> Counter[str]:
     Args:
         key: the number's field in `SeedResult`.
     """
-    if key == "samples_to_target" and key not in method.spread:  # they were not counted
+    if key == "samples_to_target" and key not in method.spread:  # this method does not count samples
         return Counter()
     reason = NOT_REACHED if key in TARGET_FIELDS else classify_failure(method)
     return Counter(reason for run in method.per_seed if getattr(run, key) is None)
 
 
 def describe_missing(method: MethodResult, key: str) -> str:
-    """Describe a missing median, such as `not reached by 2 of 3 seeds`; `key` is that of `count_missing`."""
-    ((reason, count),) = count_missing(method, key).most_common(1) or [(NONE, 0)]
+    """Say why the median of the field `key` is missing, such as `not reached by 2 of 3 seeds`."""
+    missing = count_missing(method, key)
+    if not missing:
+        return NONE
+    reason, count = missing.most_common(1)[0]
     seeds = len(method.per_seed)
     return f"{reason} by {count} of {seeds} {method.run_kind}s" if reason == NOT_REACHED and seeds > 1 else reason
 

@@ -1,4 +1,7 @@
-"""The report of a comparison: one self-contained HTML file, built from its run folder."""
+"""Writes the report of a comparison: one self-contained HTML file, built from its run folder.
+
+`write_report` collects the tables, figures and sentences that the template `report.html.j2` lays out.
+"""
 
 from functools import cache
 from importlib import resources
@@ -11,6 +14,7 @@ from markupsafe import Markup
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
+from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.figures import (
     DRAWN_EDGES,
     DRAWN_NODES,
@@ -36,7 +40,7 @@ from decentral.runtime.atomic_write import write_atomically
 from decentral.topology.auto.plan import LISTED_GROUPS
 from decentral.topology.drawing.picture import render_svg
 
-BETWEEN = (
+NODE_DIFFERENCES = (
     "heterogeneity",
     "gradient_diversity",
     "disagreement",
@@ -44,6 +48,7 @@ BETWEEN = (
     "hessian_trace",
     "consensus_sharpness",
 )
+"""Quantities of the section "Between nodes", which show how the nodes' data and models differ."""
 
 
 def write_report(folder: Path) -> Path:
@@ -57,14 +62,14 @@ def write_report(folder: Path) -> Path:
     """
     comparison = read_comparison(folder / COMPARISON_FILE)
     series = read_series(folder, comparison)
-    of_methods = series[: len(comparison.methods)]  # without the limit
+    method_series = series[: len(comparison.methods)]  # without the limit
     return write_page(
         folder,
         "report.html.j2",
         comparison=comparison,
         summary=build_headline(comparison),
-        failed=[failed for one in series for failed in one.failed],
-        columns=tables.select_columns(comparison),
+        failed=[failed for method in series for failed in method.failed],
+        columns=select_columns(comparison),
         rows=list(zip(tables.build_rows(comparison), series, strict=True)),
         caption=tables.build_full_caption(comparison),
         sites=build_site_table(comparison),
@@ -72,9 +77,9 @@ def write_report(folder: Path) -> Path:
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
         curves=[] if comparison.script else _curves(comparison, series),
-        strips=_strips(comparison) if comparison.script else [],
-        between=_between(of_methods),
-        pace=build_throughput_section(comparison, of_methods),
+        strips=_place_repetitions(comparison) if comparison.script else [],
+        between=_between(method_series),
+        pace=build_throughput_section(comparison, method_series),
         repulsions=compute_repulsions(comparison, series),
         graphs=_graphs(comparison),
         target=describe_target(comparison),
@@ -85,7 +90,7 @@ def write_report(folder: Path) -> Path:
 
 
 def write_page(folder: Path, template: str, **values: Any) -> Path:
-    """Render a template of this package with its style sheet, write it atomically as `report.html`; return its path.
+    """Render a template of this package with `values`, write it as the folder's `report.html`, and return that path.
 
     Raises:
         ConfigError: the page cannot be written.
@@ -104,78 +109,92 @@ def _compile_template(template: str) -> Template:
     """Compile a template of this package, which has the style sheet as `style`."""
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     environment.filters["printable"] = to_printable
-    source, style = (
-        resources.files("decentral.experiment.report").joinpath(name).read_text(encoding="utf-8")
-        for name in (template, "report.css")
-    )
+    package = resources.files("decentral.experiment.report")
+    source = package.joinpath(template).read_text(encoding="utf-8")
+    style = package.joinpath("report.css").read_text(encoding="utf-8")
     return environment.from_string(source, globals={"style": Markup(style)})
 
 
-def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
+def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
+    """Return the quantities (x, y) of each large figure, in the order of the page."""
     score = comparison.score
-    metric = comparison.metric
-    pairs = [("round", score), ("bytes_per_node", score), ("seconds", score), ("round", "consensus_distance")]
-    if comparison.budget_s is not None:
-        pairs.insert(0, pairs.pop(2))
+    costs = ["round", "bytes_per_node", "seconds"]
+    if comparison.budget_s is not None:  # all methods had the same time, so that curve comes first
+        costs = ["seconds", "round", "bytes_per_node"]
+    if comparison.clock == "none":
+        costs.remove("seconds")
+    pairs: list[tuple[str, str]] = [(cost, score) for cost in costs]
+    if any(method.has_averaged_model for method in comparison.methods):
+        pairs.append(("round", "consensus_distance"))
     if len({method.steps_per_round for method in comparison.methods if method.steps_per_round}) > 1:
         # Rounds of different methods have different numbers of steps: compare by steps, and by errors on a log axis.
         pairs += [("steps", "error"), ("bytes_per_node", "error")] if score == "accuracy" else [("steps", score)]
-    if metric is not None:
-        pairs.append(
-            ("round", ("accuracy" if comparison.has_accuracy else "test_loss") if score == "metric" else "metric")
-        )
-    found = []
-    for x, y in pairs:
-        if x == "seconds" and comparison.clock == "none":
-            continue
-        if y == "consensus_distance" and not any(method.has_averaged_model for method in comparison.methods):
-            continue
-        name = format_title(y, metric)
+    if comparison.metric is not None:  # of the user's score and the built-in one, add that which is not the main score
+        built_in = "accuracy" if comparison.has_accuracy else "test_loss"
+        pairs.append(("round", built_in if score == "metric" else "metric"))
+    return pairs
+
+
+def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
+    """Draw the large figures of the section "Curves"; return the title and the SVG of each."""
+    figures = []
+    for x, y in _choose_curves(comparison):
+        name = format_title(y, comparison.metric)
         title = f"{name if y == 'metric' else name.capitalize()} against {format_title(x)}"
-        label = f"{title}; one line per method: {', '.join(one.name for one in series)}"
-        target = comparison.target if y == score else None
+        label = f"{title}; one line per method: {', '.join(method.name for method in series)}"
+        target = comparison.target if y == comparison.score else None
         drawing = render_svg(draw_curves(series, x, y, target=target), f"{y}-{x}", label)
-        found.append({"title": title, "svg": Markup(drawing)})
-    return found
+        figures.append({"title": title, "svg": Markup(drawing)})
+    return figures
 
 
-def _strips(comparison: Comparison) -> list[dict[str, Any]]:
-    """Return for each variant of a script the place of each run on an axis from 0 to 100, with its label."""
+def _place_repetitions(comparison: Comparison) -> list[dict[str, Any]]:
+    """Return a strip of dots for each variant of a script; a dot is a run's position from 0 to 100, and its label."""
     times = {
-        method.name: [seconds for run in method.per_seed if (seconds := read_time(run))]
+        method.name: [seconds for seconds in map(read_time, method.per_seed) if seconds]
         for method in tables.sort_methods(comparison)
     }
-    most = max((seconds for own in times.values() for seconds in own), default=0.0)
+    longest = max((seconds for run_times in times.values() for seconds in run_times), default=0.0)
     return [
-        {"name": name, "dots": [(100 * seconds / most, format_value(in_seconds, seconds)) for seconds in own]}
-        for name, own in times.items()
-        if own
+        {"name": name, "dots": [(100 * seconds / longest, format_value(in_seconds, seconds)) for seconds in run_times]}
+        for name, run_times in times.items()
+        if run_times
     ]
 
 
 def _between(series: list[Series]) -> list[dict[str, str]]:
     """Draw the recorded differences between nodes as small figures, which share the curves' legend."""
-    found = []
-    for key in BETWEEN:
+    figures = []
+    for key in NODE_DIFFERENCES:
         # Omit a quantity that is zero in every run, as with all-reduce alone.
-        if any((np.nan_to_num(one.values[key]) > 0).any() for one in series):
+        if any((np.nan_to_num(method.values[key]) > 0).any() for method in series):
             label = f"{TITLES[key].capitalize()} against rounds; one line per method, with the colors of the table"
             drawing = render_svg(draw_curves(series, "round", key, small=True), f"{key}-rounds", label)
-            found.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
-    return found
+            figures.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
+    return figures
 
 
 def _graphs(comparison: Comparison) -> list[dict[str, Any]]:
-    found = []
+    """Draw each topology of the comparison, and return it with the texts of its card on the page."""
+    cards = []
     for position, (name, graph) in enumerate(comparison.topologies.items()):
         label = f"Graph {to_printable(name)}: {graph.nodes} nodes, {len(graph.edges)} edges"
         drawable = graph.nodes <= DRAWN_NODES
         drawing = topology_svg(graph, prefix=f"graph-{position}", label=label) if drawable else ""
-        users = [format_name(m.name) for m in comparison.methods if m.topology == name]
+        users = [format_name(method.name) for method in comparison.methods if method.topology == name]
         thinned = drawable and len(graph.edges) > DRAWN_EDGES
         heading, *lines = graph.plan.describe() if graph.plan else [""]
         is_listed = graph.plan is not None and len(graph.plan.groups) <= LISTED_GROUPS
         streams = [(choose_color(index) if is_listed else "", line) for index, line in enumerate(lines)]
-        texts = {"name": to_printable(name), "users": users, "plan": to_printable(heading), "streams": streams}
-        found.append({"of": graph, "svg": Markup(drawing), "thinned": thinned, **texts})
-    return found
+        cards.append(
+            {
+                "of": graph,
+                "name": to_printable(name),
+                "svg": Markup(drawing),
+                "thinned": thinned,
+                "users": users,
+                "plan": to_printable(heading),
+                "streams": streams,
+            }
+        )
+    return cards

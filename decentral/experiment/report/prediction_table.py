@@ -1,6 +1,7 @@
 """The table of predicted beside measured values of a comparison, one row per method."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from decentral.experiment.report.missing_values import describe_missing
 from decentral.experiment.report.quantities import (
@@ -13,7 +14,6 @@ from decentral.experiment.report.quantities import (
 )
 from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.method_result import MethodResult
 
 CAPTION = (
     "Predicted in virtual time from the experiment's clock section alone, with DDP as all-reduce. Steps/s are those of "
@@ -35,6 +35,16 @@ class PredictedValue:
         return self.predicted / self.measured - 1 if self.predicted is not None and self.measured else None
 
 
+class MethodPrediction(NamedTuple):
+    """The predicted and measured values of one method."""
+
+    name: str
+    throughput: PredictedValue
+    """Steps per second of the median node."""
+    duration: PredictedValue
+    """Seconds to the target, or of the whole run if there is no target."""
+
+
 @dataclass(frozen=True)
 class PredictionTable:
     """Caption, column titles, and one row per method: its name and a cell for each title."""
@@ -44,24 +54,20 @@ class PredictionTable:
     rows: list[tuple[str, list[str]]]
 
 
-def compare_predictions(comparison: Comparison) -> list[tuple[str, PredictedValue, PredictedValue]]:
-    """Return for each method its name, the median node's steps per second, and the seconds to the target or in all."""
+def compare_predictions(comparison: Comparison) -> list[MethodPrediction]:
+    """Pair the predicted with the measured values of each method that has both, in the order of the results table."""
     key = "seconds" if comparison.target is None else "seconds_to_target"
-
-    def seconds(predicted: MethodResult, method: MethodResult) -> PredictedValue:
-        missing_texts = describe_missing(predicted, key), describe_missing(method, key)
-        return PredictedValue(getattr(predicted, key), getattr(method, key), missing_texts)
-
-    known = {method.name: method for method in comparison.predicted or ()}
-    return [
-        (
-            format_name(method.name),
-            PredictedValue(predicted.steps_per_second, method.steps_per_second),
-            seconds(predicted, method),
-        )
-        for method in sort_methods(comparison)
-        if (predicted := known.get(method.name)) is not None
-    ]
+    predictions = {method.name: method for method in comparison.predicted or ()}
+    pairs = []
+    for measured in sort_methods(comparison):
+        predicted = predictions.get(measured.name)
+        if predicted is None:
+            continue
+        throughput = PredictedValue(predicted.steps_per_second, measured.steps_per_second)
+        missing_texts = describe_missing(predicted, key), describe_missing(measured, key)
+        duration = PredictedValue(getattr(predicted, key), getattr(measured, key), missing_texts)
+        pairs.append(MethodPrediction(format_name(measured.name), throughput, duration))
+    return pairs
 
 
 def build_prediction_table(comparison: Comparison) -> PredictionTable | None:
@@ -72,13 +78,14 @@ def build_prediction_table(comparison: Comparison) -> PredictionTable | None:
     kinds = ["predicted", "measured", "error"]
     titles = [f"Steps/s, {kind}" for kind in kinds] + [f"{seconds.capitalize()}, {kind}" for kind in kinds]
     rows = [
-        (name, [*_cells(throughput, in_rate), *_cells(duration, in_seconds)])
+        (name, [*_format_cells(throughput, in_rate), *_format_cells(duration, in_seconds)])
         for name, throughput, duration in compare_predictions(comparison)
     ]
     return PredictionTable(CAPTION, titles, rows)
 
 
-def _cells(value: PredictedValue, quantity: QuantityFormat) -> list[str]:
+def _format_cells(value: PredictedValue, quantity: QuantityFormat) -> list[str]:
+    """Return the three cells of a value: predicted, measured, and the error."""
     error = NONE if value.error is None else f"{100 * value.error:+.0f}%"
     numbers = zip((value.predicted, value.measured), value.missing_texts, strict=True)
     return [*(format_value(quantity, number, missing) for number, missing in numbers), error]

@@ -1,4 +1,4 @@
-"""Epsilon and delta in words, with what they mean, or why they are not claimed."""
+"""Sentences on differential privacy: each method's epsilon and delta, what they mean, or why they are not claimed."""
 
 from collections.abc import Mapping
 
@@ -47,7 +47,7 @@ def summarize_privacy(privacy: Privacy | None) -> str:
 
 
 def describe_run(method: MethodResult) -> list[str]:
-    """Return the sentences on a single run, with its final score."""
+    """Return the sentences on the privacy of a single run, which also give its final score."""
     score = f"accuracy {format_value(in_percent, method.final_accuracy)}"
     if method.final_accuracy is None:
         score = f"test loss {format_value(in_loss, method.final_test_loss)}"
@@ -55,7 +55,11 @@ def describe_run(method: MethodResult) -> list[str]:
 
 
 def describe_statements(statements: Mapping[str, Privacy | None]) -> list[str]:
-    """Return a sentence for each private method by name, and then what their epsilons mean."""
+    """Return a sentence for each private method, followed by sentences on what the epsilons mean.
+
+    Args:
+        statements: the privacy of each method by its name; None for a method that is not private.
+    """
     private = {to_printable(name): privacy for name, privacy in statements.items() if privacy is not None}
     lines = [f"{name}: {_describe(privacy)}." for name, privacy in private.items()]
     meanings: dict[str, list[str]] = {}
@@ -69,6 +73,7 @@ def describe_statements(statements: Mapping[str, Privacy | None]) -> list[str]:
 
 
 def _describe(privacy: Privacy) -> str:
+    """Describe one method's epsilon and the parameters behind it, or the reasons why it is void."""
     if privacy.epsilon_all_seeds is None:
         return f"{summarize_privacy(privacy)}: {'; '.join(map(to_printable, privacy.voided_by))}"
     text = (

@@ -22,45 +22,47 @@ LINE_EVERY_S = 10.0
 def format_evaluation(evaluation: "Evaluation") -> str:
     """Format an evaluation as one line."""
     worst = f" (worst node {min(evaluation.accuracies):.4f})" if evaluation.accuracies else ""
-    scores = f"{_score(evaluation)}{worst}{_own_metric(evaluation)}"
+    scores = f"{_format_score(evaluation)}{worst}{_format_metric(evaluation)}"
     if sizes := [size for size in evaluation.batch_sizes or () if size is not None]:
         scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
     if evaluation.moved_units is not None:
         scores += f"  units moved {evaluation.moved_units:.1%}"
     if evaluation.has_averaged_model:
-        scores += f"  consensus distance {_number(evaluation.consensus_distance)}"
+        scores += f"  consensus distance {_format_number(evaluation.consensus_distance)}"
     else:
         scores = f"mean {scores}"
-    return f"round {evaluation.round}  loss {_number(evaluation.loss)}  {scores}  {evaluation.seconds:.1f} s"
+    return f"round {evaluation.round}  loss {_format_number(evaluation.loss)}  {scores}  {evaluation.seconds:.1f} s"
 
 
-def _score(evaluation: "Evaluation") -> str:
+def _format_score(evaluation: "Evaluation") -> str:
     if evaluation.accuracy is None:
-        return f"test loss {_number(evaluation.test_loss)}"
+        return f"test loss {_format_number(evaluation.test_loss)}"
     return f"accuracy {evaluation.accuracy:.4f}"
 
 
-def _own_metric(evaluation: "Evaluation") -> str:
-    """Format the experiment's `metric`, if it has one that `_score` does not show."""
+def _format_metric(evaluation: "Evaluation") -> str:
+    """Format the user's own score, unless there is none or `_format_score` already shows the same number."""
     is_loss = evaluation.metric == evaluation.test_loss
     if evaluation.node_metric is None or (is_loss and evaluation.accuracy is None):
         return ""
-    return f"  {'test loss' if is_loss else 'metric'} {_number(evaluation.metric)}"
+    return f"  {'test loss' if is_loss else 'metric'} {_format_number(evaluation.metric)}"
 
 
-def _number(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     return "-" if value is None else f"{value:.4g}"
 
 
 class RunProgress:
-    """Progress of runs: bars on a terminal, otherwise lines.
+    """Progress callback for runs: it draws bars on a terminal, and otherwise prints lines.
 
-    A line comes every LINE_EVERY_S seconds: the latest evaluation, or the round if there is no new one. Each run's last
-    evaluation gets a line, too.
+    A line is printed every `LINE_EVERY_S` seconds, with the latest evaluation, or with the round if there is no new
+    evaluation. The last evaluation of each run gets a line too.
 
     Args:
-        shows_rounds: False in a process that shows evaluations only, since another one shows the rounds.
-        runs: if given, one bar counts so many runs, in place of a bar for the rounds of each.
+        bars: the bars to draw; None to print lines.
+        total: number of rounds of each run.
+        shows_rounds: False in a process that shows evaluations only, because another process shows the rounds.
+        runs: if not 0, a single bar counts this many runs, in place of a bar for the rounds of each run.
     """
 
     def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True, runs: int = 0) -> None:
@@ -70,12 +72,13 @@ class RunProgress:
         self._runs = runs
         self._tasks: dict[str, Any] = {}
         self._shown_s = -inf
-        self._run, self._evaluation = "", ""  # run of the latest call, and its evaluation that has no line yet
+        self._run = ""  # name of the run of the latest call
+        self._pending_line = ""  # the line of that run's latest evaluation, until it is printed
 
     def __call__(self, name: str, at: "Evaluation | int") -> None:
         """Show an evaluation, or the number of rounds that a run has completed."""
         is_due = monotonic() - self._shown_s >= LINE_EVERY_S
-        if isinstance(at, int) and not (is_due and (self._shows_rounds or self._evaluation)):
+        if isinstance(at, int) and not (is_due and (self._shows_rounds or self._pending_line)):
             return
         if self._bars is not None:
             self._draw(self._bars, name, at)
@@ -84,7 +87,7 @@ class RunProgress:
                 self.print_evaluation()
             self._run = name
             if not isinstance(at, int):
-                self._evaluation = f"{name}: {format_evaluation(at)}"
+                self._pending_line = f"{name}: {format_evaluation(at)}"
             if not is_due:
                 return
             if not self.print_evaluation():
@@ -93,11 +96,11 @@ class RunProgress:
 
     def print_evaluation(self) -> bool:
         """Print the latest evaluation if it has no line yet; return whether there was one."""
-        found = self._evaluation
-        self._evaluation = ""
-        if found:
-            print_stderr(found)
-        return bool(found)
+        line = self._pending_line
+        self._pending_line = ""
+        if line:
+            print_stderr(line)
+        return bool(line)
 
     def _draw(self, bars: "Progress", name: str, at: "Evaluation | int") -> None:
         if self._runs:
@@ -109,14 +112,20 @@ class RunProgress:
         if isinstance(at, int):
             bars.update(self._tasks[name], completed=at)
         else:
-            state = f"{_score(at)}{_own_metric(at)}  {at.seconds:.1f} s"
+            state = f"{_format_score(at)}{_format_metric(at)}  {at.seconds:.1f} s"
             bars.update(self._tasks[name], completed=at.round, state=state)
         bars.refresh()
 
 
 @contextmanager
 def show_progress(total: int, shown: bool = True, runs: int = 0) -> Iterator[RunProgress]:
-    """Show the progress of runs of `total` rounds each on stderr; `runs` is that of `RunProgress`."""
+    """Yield a callback that shows the progress of runs on stderr.
+
+    Args:
+        total: number of rounds of each run.
+        shown: False to print evaluations only, with neither rounds nor bars.
+        runs: if not 0, a single bar counts this many runs.
+    """
     if not shown or not sys.stderr.isatty():
         progress = RunProgress(None, total, shows_rounds=shown)
         try:

@@ -1,4 +1,7 @@
-"""Numbers as text, with their units: bytes, seconds, rates, percentages."""
+"""Formats numbers with their units: bytes, seconds, rates, percentages.
+
+Each `in_...` function is a `QuantityFormat`, which is passed to `format_value` or `format_ends`.
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -6,10 +9,12 @@ from collections.abc import Callable, Sequence
 NONE = "none"
 """Text for a missing number."""
 
-QuantityFormat = Callable[[float], tuple[str, str]]  # from a value to its digits and its unit with any leading space
+QuantityFormat = Callable[[float], tuple[str, str]]
+"""Returns the digits of a value and its unit, such as `("12.3", " MB")`; the unit includes any space before it."""
 
 
 def in_bytes(value: float) -> tuple[str, str]:
+    """Format bytes in a decimal unit, such as `12.3 MB`."""
     scale, unit = byte_unit(value)
     return (f"{value / scale:.1f}" if scale > 1 else f"{value:.0f}"), f" {unit}"
 
@@ -23,33 +28,45 @@ def byte_unit(largest: float) -> tuple[float, str]:
 
 
 def in_seconds(value: float) -> tuple[str, str]:
+    """Format seconds with about three digits, and times below 0.1 s in milliseconds."""
     if value and abs(value) < 0.0995:
         return f"{1e3 * value:.3g}", " ms"
-    decimals = 2 if abs(value) < 9.995 else 1 if abs(value) < 99.95 else 0
+    if abs(value) < 9.995:
+        decimals = 2
+    elif abs(value) < 99.95:
+        decimals = 1
+    else:
+        decimals = 0
     return f"{value:,.{decimals}f}", " s"
 
 
 def in_rounds(value: float) -> tuple[str, str]:
+    """Format a count, with one decimal if it is not whole, as a median may be."""
     return f"{value:,.0f}" if value == round(value) else f"{value:,.1f}", ""
 
 
 def in_percent(value: float) -> tuple[str, str]:
+    """Format a share as a percentage, such as `95.0%`."""
     return f"{100 * value:.1f}", "%"
 
 
 def in_loss(value: float) -> tuple[str, str]:
+    """Format a loss or another score with four significant digits."""
     return f"{value:.4g}", ""
 
 
 def in_share(value: float) -> tuple[str, str]:
+    """Format a share as a fraction of 1, such as `0.85`."""
     return f"{value:.2f}", ""
 
 
 def in_times(value: float) -> tuple[str, str]:
+    """Format a factor, such as `2.50x`."""
     return f"{value:.2f}" if value < 9.995 else f"{value:,.1f}", "x"
 
 
 def in_rate(value: float) -> tuple[str, str]:
+    """Format a number per second with about three digits, without a unit."""
     return (f"{value:.3g}" if 0 < value < 0.0995 else in_seconds(value)[0]), ""
 
 
@@ -59,7 +76,10 @@ def format_value(quantity: QuantityFormat, value: float | None, missing: str = N
 
 
 def format_ends(quantity: QuantityFormat, known: Sequence[float], *, with_unit: bool = False) -> str:
-    """Format `1.2 – 3.4`; a common unit is left out unless `with_unit`, since the median above has it."""
+    """Format the range of some values, such as `1.2 – 3.4`.
+
+    A unit that all values share is left out unless `with_unit`, since the median above the range shows it.
+    """
     ends = dict.fromkeys([min(known), max(known)])
     units = {quantity(value)[1] for value in known}
     if len(units) > 1:
@@ -87,7 +107,7 @@ _SHORT_FORMS = {r"\bawc\b": "overlapped", r"\bcta\b": "mixing first", r"\btau=(\
 
 
 def format_name(name: str) -> str:
-    """Return a method's name with words for its short forms; in documents and folders the name keeps those."""
+    """Return a method's name for display, with abbreviations such as `awc` spelled out; stored names keep them."""
     for pattern, words in _SHORT_FORMS.items():
         name = re.sub(pattern, words, name)
     return to_printable(name)

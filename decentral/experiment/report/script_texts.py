@@ -1,4 +1,4 @@
-"""The sentences of a comparison in the user's own program, whose baseline need not be centralized."""
+"""The sentences of a report on a user's script, which compare variants with a baseline that need not be centralized."""
 
 from decentral.experiment.report.quantities import format_name, format_value, in_times, to_printable
 from decentral.experiment.report.speedup_texts import format_interval
@@ -10,7 +10,8 @@ from decentral.experiment.results.paired_ratio import CONFIDENCE
 
 def describe_script_target(comparison: Comparison) -> str:
     """Describe the target, such as `accuracy ≥ 0.9`; empty if there is none."""
-    if (metric := comparison.metric) is None:
+    metric = comparison.metric
+    if metric is None:
         return ""
     return f"{to_printable(metric.name)} {'≥' if metric.better == 'higher' else '≤'} {comparison.target:g}"
 
@@ -22,18 +23,24 @@ def describe_variants(comparison: Comparison) -> str:
         who = f"Only {format_name(finished[0].name)}" if finished else "No variant"
         return f"{who} has finished a run, so there is nothing to compare."
     target = describe_script_target(comparison)
-    sentences = [_compare(each, each.speedup, target) for each in finished if each.speedup and not each.baseline]
+    sentences = [
+        _describe_variant(method, method.speedup, target)
+        for method in finished
+        if method.speedup and not method.baseline
+    ]
     return " ".join(sentences) or f"No variant reaches {target}."
 
 
-def _compare(method: MethodResult, speedup: Speedup, target: str) -> str:
+def _describe_variant(method: MethodResult, speedup: Speedup, target: str) -> str:
+    """Return the sentence that compares one variant with the baseline; `target` is empty if there is none."""
     name = format_name(method.name)
     baseline = format_name(speedup.over)
     if speedup.finding == "no difference shown":
         return f"No difference shown between {name} and {baseline} (repetitions: {speedup.pairs})."
-    if not speedup.median:
+    if not speedup.median:  # None if only the variant arrived, and 0 if only the baseline did
         winner, loser = (name, baseline) if speedup.median is None else (baseline, name)
-        return f"{winner} {f'reaches {target}' if target else 'finishes'}, and {loser} does not."
+        success = f"reaches {target}" if target else "finishes"
+        return f"{winner} {success}, and {loser} does not."
     times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
     what = f"To reach {target}, {name} is" if target else f"{name} takes steps"
     return f"{what} {times} ({CONFIDENCE:.0%} interval: {format_interval(speedup)})."

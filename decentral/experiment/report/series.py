@@ -28,34 +28,35 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
         folder: contains for each run a folder with `metrics.jsonl`.
 
     Raises:
-        ConfigError: a file is missing, or is not of this program.
+        ConfigError: a file is missing, or has other content than a run writes.
     """
-    found = []
+    series = []
     palettes = {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
     # In the order of the experiment, so that a method has the same color in each of its reports.
-    methods = [*comparison.methods, *filter(None, [comparison.limit])]
+    methods = [*comparison.methods, comparison.limit] if comparison.limit else comparison.methods
     styles = {
         method.name: (next(palettes[method.baseline]), marker)
         for method, marker in zip(methods, cycle("osD^vPpXhd"), strict=False)
     }
     for method in tables.list_methods(comparison):
-        runs = [[] if comparison.script else _evaluations_of(folder, run) for run in method.per_seed]
+        runs = [[] if comparison.script else _read_run(folder, run) for run in method.per_seed]
         if shows_worst_node(comparison):
-            runs = [[_show_worst_node(row, comparison) for row in run] for run in runs]
+            runs = [[_with_worst_node_scores(row, comparison) for row in run] for run in runs]
         failed = tuple(run.failure is not None for run in method.per_seed)
         values = align_runs(runs, method.steps_per_round)
-        name = format_name(method.name)
-        metric = comparison.metric
-        found.append(Series(name, *styles[method.name], method.baseline, values, failed, metric))
-    return found
+        color, marker = styles[method.name]
+        dashed = method.baseline
+        series.append(Series(format_name(method.name), color, marker, dashed, values, failed, comparison.metric))
+    return series
 
 
 def shows_worst_node(comparison: Comparison) -> bool:
-    """Whether curves show the worst node's scores: they show the model by which the target is judged."""
+    """Whether the curves show the worst node's scores, as they do if every node must reach the target."""
     return comparison.target is not None and comparison.target_model != "merged"
 
 
-def _show_worst_node(row: Evaluation, comparison: Comparison) -> Evaluation:
+def _with_worst_node_scores(row: Evaluation, comparison: Comparison) -> Evaluation:
+    """Return the evaluation with the worst node's scores in place of the averaged model's."""
     is_higher_better = comparison.metric is not None and comparison.metric.better == "higher"
     scores = {
         "accuracy": find_worst(row.accuracies, is_higher_better=True),
@@ -68,30 +69,33 @@ def _show_worst_node(row: Evaluation, comparison: Comparison) -> Evaluation:
 def align_runs(runs: Sequence[Sequence[Evaluation]], steps_per_round: int | None = None) -> dict[str, Floats]:
     """Return for each quantity of `TITLES` an array (runs, evaluations), aligned by round, with NaN for no value."""
     # In asynchronous runs `round` is a mean over nodes that differs between seeds: align evaluations by their index.
-    is_asynchronous = any(one.free_run for run in runs for one in run)
-    indices = [[k if is_asynchronous else one.round for k, one in enumerate(run)] for run in runs]
-    column = {index: k for k, index in enumerate(sorted({index for each in indices for index in each}))}
-    values = {key: np.full((len(runs), len(column)), np.nan) for key in TITLES}
+    is_asynchronous = any(row.free_run for run in runs for row in run)
+    indices = [[position if is_asynchronous else row.round for position, row in enumerate(run)] for run in runs]
+    all_indices = sorted({index for run_indices in indices for index in run_indices})
+    column_by_index = {index: position for position, index in enumerate(all_indices)}
+    values = {key: np.full((len(runs), len(column_by_index)), np.nan) for key in TITLES}
     for seed, run in enumerate(runs):
         for index, evaluation in zip(indices[seed], run, strict=True):
             for key, number in _collect_quantities(evaluation, steps_per_round).items():
-                values[key][seed, column[index]] = math.nan if number is None else number
+                values[key][seed, column_by_index[index]] = math.nan if number is None else number
     return values
 
 
-def _evaluations_of(folder: Path, run: SeedResult) -> list[Evaluation]:
+def _read_run(folder: Path, run: SeedResult) -> list[Evaluation]:
+    """Read the evaluations of one run of the comparison in `folder`; only a failed run may have none."""
     path = folder / run.folder / "metrics.jsonl"
     if Path(run.folder).is_absolute() or ".." in Path(run.folder).parts:
         raise ConfigError(
             f"{folder / COMPARISON_FILE}: run folder {run.folder!r} lies outside; expected {EXPECTED_CONTENT}"
         )
-    found = [] if run.failure is not None and not path.exists() else read_evaluations(path)
-    if not found and run.failure is None:
+    rows = [] if run.failure is not None and not path.exists() else read_evaluations(path)
+    if not rows and run.failure is None:
         raise ConfigError(f"{path}: contains no evaluation, although the run finished; expected {EXPECTED_CONTENT}")
-    return found
+    return rows
 
 
 def _collect_quantities(evaluation: Evaluation, steps_per_round: int | None) -> dict[str, float | None]:
+    """Return the value of each quantity of `TITLES` at one evaluation."""
     spread = evaluation.accuracy_spread
     accuracy = evaluation.accuracy
     recorded = {key: getattr(evaluation, key) for key in TITLES if key in Evaluation.model_fields}

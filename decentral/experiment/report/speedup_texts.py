@@ -37,7 +37,7 @@ def describe_efficiency_interval(method: MethodResult) -> str:
 
 
 def describe_missing_speedup(method: MethodResult) -> str:
-    """Say who missed the target, this method or the baseline."""
+    """Return the text in place of a missing speed-up: whether the method or the baseline missed the target."""
     if method.speedup is None and method.has_arrived:
         return ""
     if method.speedup is None or not method.has_arrived:
@@ -46,12 +46,19 @@ def describe_missing_speedup(method: MethodResult) -> str:
 
 
 def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> str:
-    """Compare a method that reached the target with the best baseline, which did so too, in one clause."""
+    """Return a clause such as `2.10x as fast as the best centralized method, ddp`, with the confidence interval.
+
+    Args:
+        leads_with_finding: whether `no difference shown`, if that is the finding, begins the clause or ends it.
+
+    Raises:
+        ValueError: the method has no median speed-up.
+    """
     speedup = method.speedup
     if speedup is None or speedup.median is None:
         raise ValueError(f"{method.name} has no speed-up")
-    rival = f"the best centralized method, {format_name(speedup.over)}"
-    times = f"{format_value(in_times, speedup.median)} as fast as {rival}"
+    baseline = f"the best centralized method, {format_name(speedup.over)}"
+    times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
     if speedup.pairs < FEWEST_PAIRS:
         seeds = "1 seed is" if speedup.pairs == 1 else f"{speedup.pairs} seeds are"
         return f"{times}, but {seeds} too few to show a difference; it takes {FEWEST_PAIRS}"
@@ -59,7 +66,7 @@ def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> s
     if speedup.finding == "no difference shown" and not leads_with_finding:
         return f"{times} {interval}: no difference shown"
     if speedup.finding == "no difference shown":
-        return f"no difference shown to {rival}: {format_value(in_times, speedup.median)} as fast {interval}"
+        return f"no difference shown to {baseline}: {format_value(in_times, speedup.median)} as fast {interval}"
     return f"{times} {interval}"
 
 

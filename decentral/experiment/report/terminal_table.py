@@ -1,9 +1,10 @@
-"""Tables of comparisons for a terminal."""
+"""Builds the tables of a comparison as styled text for a terminal; `console.print_captioned` prints them."""
 
 from dataclasses import dataclass, replace
 
 from rich.text import Text
 
+from decentral.experiment.report.columns import select_main_columns, select_scores
 from decentral.experiment.report.headline import describe_target
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
@@ -16,8 +17,6 @@ from decentral.experiment.report.tables import (
     build_notes,
     build_rows,
     describe_network,
-    select_main_columns,
-    select_scores,
 )
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.report.tuning_table import describe_tuning
@@ -42,12 +41,12 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     lines += describe_transports(comparison)
     caption = Text("\n".join(lines), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
-    heading = [f"{network.kind}: {describe_network(network)}"] if (network := comparison.network) else []
-    if (
-        comparison.target_model == "merged"
-        and comparison.target is not None
-        and columns[0].title != select_scores(comparison)[0].title
-    ):
+    heading = []
+    if comparison.network:
+        heading.append(f"{comparison.network.kind}: {describe_network(comparison.network)}")
+    is_merged = comparison.target_model == "merged" and comparison.target is not None
+    has_short_titles = columns[0].title != select_scores(comparison)[0].title
+    if is_merged and has_short_titles:  # such titles do not say that the columns are times
         heading.append(f"Time to {describe_target(comparison)}, of the merged model and of every node")
     return TerminalTable(
         "\n".join(heading),
@@ -59,18 +58,20 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
 
 def build_predicted_table(comparison: Comparison) -> TerminalTable | None:
     """Build the table of predicted beside measured values; return None if nothing was predicted."""
-    if (found := build_prediction_table(comparison)) is None:
+    table = build_prediction_table(comparison)
+    if table is None:
         return None
-    rows = [[Text(name), *map(Text, cells)] for name, cells in found.rows]
-    return TerminalTable("", ["Method", *found.titles], rows, Text(found.caption, style="dim"))
+    rows = [[Text(name), *map(Text, cells)] for name, cells in table.rows]
+    return TerminalTable("", ["Method", *table.titles], rows, Text(table.caption, style="dim"))
 
 
 def build_table_of_sites(comparison: Comparison) -> TerminalTable | None:
     """Build the table of training together against alone; return None unless nodes have their own test samples."""
-    if (found := build_site_table(comparison)) is None:
+    table = build_site_table(comparison)
+    if table is None:
         return None
-    rows = [[Text(name), *map(Text, cells)] for name, cells in found.rows]
-    return TerminalTable("", ["Site", *found.titles], rows, Text(found.caption, style="dim"))
+    rows = [[Text(name), *map(Text, cells)] for name, cells in table.rows]
+    return TerminalTable("", ["Site", *table.titles], rows, Text(table.caption, style="dim"))
 
 
 def build_joint_table(joint: JointComparison) -> TerminalTable:

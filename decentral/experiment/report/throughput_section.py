@@ -22,12 +22,20 @@ from decentral.topology.stochastic_matrices import Floats
 
 @dataclass(frozen=True)
 class ThroughputSection:
-    """Figures and texts of the section; a figure is empty if there is nothing to draw."""
+    """Figures and texts of the section; a figure is empty if there is nothing to draw.
+
+    Attributes:
+        paces: SVG of each node's steps per second.
+        staleness: SVG of the share of uses by staleness.
+        counts: what staleness counts, in words, and by method if the methods differ.
+        hubs: names of the methods in which only node 0, the hub, uses what others send.
+        oldest: the last bin of the histograms, which also counts everything older.
+    """
 
     paces: Markup
     staleness: Markup
-    counts: str  # what staleness counts, by method if methods differ
-    hubs: list[str]  # methods in which only node 0, the hub, uses what others send
+    counts: str
+    hubs: list[str]
     oldest: int = MAX_STALENESS
 
 
@@ -41,13 +49,13 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
     asynchronous = [method for method in methods if method.staleness_counts]
     if not asynchronous:
         return None
-    every = [_build_series(method, one) for method, one in zip(methods, series, strict=True)]
-    timed = [one for one in every if np.isfinite(one.throughputs).any()]
-    stale = [one for one in every if one.staleness_histogram.any()]
+    all_series = [_build_series(method, method_series) for method, method_series in zip(methods, series, strict=True)]
+    timed = [method_series for method_series in all_series if np.isfinite(method_series.throughputs).any()]
+    stale = [method_series for method_series in all_series if method_series.staleness_histogram.any()]
     return ThroughputSection(
-        paces=Markup(throughputs_svg(timed, prefix="paces", label=_throughputs_label(timed)) if timed else ""),
-        staleness=Markup(staleness_svg(stale, prefix="staleness", label=_staleness_label(stale)) if stale else ""),
-        counts=_counts(asynchronous),
+        paces=Markup(throughputs_svg(timed, prefix="paces", label=_describe_throughputs(timed)) if timed else ""),
+        staleness=Markup(staleness_svg(stale, prefix="staleness", label=_describe_staleness(stale)) if stale else ""),
+        counts=_describe_staleness_unit(asynchronous),
         hubs=[format_name(method.name) for method in asynchronous if _is_hub_method(method)],
     )
 
@@ -71,42 +79,48 @@ def _sum_staleness(runs: Sequence[SeedResult]) -> Floats:
     """Sum the histograms of all nodes and seeds, (ages,)."""
     histograms = [histogram for run in runs for histogram in run.staleness or ()]
     total = np.zeros(max(map(len, histograms), default=0))
-    for each in histograms:
-        total[: len(each)] += each
+    for histogram in histograms:
+        total[: len(histogram)] += histogram
     return total
 
 
 def _is_hub_method(method: MethodResult) -> bool:
-    found = [run.staleness for run in method.per_seed if run.staleness is not None]
-    return any(nodes[0] for nodes in found) and not any(others for nodes in found for others in nodes[1:])
+    """Whether node 0 has used values from other nodes, and no other node has."""
+    by_run = [run.staleness for run in method.per_seed if run.staleness is not None]
+    hub_has_uses = any(histograms[0] for histograms in by_run)
+    others_have_uses = any(any(histograms[1:]) for histograms in by_run)
+    return hub_has_uses and not others_have_uses
 
 
-def _counts(methods: Sequence[MethodResult]) -> str:
-    users: dict[str, list[str]] = {}
+def _describe_staleness_unit(methods: Sequence[MethodResult]) -> str:
+    """Say what staleness counts; name the methods if they count different things."""
+    names_by_unit: dict[str, list[str]] = {}
     for method in methods:
-        users.setdefault(to_printable(method.staleness_counts or ""), []).append(format_name(method.name))
-    if len(users) == 1:
-        return next(iter(users))
-    return "; ".join(f"in {', '.join(names)} {text}" for text, names in users.items())
+        names_by_unit.setdefault(to_printable(method.staleness_counts or ""), []).append(format_name(method.name))
+    if len(names_by_unit) == 1:
+        return next(iter(names_by_unit))
+    return "; ".join(f"in {', '.join(names)} {text}" for text, names in names_by_unit.items())
 
 
-def _throughputs_label(series: Sequence[ThroughputSeries]) -> str:
+def _describe_throughputs(series: Sequence[ThroughputSeries]) -> str:
+    """Return the text for screen readers in place of the figure of throughputs."""
     rows = []
-    for one in series:
-        low, middle, high = np.nanquantile(one.throughputs, (0, 0.5, 1))
-        slowest = f"slowest node {one.slowest_node} with {format_value(in_rate, low)}"
+    for method in series:
+        low, middle, high = np.nanquantile(method.throughputs, (0, 0.5, 1))
+        slowest = f"slowest node {method.slowest_node} with {format_value(in_rate, low)}"
         rows.append(
-            f"{one.name}: {slowest}, median {format_value(in_rate, middle)}, fastest {format_value(in_rate, high)}"
+            f"{method.name}: {slowest}, median {format_value(in_rate, middle)}, fastest {format_value(in_rate, high)}"
         )
     return f"Steps per second of each node, one row per method. {'; '.join(rows)}"
 
 
-def _staleness_label(series: Sequence[ThroughputSeries]) -> str:
+def _describe_staleness(series: Sequence[ThroughputSeries]) -> str:
+    """Return the text for screen readers in place of the figure of staleness."""
     rows = []
-    for one in series:
-        middle, most = np.searchsorted(
-            np.cumsum(one.staleness_histogram), np.array([0.5, 0.95]) * one.staleness_histogram.sum()
-        )
-        aged = f"median {middle}, 95% at most {most}, oldest {len(one.staleness_histogram) - 1}"
-        rows.append(f"{one.name}: {format_value(in_percent, float(one.staleness_shares[0]))} of staleness 0, {aged}")
+    for method in series:
+        histogram = method.staleness_histogram
+        median, percentile_95 = np.searchsorted(np.cumsum(histogram), np.array([0.5, 0.95]) * histogram.sum())
+        fresh_share = format_value(in_percent, float(method.staleness_shares[0]))
+        ages = f"median {median}, 95% at most {percentile_95}, oldest {len(histogram) - 1}"
+        rows.append(f"{method.name}: {fresh_share} of staleness 0, {ages}")
     return f"Share of uses by staleness, one line per method. {'; '.join(rows)}"

@@ -7,19 +7,21 @@ from decentral.experiment.results.comparison import Comparison
 
 
 def describe_transports(comparison: Comparison) -> list[str]:
-    """Return the note of a comparison, as a list of one line; an empty one for simulated and older runs."""
+    """Return a list with the note on a comparison's transports; it is empty for simulated and older runs."""
     transports = {
         format_name(method.name): " or ".join(sorted({run.transport for run in method.per_seed if run.transport}))
         for method in comparison.methods
     }
-    return [summary] if (summary := summarize_transports(transports)) else []
+    summary = summarize_transports(transports)
+    return [summary] if summary else []
 
 
 def summarize_transports(transports: Mapping[str, str | None]) -> str:
     """Return a line such as `Messages: shared memory; ddp low-rank: gloo.`, or an empty one if nothing is known.
 
     Args:
-        transports: by method, what carried its messages. The most frequent comes first, without its methods.
+        transports: the transport of each method, by name. The line begins with the most frequent transport, and names
+            only the methods that used another.
     """
     methods: dict[str, list[str]] = {}
     for name, transport in transports.items():

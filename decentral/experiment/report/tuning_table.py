@@ -17,7 +17,12 @@ from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResul
 
 @dataclass(frozen=True)
 class TuningTable:
-    """The rates of a grid or the numbers of trials, and for each method its name and one cell for each."""
+    """The table of trials.
+
+    Attributes:
+        rates: titles of the columns: the learning rates of a grid, or `Trial 1`, `Trial 2`, ... of a search.
+        rows: the name of each method, and a cell for each column.
+    """
 
     rates: list[str]
     rows: list[tuple[str, list[Cell]]]
@@ -25,56 +30,64 @@ class TuningTable:
 
 def build_tuning_table(comparison: Comparison) -> TuningTable | None:
     """Build the table in the order of the results table; return None if nothing was tuned."""
-
-    def trial(candidate: Candidate, chosen: TuningResult) -> Cell:
-        if candidate.failure is not None:
-            text = (
-                "ended early"
-                if HOPELESS in candidate.failure
-                else "diverged"
-                if "diverged" in candidate.failure
-                else "failed"
-            )
-        elif candidate.seconds_to_target is not None:
-            text = format_value(in_seconds, candidate.seconds_to_target)
-        elif comparison.budget_s and comparison.target is None:
-            text = format_value(in_loss, candidate.loss)
-        elif candidate.rounds_to_target is not None:
-            text = f"{format_value(in_rounds, candidate.rounds_to_target)} rounds"
-        elif candidate.score is not None and comparison.score == "accuracy":
-            text = format_value(in_percent, candidate.score)
-        elif candidate.accuracy is not None:
-            text = format_value(in_percent, candidate.accuracy)
-        else:
-            text = format_value(in_loss, candidate.loss)
-        settings = describe_settings(candidate) if is_search else ""
-        is_chosen = describe_settings(candidate) == describe_settings(chosen)
-        return Cell(text, settings, is_chosen and candidate.failure is None)
-
     tuned = [(method.name, method.tuning) for method in sort_methods(comparison) if method.tuning is not None]
     if not tuned:
         return None
-    is_search = comparison.trials is not None
     longest = max((tuning.candidates for _, tuning in tuned), key=len)
-    titles = [f"Trial {number}" if is_search else format_rate(each) for number, each in enumerate(longest, 1)]
-    rows = [(format_name(name), [trial(one, tuning) for one in tuning.candidates]) for name, tuning in tuned]
-    return TuningTable(titles, [(name, cells + [Cell("")] * (len(titles) - len(cells))) for name, cells in rows])
+    if comparison.trials is None:
+        titles = [format_rate(candidate) for candidate in longest]
+    else:
+        titles = [f"Trial {number}" for number in range(1, len(longest) + 1)]
+    rows = []
+    for name, tuning in tuned:
+        cells = [_build_cell(candidate, tuning, comparison) for candidate in tuning.candidates]
+        padding = [Cell("")] * (len(titles) - len(cells))
+        rows.append((format_name(name), cells + padding))
+    return TuningTable(titles, rows)
+
+
+def _build_cell(candidate: Candidate, chosen: TuningResult, comparison: Comparison) -> Cell:
+    """Build the cell of a trial; in a search, the trial's settings stand under its outcome."""
+    settings = describe_settings(candidate)
+    is_search = comparison.trials is not None
+    is_chosen = settings == describe_settings(chosen) and candidate.failure is None
+    return Cell(_describe_outcome(candidate, comparison), settings if is_search else "", is_chosen)
+
+
+def _describe_outcome(candidate: Candidate, comparison: Comparison) -> str:
+    """Return how a trial failed, or else its cost to the target or its score."""
+    if candidate.failure is not None:
+        if HOPELESS in candidate.failure:
+            return "ended early"
+        return "diverged" if "diverged" in candidate.failure else "failed"
+    if candidate.seconds_to_target is not None:
+        return format_value(in_seconds, candidate.seconds_to_target)
+    if comparison.budget_s and comparison.target is None:
+        return format_value(in_loss, candidate.loss)
+    if candidate.rounds_to_target is not None:
+        return f"{format_value(in_rounds, candidate.rounds_to_target)} rounds"
+    if candidate.score is not None and comparison.score == "accuracy":
+        return format_value(in_percent, candidate.score)
+    if candidate.accuracy is not None:
+        return format_value(in_percent, candidate.accuracy)
+    return format_value(in_loss, candidate.loss)
 
 
 def describe_tuning(comparison: Comparison) -> list[str]:
-    """Describe how the learning rates were chosen, with a line for each method that diverged at some."""
+    """Return lines on how the settings were chosen, and for a grid on the rates at which each method diverged."""
     if comparison.script and any(method.tuning for method in comparison.methods):
         return ["Settings: those of each variant's trial that reached the target first, or else came closest."]
-    if (tuned := comparison.tuned) is None:
+    tuned = comparison.tuned
+    if tuned is None:
         return []
     seeds = tuned.seeds or [tuned.seed]
     where = f"seed{'s' if len(seeds) > 1 else ''} {', '.join(map(str, seeds))}"
     length = f"{comparison.budget_s:g} s" if comparison.budget_s else f"{tuned.rounds:,} rounds"
     held_out = f"on {tuned.validation_samples:,} held-out training samples, in {length} at {where}"
     if tuned.target is not None:
-        whose = "its best score" if comparison.target_model == "merged" else "the best score of the worst node"
+        fallback = "its best score" if comparison.target_model == "merged" else "the best score of the worst node"
         cost = "seconds" if tuned.trials else "rounds"
-        aim = f"fewest {cost} until {describe_judged_model(comparison)} has the target, or else {whose},"
+        aim = f"fewest {cost} until {describe_judged_model(comparison)} has the target, or else {fallback},"
     else:
         score = "accuracy" if comparison.has_accuracy and not comparison.budget_s else "loss"
         aim = f"best {score} of the averaged model"

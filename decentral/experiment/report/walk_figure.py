@@ -1,4 +1,8 @@
-"""The figure of walks: the graph with the visits of each node, and how the visits approach the target."""
+"""The figure of `decentral topology walk`: how often a token visits each node, and how that approaches the target.
+
+The target is the share of all visits that each node should get. The "limit law" is the distance to the target that
+theory predicts for many visits.
+"""
 
 import io
 from collections.abc import Sequence
@@ -22,28 +26,35 @@ from decentral.topology.walks.walk_steps import Floats, Integers
 RC: Any = {"svg.fonttype": "none", "svg.hashsalt": "decentral", "font.size": 9, "text.parse_math": False}
 COLORS = ("#c2410c", "#2563eb", "#6b7280", "#059669")
 DRAWN_NODES = 200
-DRAWN_EDGES = 1500  # a larger graph is drawn as a curve over its nodes instead
+DRAWN_EDGES = 1500  # a graph with more nodes or edges is drawn as a curve over its nodes instead
 NUMBERED_NODES = 40
 LAW_BELOW = 0.3  # largest distance for which the limit law is drawn; above it the law does not apply yet
-LEAST_AREA = 0.25  # smallest area of a node as a share of the largest, with room for its number
-LEAST_RATIO, MOST_RATIO = 1.1, 8.0  # bounds on the end of the color scale, the largest ratio of visits to target
+MIN_AREA = 0.25  # smallest area of a node as a share of the largest, with room for its number
+MIN_SCALE_END = 1.1  # the color scale ends at the largest ratio of visits to target, kept within these bounds
+MAX_SCALE_END = 8.0
 
 
 @dataclass(frozen=True, eq=False)
 class WalkVisits:
-    """The `visits` (n,) of one token to each node."""
+    """How often one token has visited each node; `visits` has the shape `(n,)`."""
 
     label: str
     visits: Integers
 
     def ratios(self, target: Floats) -> Floats:
-        """Return the ratios of visits to target, `(n,)`."""
+        """Return each node's share of the visits divided by its target share, `(n,)`."""
         return np.asarray(self.visits / self.visits.sum() / target)
 
 
 @dataclass(frozen=True, eq=False)
 class Curve:
-    """The total variation `distances` (R, C) of R tokens after `visits` (C,), and their mean by the limit law."""
+    """How the visits of one kind of walk approach the target.
+
+    Attributes:
+        visits: `(C,)` numbers of visits at which the distance was measured.
+        distances: `(R, C)` total variation distance to the target, for each of R tokens.
+        predicted: the mean distance by the limit law at each of `visits`; None if there is no prediction.
+    """
 
     label: str
     visits: Integers
@@ -74,43 +85,45 @@ def draw_walks(
     drawing = Figure(figsize=(3.5 * panels + 4.4, 4.1), layout="constrained")
     axes = drawing.subplots(1, panels + 1, width_ratios=[3.5] * panels + [4.1])
     if len(graph) <= DRAWN_NODES and graph.number_of_edges() <= DRAWN_EDGES:
-        _graphs(drawing, axes[:panels], graph, target, visited)
+        _draw_graphs(drawing, axes[:panels], graph, target, visited)
     else:
-        highest_ratio = max(one.ratios(target).max() for one in visited)
-        for panel, one in zip(axes[:panels], visited, strict=True):
-            _ranked(panel, one.ratios(target), highest_ratio)
-    for panel, one in zip(axes[:panels], visited, strict=True):
-        panel.set_title(f"{one.label}\n{one.visits.sum():,} visits, {token_name}", fontsize=9)
-    _distances(axes[panels], curves)
+        highest_ratio = max(token.ratios(target).max() for token in visited)
+        for panel, token in zip(axes[:panels], visited, strict=True):
+            _draw_sorted_ratios(panel, token.ratios(target), highest_ratio)
+    for panel, token in zip(axes[:panels], visited, strict=True):
+        panel.set_title(f"{token.label}\n{token.visits.sum():,} visits, {token_name}", fontsize=9)
+    _draw_distances(axes[panels], curves)
     content = io.BytesIO()
     drawing.savefig(content, format=format, dpi=150, metadata={"Date": None} if format == "svg" else None)
     return content.getvalue()
 
 
-def _graphs(
+def _draw_graphs(
     drawing: Figure, panels: Sequence[Axes], graph: nx.Graph, target: Floats, visited: Sequence[WalkVisits]
 ) -> None:
-    ratios = [np.clip(one.ratios(target), 1 / MOST_RATIO, MOST_RATIO) for one in visited]
-    reach = max(LEAST_RATIO, *(2 ** float(np.abs(np.log2(one)).max()) for one in ratios))
-    norm = TwoSlopeNorm(0, -log2(reach), log2(reach))
-    for panel, ratio, one in zip(panels, ratios, visited, strict=True):
-        _graph(panel, graph, one.visits / one.visits.max(), np.log2(ratio), norm)
+    """Draw the graph once for each token, with a common color scale for the ratio of visits to target."""
+    ratios = [np.clip(token.ratios(target), 1 / MAX_SCALE_END, MAX_SCALE_END) for token in visited]
+    deviations = [2 ** float(np.abs(np.log2(ratio)).max()) for ratio in ratios]  # as factors, up or down
+    scale_end = max(MIN_SCALE_END, *deviations)
+    norm = TwoSlopeNorm(0, -log2(scale_end), log2(scale_end))
+    for panel, ratio, token in zip(panels, ratios, visited, strict=True):
+        _draw_graph(panel, graph, token.visits / token.visits.max(), np.log2(ratio), norm)
     bar = drawing.colorbar(
         ScalarMappable(norm, "RdBu_r"), ax=list(panels), location="bottom", shrink=0.6, aspect=35, pad=0.01
     )
-    bar.set_ticks([-log2(reach), 0, log2(reach)])
-    bar.set_ticklabels([f"{1 / reach:.2g}", "1", f"{reach:.2g}"])
+    bar.set_ticks([-log2(scale_end), 0, log2(scale_end)])
+    bar.set_ticklabels([f"{1 / scale_end:.2g}", "1", f"{scale_end:.2g}"])
     bar.set_label("visits / target; a node's area: its visits")
     bar.outline.set_visible(False)
 
 
-def _graph(axes: Axes, graph: nx.Graph, shares: Floats, colors: Floats, norm: TwoSlopeNorm) -> None:
+def _draw_graph(axes: Axes, graph: nx.Graph, shares: Floats, colors: Floats, norm: TwoSlopeNorm) -> None:
     """Draw a graph with node areas in proportion to `shares` (n,), the largest being 1."""
     layout = compute_layout(graph)
     lines = [layout.curve(i, j, 24) for i, j in graph.edges if i != j]
     axes.add_collection(LineCollection(lines, colors="#9ca3af", linewidths=0.6, zorder=1))
     largest = min(420.0, 9000 / len(graph))
-    sizes = np.maximum(shares, LEAST_AREA) * largest
+    sizes = np.maximum(shares, MIN_AREA) * largest
     style: Any = {"cmap": "RdBu_r", "norm": norm, "edgecolors": "#374151", "linewidths": 0.6, "zorder": 2}
     axes.scatter(layout.points[:, 0], layout.points[:, 1], s=sizes, c=colors, **style)
     for node, (x, y) in enumerate(layout.points if len(graph) <= NUMBERED_NODES else []):
@@ -122,14 +135,16 @@ def _graph(axes: Axes, graph: nx.Graph, shares: Floats, colors: Floats, norm: Tw
     axes.axis("off")
 
 
-def _ranked(axes: Axes, ratios: Floats, highest_ratio: float) -> None:
+def _draw_sorted_ratios(axes: Axes, ratios: Floats, highest_ratio: float) -> None:
+    """Draw the nodes' ratios of visits to target as a falling curve, for a graph that is too large to draw."""
     axes.plot(np.sort(ratios)[::-1], color=COLORS[0], linewidth=1.4)
     axes.axhline(1, color="#374151", linewidth=0.8, linestyle=":")
     axes.set(xlabel="nodes, most visited first", ylabel="visits / target", ylim=(0, 1.05 * highest_ratio))
     axes.spines[["top", "right"]].set_visible(False)
 
 
-def _distances(axes: Axes, curves: Sequence[Curve]) -> None:
+def _draw_distances(axes: Axes, curves: Sequence[Curve]) -> None:
+    """Draw each walk's mean distance to the target, the band of 80 % of its tokens, and the limit law."""
     for curve, color in zip(curves, COLORS, strict=False):
         low, high = np.quantile(curve.distances, [0.1, 0.9], axis=0)
         axes.fill_between(curve.visits, low, high, color=color, alpha=0.15, linewidth=0)

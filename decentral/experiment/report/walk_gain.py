@@ -1,7 +1,12 @@
-"""The effect of alpha on SA-SRRW for a report's graph and visits: simulated scalar tokens, compared with theory."""
+"""The report's section on SA-SRRW: how much a stronger repulsion, alpha, lowers the error on the comparison's graph.
+
+Many tokens that each carry one scalar are simulated, and their error is shown beside the formula of the theory. As in
+the paper, `a` is the decay of the weights gamma in the counts of visits, and `b` the decay of the step size beta.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import matplotlib
 import networkx as nx
@@ -22,12 +27,13 @@ from decentral.topology.walks.markov_chain import Chain, build_chain
 from decentral.topology.walks.random_walk import Walk
 
 TOKENS = 400  # number of simulated tokens, with which the mean error is accurate to about a seventh
-MAX_VISITS, MAX_NODES = 20_000, 500  # limits beyond which a page would take long to write
+MAX_VISITS = 20_000  # with more visits or nodes than these, a page would take long to write
+MAX_NODES = 500
 
 
 @dataclass(frozen=True)
 class Gain:
-    """One alpha as texts: the mean squared error after the last visit, and its ratio to that of the lowest alpha."""
+    """One alpha as a row of texts: the final mean squared error, and its ratio to the lowest alpha's."""
 
     name: str
     color: str
@@ -50,7 +56,7 @@ class Repulsion:
 
     @property
     def of_formula(self) -> bool:
-        """Whether the formula of theory applies: a < b."""
+        """Whether the theory's formula applies, which requires a < b."""
         return self.a < self.b
 
     @property
@@ -59,42 +65,51 @@ class Repulsion:
         return float((self.visits + 1.0) ** (self.b - self.a))
 
 
+class _Setting(NamedTuple):
+    """What methods must share for their alphas to be compared."""
+
+    graph: str
+    a: float
+    b: float
+
+
 def compute_repulsions(comparison: Comparison, series: Sequence[Series]) -> list[Repulsion]:
     """Simulate the convergence for each graph, a and b for which the comparison has several alphas.
 
     Args:
         series: the comparison's series, for their colors.
     """
-    colors = {one.name: one.color for one in series}
-    groups: dict[tuple[str, float, float], dict[float, MethodResult]] = {}
+    colors = {method_series.name: method_series.color for method_series in series}
+    groups: dict[_Setting, dict[float, MethodResult]] = {}
     for method in comparison.methods:
-        if (walk := method.repelled) is not None and method.topology is not None and walk.gamma_decay < 1:
-            groups.setdefault((method.topology, walk.gamma_decay, walk.decay), {}).setdefault(walk.alpha, method)
+        walk = method.repelled
+        if walk is not None and method.topology is not None and walk.gamma_decay < 1:
+            methods_by_alpha = groups.setdefault(_Setting(method.topology, walk.gamma_decay, walk.decay), {})
+            methods_by_alpha.setdefault(walk.alpha, method)
     return [
-        _repulsion(comparison, graph, a, b, dict(sorted(group.items())), colors, f"repulsion-{position}")
-        for position, ((graph, a, b), group) in enumerate(groups.items())
-        if len(group) > 1 and comparison.topologies[graph].nodes <= MAX_NODES
+        _simulate_repulsion(comparison, setting, dict(sorted(group.items())), colors, f"repulsion-{position}")
+        for position, (setting, group) in enumerate(groups.items())
+        if len(group) > 1 and comparison.topologies[setting.graph].nodes <= MAX_NODES
     ]
 
 
-def _repulsion(
-    comparison: Comparison,
-    graph: str,
-    a: float,
-    b: float,
-    methods: dict[float, MethodResult],
-    colors: dict[str, str],
-    prefix: str,
+def _simulate_repulsion(
+    comparison: Comparison, setting: _Setting, methods: dict[float, MethodResult], colors: dict[str, str], prefix: str
 ) -> Repulsion:
-    visits = min(MAX_VISITS, comparison.rounds * max(m.steps_per_round or 1 for m in methods.values()))
+    """Simulate and draw the convergence for each alpha; `methods` has a method for each, the lowest alpha first."""
+    graph, a, b = setting
+    visits = min(MAX_VISITS, comparison.rounds * max(method.steps_per_round or 1 for method in methods.values()))
     marks = logarithmic_marks(visits)
     chains = [_build_chain(comparison.topologies[graph], alpha) for alpha in methods]
-    found = [simulate_convergence(chain, a, b, marks, TOKENS, comparison.seeds[0]) for chain in chains]
-    own_colors = [colors[format_name(method.name)] for method in methods.values()]
-    alphas = ", ".join(_alphas(found))
+    convergences = [simulate_convergence(chain, a, b, marks, TOKENS, comparison.seeds[0]) for chain in chains]
+    line_colors = [colors[format_name(method.name)] for method in methods.values()]
+    alphas = ", ".join(_format_alphas(convergences))
     label = f"Mean squared error of scalar tokens against visits, with the formula, for alpha {alphas}"
-    figure = convergence_svg(found, own_colors, prefix=prefix, label=label)
-    gains = [_gain(one, found[0], color) for one, color in zip(found, own_colors, strict=True)]
+    figure = convergence_svg(convergences, line_colors, prefix=prefix, label=label)
+    gains = [
+        _build_gain(convergence, convergences[0], color)
+        for convergence, color in zip(convergences, line_colors, strict=True)
+    ]
     return Repulsion(to_printable(graph), visits, TOKENS, a, b, gains, Markup(figure))
 
 
@@ -104,11 +119,12 @@ def _build_chain(topology: TopologySummary, alpha: float) -> Chain:
     return build_chain(graph, Walk("srrw", alpha))
 
 
-def _alphas(found: Sequence[Convergence]) -> list[str]:
-    return [f"{one.alpha:g}" for one in found]
+def _format_alphas(convergences: Sequence[Convergence]) -> list[str]:
+    return [f"{convergence.alpha:g}" for convergence in convergences]
 
 
-def _gain(convergence: Convergence, base: Convergence, color: str) -> Gain:
+def _build_gain(convergence: Convergence, base: Convergence, color: str) -> Gain:
+    """Build the row of one alpha; `base` is the convergence at the lowest alpha."""
     error = float(convergence.mean_error[-1])
     margin = float(convergence.error_margin[-1])
     limit = ""
@@ -119,11 +135,11 @@ def _gain(convergence: Convergence, base: Convergence, color: str) -> Gain:
 
 
 @matplotlib.rc_context(RC_PARAMS)
-def convergence_svg(found: Sequence[Convergence], colors: Sequence[str], *, prefix: str, label: str) -> str:
+def convergence_svg(convergences: Sequence[Convergence], colors: Sequence[str], *, prefix: str, label: str) -> str:
     """Draw the mean squared errors in bands of twice their standard errors, and the formula as dashed lines.
 
     Args:
-        found: results, one for each alpha.
+        convergences: the simulated results, one for each alpha.
         colors: one for each alpha.
         prefix: starts every id in the figure; unique in the page.
         label: text for screen readers.
@@ -131,14 +147,21 @@ def convergence_svg(found: Sequence[Convergence], colors: Sequence[str], *, pref
     figure = Figure(figsize=(4.7, 2.9), layout="constrained")
     axes = figure.add_subplot(xscale="log", yscale="log")
     lines = []
-    for one, color in zip(found, colors, strict=True):
-        lines += axes.plot(one.visits, one.mean_error, color=color, linewidth=1.6)
-        low = (one.mean_error - one.error_margin).clip(min=one.mean_error / 10)
-        axes.fill_between(one.visits, low, one.mean_error + one.error_margin, color=color, alpha=0.16, linewidth=0)
-        if one.limit is not None:
-            axes.plot(one.visits, one.limit, color=color, linewidth=1, linestyle=(0, (3, 2)))
-    names = [f"alpha {alpha}" for alpha in _alphas(found)]
-    if found[0].limit is not None:
+    for convergence, color in zip(convergences, colors, strict=True):
+        lines += axes.plot(convergence.visits, convergence.mean_error, color=color, linewidth=1.6)
+        low = (convergence.mean_error - convergence.error_margin).clip(min=convergence.mean_error / 10)
+        axes.fill_between(
+            convergence.visits,
+            low,
+            convergence.mean_error + convergence.error_margin,
+            color=color,
+            alpha=0.16,
+            linewidth=0,
+        )
+        if convergence.limit is not None:
+            axes.plot(convergence.visits, convergence.limit, color=color, linewidth=1, linestyle=(0, (3, 2)))
+    names = [f"alpha {alpha}" for alpha in _format_alphas(convergences)]
+    if convergences[0].limit is not None:
         lines.append(Line2D([], [], color=INK, linewidth=1, linestyle=(0, (3, 2))))
         names.append("formula")
     figure.legend(lines, names, loc="outside lower left", ncols=3, frameon=False, labelcolor=INK)
