@@ -7,7 +7,7 @@ from time import perf_counter_ns
 import pytest
 from torch.distributed import HashStore
 
-from decentral.runtime.transport.store.clock_offset import ClockOffset, measure_clock_offset, offset_of
+from decentral.runtime.transport.store.clock_offset import ClockOffset, Ping, compute_offset, measure_clock_offset
 
 AHEAD_NS = (0, 5_000_000_000, -70_000_000_000)
 
@@ -28,10 +28,11 @@ def test_each_ranks_clock_is_compared_with_rank_0s(monkeypatch: pytest.MonkeyPat
 
 def test_the_shortest_ping_counts() -> None:
     """A ping that waited on one way only would put the clock wrong by half its wait."""
-    exact, delayed = (1_000, 500_000, 1_200), (0, 500_000, 90_000)
-    assert offset_of([delayed, exact, delayed]) == ClockOffset(1_100 - 500_000, 200)
+    exact = Ping(1_000, 500_000, 1_200)
+    delayed = Ping(0, 500_000, 90_000)
+    assert compute_offset([delayed, exact, delayed]) == ClockOffset(1_100 - 500_000, 200)
 
 
 def test_an_offset_below_what_a_ping_can_tell_is_none() -> None:
-    assert offset_of([(1_000, 1_180, 1_200)]) == ClockOffset(0, 200)
-    assert offset_of([(1_000, 1_201, 1_200)]) == ClockOffset(-101, 200)
+    assert compute_offset([Ping(1_000, 1_180, 1_200)]) == ClockOffset(0, 200)
+    assert compute_offset([Ping(1_000, 1_201, 1_200)]) == ClockOffset(-101, 200)

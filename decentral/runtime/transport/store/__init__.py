@@ -1,6 +1,9 @@
-"""The job's key-value store, and what ranks agree on through it.
+"""The job's key-value store, and what ranks agree on. Begin with `operations.py`, which works on every store.
 
 A job that ends with its first failure has torch's store on one host, behind `signed_store.py` and `timed_store.py`.
 Under `survive` each endpoint has a replica: `replica.py` merges what they write, `mesh.py` passes it on, and
-`replicated_store.py` gives it torch's interface. `operations.py` has what works on both kinds.
+`replicated_store.py` gives it torch's interface.
+
+`clock_offset.py` compares the ranks' clocks through the store. `checkpoint_coordinator.py` agrees on the round of a
+checkpoint over links, since the store may have ended by then.
 """

@@ -1,15 +1,17 @@
-"""Coordinates checkpoints: all nodes agree on one round, without a barrier and without a message per round.
+"""Coordinates checkpoints without `survive`: all nodes agree on a round, with no barrier and no message per round.
 
-Each rank has a listener, a thread that talks to its neighbors in a spanning tree. A request goes up to node 0. Then:
+Each rank has a listener, a thread that talks to its neighbors in a spanning tree. A request (`ask`) goes up to node 0.
+Then:
 
-    1. a question goes down the tree, and each node begins no further round until step 3;
-    2. the highest round that any node has begun comes up;
-    3. the next one, T, goes down. The nodes go on, and each saves its checkpoint when it reaches T;
-    4. their reports come up, and what node 0 makes of them goes down.
+    1. a question goes down the tree (`where`), and each node begins no further round until step 3;
+    2. the highest round that any node has begun comes up (`at`);
+    3. the round after that, T, goes down (`decided`). The nodes go on, and each saves its checkpoint when it reaches T;
+    4. their reports come up (`written`), and what node 0 makes of them goes down (`whole`).
 
 Listeners answer while their node computes or waits for a neighbor, so no node waits for another node's round; it may be
 held up between two rounds for the milliseconds of the exchange. Nodes may be any number of rounds apart, so this works
 for every graph and every algorithm. It needs no store, which ends with torchrun when that passes on a SIGTERM.
+It cannot do without any node; `survival/round_agreement.py` can, and says what it gives up for that.
 """
 
 from collections import defaultdict
@@ -23,12 +25,14 @@ from typing import Any
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 
-ANSWER_S, HOP_S = 5.0, 0.25
-"""Seconds that the listeners may take to answer, and how many more for each node that may be on the way."""
+ANSWER_S = 5.0
+"""Seconds that the listeners may take to answer node 0's question."""
+HOP_S = 0.25
+"""Further seconds for each node, since the question may pass through all of them."""
 
 
 class CheckpointRequest(IntEnum):
-    """Action between two rounds."""
+    """What the nodes are to do before a round. STOP also saves, so a higher request covers a lower one."""
 
     NOTHING = 0
     SAVE = 1
@@ -39,7 +43,7 @@ class CheckpointCoordinator:
     """One rank's part in agreeing on a round, and in completing a checkpoint.
 
     Args:
-        tree: of all nodes, with node 0 as its root.
+        tree: this node's links in a tree of all nodes, whose root is node 0.
         timeout_s: seconds that the nodes may take to reach the agreed round.
         complete_checkpoint: called on node 0's listener with a round and all reports, once all nodes have written
             their files; completes the checkpoint and returns a text for the others.
@@ -58,17 +62,18 @@ class CheckpointCoordinator:
         self._complete_checkpoint = complete_checkpoint
         self._on_complete = on_complete
         self._listener = Thread(target=self._listen, name="agreement", daemon=True)
-        self._changed = Condition()
-        self._round = self._whole = -1  # the last that this node has begun, and that of the last complete checkpoint
-        self._held = False
-        self._refused = 0
-        self._agreed: dict[int, CheckpointRequest] = {}
+        self._changed = Condition()  # guards the next six attributes
+        self._round = -1  # the last round that this node has begun
+        self._complete_round = -1  # the round of the last complete checkpoint
+        self._is_held = False  # whether the node must begin no round, since it has answered a question
+        self._timeouts = 0  # the number of questions that node 0 has given up
+        self._agreed: dict[int, CheckpointRequest] = {}  # by round
         self._failure: Exception | None = None
-        # The rest is the listener's alone.
+        # Only the listener uses the rest.
         self._wanted = CheckpointRequest.NOTHING  # by this node or one below it, since the last decision
-        self._question = 0
-        self._deadline_s = inf
-        self._answers: list[int] = []
+        self._question = 0  # the number of the latest question
+        self._deadline_s = inf  # at which node 0 gives that question up
+        self._answers: list[int] = []  # the highest begun rounds, of this node and of each child's branch
         self._reports: defaultdict[int, list[list[str]]] = defaultdict(list)  # by round, of this node and each child
 
     def start(self, round: int) -> None:
@@ -84,7 +89,7 @@ class CheckpointCoordinator:
             OSError: a checkpoint could not be written.
         """
         with self._changed:
-            if not self._changed.wait_for(lambda: not self._held, self._timeout_s + ANSWER_S):
+            if not self._changed.wait_for(lambda: not self._is_held, self._timeout_s + ANSWER_S):
                 raise LostNeighborError(
                     f"node {self._tree.node} waited in vain for node 0 to choose a round to checkpoint"
                 )
@@ -101,10 +106,10 @@ class CheckpointCoordinator:
     def request_checkpoint(self, request: CheckpointRequest, round: int) -> bool:
         """Request a checkpoint of this or a later round, before `begin_round`; return True if one is agreed on."""
         with self._changed:
-            refused = self._refused
+            timeouts = self._timeouts
             self._tree.tell_self(["ask", request, round])
             self._changed.wait_for(
-                lambda: self._is_agreed(request, round) or self._refused > refused or self._failure,
+                lambda: self._is_agreed(request, round) or self._timeouts > timeouts or self._failure,
                 self._timeout_s + ANSWER_S,
             )
             return self._is_agreed(request, round)
@@ -121,8 +126,8 @@ class CheckpointCoordinator:
             OSError: a part could not be written.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._whole >= round or self._failure, 3 * self._timeout_s)
-            if self._whole >= round:
+            self._changed.wait_for(lambda: self._complete_round >= round or self._failure, 3 * self._timeout_s)
+            if self._complete_round >= round:
                 return
         raise self._failure or LostNeighborError(
             f"node {self._tree.node} waited {3 * self._timeout_s:g} s in vain for the checkpoint of round {round}"
@@ -137,20 +142,23 @@ class CheckpointCoordinator:
     def _listen(self) -> None:
         while (message := self._tree.receive(self._deadline_s - monotonic())) != ["end"]:
             try:
-                self._handle(message or ["decided", None, CheckpointRequest.NOTHING])
+                if message is None:  # only node 0 has a deadline: not all nodes have answered its question
+                    self._handle_decision(None, CheckpointRequest.NOTHING)
+                else:
+                    self._handle(message)
             except (DecentralError, OSError) as error:
                 self._fail(error, self._tree.node)
 
     def _handle(self, message: list[Any]) -> None:
         match message:
             case ["ask", request, round]:
-                self._ask(CheckpointRequest(request), round)
+                self._handle_request(CheckpointRequest(request), round)
             case ["where", question]:
-                self._hold(question)
-            case ["at", question, round] if question == self._question and self._held:
+                self._handle_question(question)
+            case ["at", question, round] if question == self._question and self._is_held:
                 self._add_answer(round)
             case ["decided", round, request]:
-                self._release(round, CheckpointRequest(request))
+                self._handle_decision(round, CheckpointRequest(request))
             case ["written", round, reports]:
                 self._add_reports(round, reports)
             case ["whole", round, text]:
@@ -160,52 +168,56 @@ class CheckpointCoordinator:
                 self._fail(LostNeighborError(f"node {self._tree.node} cannot checkpoint without node {node}"), node)
 
     def _is_agreed(self, request: CheckpointRequest, round: int) -> bool:
-        """Return True if an agreed request covers this one: after a signal, all ranks request the same."""
+        """Whether an agreed request covers this one, as it does after a signal, when all ranks request the same."""
         return any(
             agreed_round >= round and agreed_request >= request for agreed_round, agreed_request in self._agreed.items()
         )
 
-    def _ask(self, request: CheckpointRequest, round: int) -> None:
-        """Pass on a request that asks for more than the last; the next decision serves all that have come by then."""
+    def _handle_request(self, request: CheckpointRequest, round: int) -> None:
+        """Pass a request up if it asks for more than the last one. The next decision serves all requests so far."""
         if request <= self._wanted or self._is_agreed(request, round) or self._failure:
             return
         self._wanted = request
         if not self._tree.is_root:
             self._tree.tell_parent(["ask", request, round])
-        elif not self._held:
+        elif not self._is_held:
             self._deadline_s = monotonic() + min(ANSWER_S + HOP_S * self._tree.nodes, self._timeout_s)
-            self._hold(self._question + 1)
+            self._handle_question(self._question + 1)
 
-    def _hold(self, question: int) -> None:
+    def _handle_question(self, question: int) -> None:
+        """Hold this node before its next round, ask the children, and count this node's own answer."""
         self._question = question
         self._answers = []
         with self._changed:
-            self._held = self._failure is None
+            self._is_held = self._failure is None
         self._tree.tell_children(["where", question])
         self._add_answer(self._round)
 
     def _add_answer(self, round: int) -> None:
+        """Record an answer. Once this node and all children have answered, pass the highest round up, or decide."""
         self._answers.append(round)
-        if len(self._answers) <= len(self._tree.children) or not self._held:
+        if len(self._answers) <= len(self._tree.children) or not self._is_held:
             return
         if self._tree.is_root:
-            self._release(max(self._answers) + 1, self._wanted)
+            self._handle_decision(max(self._answers) + 1, self._wanted)
         else:
             self._tree.tell_parent(["at", self._question, max(self._answers)])
 
-    def _release(self, round: int | None, request: CheckpointRequest) -> None:
+    def _handle_decision(self, round: int | None, request: CheckpointRequest) -> None:
+        """Pass a decision down, and let this node go on. `round` is None if node 0 has given its question up."""
         self._tree.tell_children(["decided", round, request])
         self._wanted = CheckpointRequest.NOTHING
         self._deadline_s = inf
         with self._changed:
-            self._held = False
+            self._is_held = False
             if round is None:
-                self._refused += 1
+                self._timeouts += 1
             else:
                 self._agreed[round] = max(request, self._agreed.get(round, CheckpointRequest.NOTHING))
             self._changed.notify_all()
 
     def _add_reports(self, round: int, reports: list[str]) -> None:
+        """Record reports. Once this node and all children have reported, pass them up, or complete the checkpoint."""
         self._reports[round].append(reports)
         if len(self._reports[round]) <= len(self._tree.children):
             return
@@ -218,7 +230,7 @@ class CheckpointCoordinator:
     def _mark_complete(self, round: int, text: str) -> None:
         self._tree.tell_children(["whole", round, text])
         with self._changed:
-            self._whole = max(round, self._whole)
+            self._complete_round = max(round, self._complete_round)
             self._changed.notify_all()
 
     def _fail(self, error: Exception, node: int) -> None:
@@ -228,6 +240,6 @@ class CheckpointCoordinator:
             self._tree.tell_children(["lost", node])
         with self._changed:
             self._failure = self._failure or error
-            self._held = False
+            self._is_held = False
             self._deadline_s = inf
             self._changed.notify_all()

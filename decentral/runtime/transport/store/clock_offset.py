@@ -1,6 +1,6 @@
 """Measures the offset of a rank's clock from rank 0's, by pings over the job's store."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import perf_counter_ns
 from typing import NamedTuple
 
@@ -16,6 +16,14 @@ class ClockOffset(NamedTuple):
 
     ahead_ns: int  # this rank's clock minus rank 0's
     round_trip_ns: int  # of the ping that was used; the error of the offset is at most half of it
+
+
+class Ping(NamedTuple):
+    """The times of one question to rank 0 and its answer."""
+
+    sent_ns: int  # by this rank's clock
+    rank0_ns: int  # by rank 0's clock, when it answered
+    received_ns: int  # by this rank's clock
 
 
 def measure_clock_offset(
@@ -35,21 +43,21 @@ def measure_clock_offset(
                     store.get(f"ask/{other}/{ping}")
                     store.set(f"answer/{other}/{ping}", str(read_clock()))
             return ClockOffset(0, 0)
-        return offset_of([_ping(store, rank, ping, read_clock) for ping in range(PINGS)])
+        return compute_offset([_ping(store, rank, ping, read_clock) for ping in range(PINGS)])
     except RuntimeError as error:
         raise LostNeighborError(f"node {rank} could not compare its clock with those of the others") from error
 
 
-def _ping(store: Store, rank: int, ping: int, read_clock: Callable[[], int]) -> tuple[int, int, int]:
+def _ping(store: Store, rank: int, ping: int, read_clock: Callable[[], int]) -> Ping:
     sent_ns = read_clock()
     store.set(f"ask/{rank}/{ping}", "")
     rank0_ns = int(store.get(f"answer/{rank}/{ping}"))
-    return sent_ns, rank0_ns, read_clock()
+    return Ping(sent_ns, rank0_ns, read_clock())
 
 
-def offset_of(pings: list[tuple[int, int, int]]) -> ClockOffset:
-    """Compute the offset from pings: time of the question, rank 0's time, and time of the answer."""
-    sent_ns, rank0_ns, received_ns = min(pings, key=lambda ping: ping[2] - ping[0])
+def compute_offset(pings: Sequence[Ping]) -> ClockOffset:
+    """Compute the offset from the ping with the shortest round trip."""
+    sent_ns, rank0_ns, received_ns = min(pings, key=lambda ping: ping.received_ns - ping.sent_ns)
     ahead = (sent_ns + received_ns) // 2 - rank0_ns
     round_trip = received_ns - sent_ns
     # Ranks of one host share a clock, so an offset within the error of the ping is taken for 0.

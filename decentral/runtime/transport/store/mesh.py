@@ -1,9 +1,11 @@
-"""Keeps an endpoint's replica like those of the others, over its sessions. No read waits for another host.
+"""Keeps an endpoint's replica of the job's store up to date with the others. No read waits for another host.
 
-An endpoint sends each peer the entries that it lacks, but not those of writers with which that peer has a session of
-its own. Each endpoint also writes a card with its addresses and peers. From the cards follows who can be reached, as in
-link-state routing. The oldest endpoint that can be reached is the arbiter: it decides keys that are written only once.
-If it goes, the next one does that; and in a partition each part has its own.
+An endpoint's peers are the endpoints with which it has a session. It sends each peer the entries that the peer lacks,
+except those of writers with which the peer has a session of its own. That happens in the thread of the event loop.
+
+Each endpoint also writes a card with its addresses and peers. The cards show who can be reached, as in link-state
+routing. The oldest endpoint that can be reached is the arbiter: it decides keys that are written only once. If it goes,
+the next oldest takes over. In a partition, each part has its own arbiter.
 """
 
 import asyncio
@@ -21,20 +23,23 @@ from decentral.runtime.transport.tcp.endpoint import TICK_S, Endpoint
 from decentral.runtime.transport.tcp.event_loop import get_loop, run_in_loop
 from decentral.runtime.transport.tcp.session import Session
 
-PAUSE_PER_PEER_S, LONGEST_PAUSE_S = 0.025, 0.5
-"""Entries that are not urgent, such as counts of steps, go to each peer at most this often."""
-LONGEST_REDIAL_S, REDIAL_SHARE = 30.0, 0.1
-"""The pause before a former peer is dialed again grows to so many seconds, and then to this share of its absence."""
-_CARD = "endpoint/"
+PAUSE_PER_PEER_S = 0.025
+"""Entries that are not urgent, such as counts of steps, are sent after a pause of this length for each peer."""
+LONGEST_PAUSE_S = 0.5
+LONGEST_REDIAL_S = 30.0
+"""The pause before a former peer is dialed again is as long as its absence, up to so many seconds."""
+REDIAL_SHARE = 0.1
+"""After a long absence, that pause is this share of the absence."""
+_CARD = "endpoint/"  # the prefix of the keys of cards
 _MESSAGE_BYTES = 1 << 16
 _DIALED_WHEN_ALONE = 4
-_FEW_PEERS = 32
+_FEW_PEERS = 32  # an endpoint with more peers does not tell all of them of each new one
 
 
 class Card(NamedTuple):
     """What an endpoint tells all others of itself."""
 
-    since: int  # the clock when it joined
+    since: int  # its replica's clock when it joined, which orders endpoints by age
     addresses: list[Address]
     peers: list[str]
 
@@ -50,20 +55,26 @@ class _Peer:
 
 
 class _Redial(NamedTuple):
+    """When the session with a former peer ended, and when to dial it next."""
+
     lost_s: float
     due_s: float
 
     def postpone(self, now_s: float) -> "_Redial":
         absent_s = now_s - self.lost_s
-        return _Redial(self.lost_s, now_s + max(min(absent_s, LONGEST_REDIAL_S), REDIAL_SHARE * absent_s))
+        pause_s = max(min(absent_s, LONGEST_REDIAL_S), REDIAL_SHARE * absent_s)
+        return _Redial(self.lost_s, now_s + pause_s)
 
 
 class Mesh:
-    """The replica of an endpoint that has not been started yet; any thread may call the public methods.
+    """An endpoint's replica, and its exchange with the peers. Any thread may call the public methods.
+
+    Args:
+        endpoint: must not be started yet; the mesh starts it.
 
     Attributes:
         reachable: the endpoints to which some chain of sessions leads, and this one.
-        cards: by endpoint.
+        cards: the latest card of each endpoint that has ever joined.
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -76,14 +87,14 @@ class Mesh:
         self._since: int | None = None  # None until this endpoint belongs to a job
         self._has_caught_up = Event()
         self._peers: dict[Session, _Peer] = {}
-        self._direct: list[str] = []
+        self._direct: list[str] = []  # the ids of the peers
         self._redials: dict[str, _Redial] = {}  # of former peers
         endpoint.handlers.update(versions=self._take_versions, entries=self._take_entries, whole=self._take_whole)
         endpoint.on_change = self._follow_sessions
         endpoint.start()
 
     def found(self, job: str) -> None:
-        """Begin a job."""
+        """Begin a new job with this id, as its first endpoint."""
         self.endpoint.job = job
         run_in_loop(self._begin())
 
@@ -105,7 +116,7 @@ class Mesh:
         self.endpoint.tasks.start(self._redial_peers())
 
     def read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[str | None]:
-        """Return the values of keys, None for missing ones, after waiting up to some seconds until all have one."""
+        """Return the values of keys, None for missing ones, after waiting up to `timeout_s` for all of them."""
         with self._changed:
             self._changed.wait_for(lambda: None not in map(self._replica.read, keys), timeout_s)
             return [*map(self._replica.read, keys)]
@@ -122,7 +133,7 @@ class Mesh:
             return merged
 
     def _announce(self, is_urgent: bool) -> None:
-        """Decide what is due, and wake those who wait for entries; the caller has the lock."""
+        """Decide proposals if this is the arbiter, and wake readers and senders. The caller holds the lock."""
         has_decided = self._is_arbiter and self._replica.decide_all()
         self._changed.notify_all()
         if self._peers:
@@ -135,7 +146,7 @@ class Mesh:
                 peer.is_urgent.set()
 
     def _follow_sessions(self) -> None:
-        """Tell the peers what this replica has, and from whom it gets entries by itself."""
+        """After a session has begun or ended, tell the peers this replica's versions and this endpoint's peers."""
         if self.endpoint.is_closed:
             return
         sessions = self.endpoint.sessions
@@ -148,7 +159,8 @@ class Mesh:
             self.endpoint.tasks.start(self._send_entries(session, self._peers[session]))
         direct = sorted({session.peer for session in sessions})
         # A peer that is not told of a further session only sends some entries in vain.
-        is_worth_telling = len(direct) <= _FEW_PEERS or not {*self._direct} <= {*direct}
+        has_lost_peer = not set(self._direct) <= set(direct)
+        is_worth_telling = len(direct) <= _FEW_PEERS or has_lost_peer
         self._direct = direct
         with self._changed:
             for session in sessions if is_worth_telling else new_sessions:
@@ -164,8 +176,9 @@ class Mesh:
             peer.is_urgent.set()
 
     async def _send_entries(self, session: Session, peer: _Peer) -> None:
+        """Send a peer its news for as long as the session lasts. The message `whole` follows the first batch."""
         is_first = True
-        with suppress(OSError):
+        with suppress(OSError):  # the session has broken, which `_follow_sessions` handles
             while await peer.has_news.wait() and session in self._peers:
                 peer.has_news.clear()
                 peer.is_urgent.clear()
@@ -182,7 +195,7 @@ class Mesh:
                             await peer.is_urgent.wait()
 
     def _send_news(self, session: Session, versions: dict[str, int], skipped: set[str]) -> bool:
-        """Send the entries that are newer than some versions, and raise those; return whether there were any."""
+        """Send the entries that are newer than a peer's `versions`, and update those. Return whether any were sent."""
         with self._changed:
             news = self._replica.list_news(versions, skipped)
         message: list[Entry] = []
@@ -203,13 +216,13 @@ class Mesh:
             for entry in entries:
                 peer.versions[entry.writer] = max(entry.version, peer.versions.get(entry.writer, 0))
         with self._changed:
-            is_urgent = any([self._replica.add(entry) for entry in entries])  # noqa: C419  all must be added
+            are_urgent = [self._replica.add(entry) for entry in entries]
             cards = {entry.key for entry in entries if entry.key.startswith(_CARD)}
             for key in cards:
                 self._read_card(key)
             if cards:
                 self._find_reachable()
-            self._announce(is_urgent)
+            self._announce(any(are_urgent))
 
     def _take_whole(self, _: Session) -> None:
         self._has_caught_up.set()
@@ -240,11 +253,12 @@ class Mesh:
             reached |= further
             unvisited += further
         self.reachable = frozenset(reached)
-        ages = [(card.since, endpoint) for endpoint, card in self.cards.items() if endpoint in reached]
-        self._is_arbiter = self._since is not None and min(ages)[1] == self.endpoint.id
+        by_age = [(card.since, endpoint) for endpoint, card in self.cards.items() if endpoint in reached]
+        _, oldest = min(by_age, default=(0, None))
+        self._is_arbiter = self._since is not None and oldest == self.endpoint.id
 
     async def _redial_peers(self) -> None:
-        """Dial former peers, less and less often; and without any session, also the endpoints that came last."""
+        """Dial former peers, less and less often. An endpoint without any session also dials the youngest endpoints."""
         while True:
             await asyncio.sleep(TICK_S)
             now_s = monotonic()
@@ -253,6 +267,7 @@ class Mesh:
                 for endpoint in others[-_DIALED_WHEN_ALONE:]:
                     self._redials.setdefault(endpoint, _Redial(now_s, now_s))
             for endpoint, redial in [*self._redials.items()]:
+                # A visitor, such as `decentral status`, has had a session without joining the job.
                 is_visitor = endpoint not in self.cards and now_s > redial.lost_s + LONGEST_REDIAL_S
                 if endpoint in self._direct or is_visitor:
                     del self._redials[endpoint]
@@ -261,7 +276,7 @@ class Mesh:
                     self.endpoint.tasks.start(self._redial(endpoint))
 
     async def _redial(self, endpoint: str) -> None:
-        with suppress(OSError):
+        with suppress(OSError):  # it is dialed again later
             await self.endpoint.reach(endpoint, self.cards[endpoint].addresses)
 
     def close(self) -> None:

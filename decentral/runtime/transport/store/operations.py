@@ -9,23 +9,29 @@ from decentral.runtime.transport.store.signed_store import SignedStore
 
 
 def select_part(store: Store, name: str) -> Store:
-    """Return a part of a store, which needs no other reference to that, and on which these functions work."""
+    """Return a named part of a store. The part keeps working after the caller has dropped the store itself.
+
+    All functions of this module work on the part.
+    """
     return store.select(name) if isinstance(store, SignedStore | ReplicatedStore) else PrefixStore(name, store)
 
 
 def add_prefix(store: Store, name: str) -> Store:
-    """Return a part of a store, which must not outlive it. All parts of a signed store share what it has read."""
+    """Return a named part of a store, which the caller must keep alive for as long as it uses the part.
+
+    Unlike those of `select_part`, these parts of a signed store share the values that the store has verified.
+    """
     return store.select(name) if isinstance(store, ReplicatedStore) else PrefixStore(name, store)
 
 
 def raise_number(store: Store, key: str, value: int) -> None:
-    """Store a number, unless the store has a larger one."""
+    """Store a number under a key, unless the key has a larger one."""
     if isinstance(store, ReplicatedStore):
         store.raise_number(key, value)
         return
-    found = store.compare_set(key, "", str(value)).decode()
-    while int(found) < value:
-        found = store.compare_set(key, found, str(value)).decode()
+    stored = store.compare_set(key, "", str(value)).decode()
+    while int(stored) < value:
+        stored = store.compare_set(key, stored, str(value)).decode()
 
 
 def read_number(store: Store, key: str) -> int:
@@ -36,6 +42,6 @@ def read_number(store: Store, key: str) -> int:
 
 
 def is_first_to_ask(store: Store, key: str) -> bool:
-    """Return True to one of all callers with a key."""
-    own = token_hex(8)
-    return bool(store.compare_set(key, "", own).decode() == own)
+    """Return True to exactly one of all callers that pass the same key."""
+    token = token_hex(8)
+    return bool(store.compare_set(key, "", token).decode() == token)

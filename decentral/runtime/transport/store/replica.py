@@ -1,8 +1,9 @@
 """One endpoint's copy of a job's keys, which any endpoint may write without asking another.
 
 A key has one entry for each endpoint that has written it, and only that writer changes it. So entries never conflict,
-and a key's value is a function of them, such as their sum. Versions are Lamport's clock: above all that their writer
-had seen. Replicas pass each writer's entries on in order, so one number for each writer says what a replica has.
+and a key's value is a function of them, such as their sum. Versions are Lamport's clock: an entry's version is higher
+than all versions that its writer had seen. Replicas pass each writer's entries on in order, so one number for each
+writer says what a replica has.
 """
 
 from collections import defaultdict
@@ -19,7 +20,7 @@ class Merge(IntEnum):
     SUM = 1
     LARGEST = 2
     APPENDED = 3
-    PROPOSED = 4  # no part of the value; it asks the arbiter to decide
+    PROPOSED = 4  # no part of the value; asks the arbiter, the endpoint that `Mesh` chooses, to decide
     DECIDED = 5  # the earliest holds; there are several only if the job had fallen into parts
 
 
@@ -29,7 +30,7 @@ class Entry(NamedTuple):
     version: int
     writer: str
     key: str
-    merge: int
+    merge: int  # a Merge
     value: str
 
 
@@ -37,7 +38,8 @@ class Replica:
     """The entries that one endpoint knows. It neither waits nor sends.
 
     Attributes:
-        versions: by writer, the latest that this replica has.
+        clock: the highest version that this replica has seen.
+        versions: by writer, the latest version that this replica has.
         undecided: keys with a proposal and without a decision.
     """
 
@@ -66,29 +68,32 @@ class Replica:
         return entries[-1].value
 
     def write(self, key: str, merge: Merge, value: str) -> bool:
-        """Set, add, raise, append, propose or decide a value; return whether that is urgent, as `add` does."""
-        own = self._by_key[key].get(self._writer)
+        """Write this endpoint's entry of a key, if that can change its value. Return what `add` returns, or False."""
+        previous = self._by_key[key].get(self._writer)
         if merge in (Merge.PROPOSED, Merge.DECIDED) and self.read(key) is not None:
             return False
-        if merge is Merge.LARGEST and (known := self.read(key)) is not None and int(known) >= int(value):
-            return False
-        if own is not None and merge is Merge.SUM:
-            value = str(int(own.value) + int(value))
-        if own is not None and merge is Merge.APPENDED:
-            value = own.value + value
+        if merge is Merge.LARGEST:
+            largest = self.read(key)
+            if largest is not None and int(largest) >= int(value):
+                return False
+        if previous is not None and merge is Merge.SUM:
+            value = str(int(previous.value) + int(value))
+        if previous is not None and merge is Merge.APPENDED:
+            value = previous.value + value
         return self.add(Entry(self.clock + 1, self._writer, key, merge, value))
 
     def add(self, entry: Entry) -> bool:
         """Take an entry unless a later one of its writer is known; return whether it should be passed on at once.
 
-        A new value of a counter or of a text that its writer has set before can wait for further ones.
+        All entries are urgent, except for a counter or a plain value that the same writer has written before.
         """
         if entry.version <= self.versions.get(entry.writer, 0):
             return False
         self.clock = max(self.clock, entry.version)
         self.versions[entry.writer] = entry.version
         replaced = self._by_writer[entry.writer].pop(entry.key, None)
-        self._by_writer[entry.writer][entry.key] = self._by_key[entry.key][entry.writer] = entry
+        self._by_writer[entry.writer][entry.key] = entry
+        self._by_key[entry.key][entry.writer] = entry
         if entry.merge == Merge.PROPOSED and self.read(entry.key) is None:
             self.undecided.add(entry.key)
         else:
@@ -103,7 +108,7 @@ class Replica:
         return bool(keys)
 
     def list_news(self, versions: Mapping[str, int], skipped: Collection[str] = ()) -> list[Entry]:
-        """Return what a replica with some versions lacks, in the order of versions, but for some writers."""
+        """Return the entries that a replica with `versions` lacks, oldest first, without those of `skipped` writers."""
         writers = [writer for writer, version in self.versions.items() if version > versions.get(writer, 0)]
         news = (self._iterate_after(writer, versions.get(writer, 0)) for writer in writers if writer not in skipped)
         return sorted(entry for entries in news for entry in entries)

@@ -1,4 +1,4 @@
-"""A replica with the interface of torch's stores.
+"""The job's store under `survive`: a replica with the interface of torch's stores.
 
 It differs from torch's in two ways. What another host writes arrives a little later, in that host's order; so a count
 that `add` returns may lack the others' latest, and the last of several to add need not see them all. And `compare_set`
@@ -18,7 +18,7 @@ _ENCODING = "latin-1"  # one character for each byte
 
 
 class Keys(Protocol):
-    """A `Mesh`, or the way to that of a supervisor."""
+    """Reads and writes the keys of a replica: a `Mesh`, or a rank's connection to the mesh of its supervisor."""
 
     def read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[str | None]: ...
 
@@ -26,7 +26,9 @@ class Keys(Protocol):
 
 
 class ReplicatedStore(Store):
-    """The keys of a replica that have a prefix. It must outlive its PrefixStores, and may be used by any thread.
+    """A store of those keys of a replica that begin with `prefix`.
+
+    It must outlive its PrefixStores, and may be used by any thread.
 
     Args:
         wait_s: how long `get` and `wait` wait for a key, before they raise RuntimeError.
@@ -70,7 +72,10 @@ class ReplicatedStore(Store):
         return self._wait_for(keys, self._wait_s)
 
     def add(self, key: str, value: int) -> int:
-        return int(self._write(key, Merge.SUM, str(value)) if value else self._read([key])[0] or 0)
+        if value:
+            return int(self._write(key, Merge.SUM, str(value)))
+        (total,) = self._read([key])  # adding 0 only reads, and does not create the key
+        return int(total or 0)
 
     def raise_number(self, key: str, value: int) -> None:
         """Store a number, unless the key has a larger one."""
@@ -92,4 +97,4 @@ class ReplicatedStore(Store):
         self._wait_for(keys, self._wait_s if timeout is None else timeout.total_seconds())
 
     def clone(self) -> Store:
-        return self  # no wait holds up another thread
+        return self  # a wait holds up no other thread, so nobody needs a client of its own

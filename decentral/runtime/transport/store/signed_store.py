@@ -1,12 +1,12 @@
 """A store in which only what was written with the job's secret counts. torch's own takes anything from anybody.
 
 Each value carries a version and an HMAC (RFC 2104, SHA-256) of its key, version and content, and every write is a
-compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by that one;
-if there is none, the key counts as missing. So a stranger can read, make a process wait, and show it an earlier value
-that it has not seen replaced, but cannot make up a value.
+compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by the value
+that it has seen; if there is none, the key counts as missing. So a stranger can read, make a process wait, and show it
+an earlier value that it has not seen replaced, but cannot make up a value.
 
-A write is repeated until no other one came between, so a far process can lose for as long as near ones go on writing.
-A key that is written again and again should have one writer.
+A write is repeated until no other write came between. So a distant process can fail to write for as long as near
+processes go on writing. A key that is written again and again should have one writer.
 """
 
 import hmac
@@ -22,12 +22,17 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.runtime.transport.store.timed_store import are_optional, wait_for_keys
 
 _MISSING = token_bytes(16)  # a compare-and-set that expects this reads a key without waiting for it
-_SIGNATURE, _VERSION, _NONCE = 32, 8, 8  # bytes; without a nonce two equal writes would both seem to succeed
+# A stored value is a signature, a version, a nonce and the content.
+_SIGNATURE_BYTES = 32
+_VERSION_BYTES = 8
+_NONCE_BYTES = 8  # without a nonce two equal writes would both seem to succeed
 
 
 class _Entry(NamedTuple):
+    """What counts as the state of a key."""
+
     version: int
-    value: bytes | None
+    value: bytes | None  # None if the key is missing, or its signature is wrong
     stored: bytes  # as it lies in the store
 
 
@@ -38,51 +43,54 @@ class SignedStore(Store):
         super().__init__()
         self._store = store
         self._secret = secret
-        self._own = local()
+        self._per_thread = local()
         self._prefix = self._sign(b"prefix").hex()[:16]
-        self._known = dict[str, _Entry]()
+        self._known = dict[str, _Entry]()  # the latest valid entry that this process has seen of each key
 
     def select(self, name: str) -> "SignedStore":
-        """Return a part whose values count in no other."""
+        """Return a named part of this store. It has a secret of its own, so its values are invalid in other parts."""
         return SignedStore(self._store, self._sign(b"part " + name.encode()))
 
     def _sign(self, content: bytes) -> bytes:
         return hmac.digest(self._secret, content, "sha256")
 
     def _seal(self, key: str, body: bytes) -> bytes:
+        """Return `body` behind a signature of the key and the body."""
         return self._sign(b"value %d %s" % (len(key.encode()), key.encode()) + body) + body
 
-    def _swap(self, key: str, expected: bytes, desired: bytes) -> bytes:
+    def _compare_set_raw(self, key: str, expected: bytes, desired: bytes) -> bytes:
         return bytes(self._store.compare_set(f"{self._prefix}/{key}", expected, desired))  # type: ignore[arg-type]
 
     def _read(self, key: str) -> _Entry:
         known = self._known.get(key)
-        return self._verify(key, self._swap(key, _MISSING, _MISSING), known)
+        return self._verify(key, self._compare_set_raw(key, _MISSING, _MISSING), known)
 
     def _verify(self, key: str, stored: bytes, known: _Entry | None) -> _Entry:
         """Return the entry that counts, given the store's answer and what this process knew before it asked."""
-        found = _Entry(0, None, b"" if stored == _MISSING else stored)
-        body = stored[_SIGNATURE:]
+        entry = _Entry(0, None, b"" if stored == _MISSING else stored)
+        body = stored[_SIGNATURE_BYTES:]
         if hmac.compare_digest(stored, self._seal(key, body)):
-            found = _Entry(int.from_bytes(body[:_VERSION]), body[_VERSION + _NONCE :], stored)
-        if known is not None and known.version > found.version:
-            self._swap(key, found.stored, known.stored)
+            entry = _Entry(int.from_bytes(body[:_VERSION_BYTES]), body[_VERSION_BYTES + _NONCE_BYTES :], stored)
+        if known is not None and known.version > entry.version:
+            self._compare_set_raw(key, entry.stored, known.stored)
             return known
-        if found.value is not None:
-            self._known[key] = found
-        return found
+        if entry.value is not None:
+            self._known[key] = entry
+        return entry
 
     def _update(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
-        """Replace a value, unless `change` returns None for it; return the value afterwards."""
+        """Replace a key's value by `change(value)`, unless that is None. Return the key's value afterwards."""
         old = self._read(key)
         while (value := change(old.value)) is not None:
-            stored = self._seal(key, (old.version + 1).to_bytes(_VERSION) + token_bytes(_NONCE) + value)
+            body = (old.version + 1).to_bytes(_VERSION_BYTES) + token_bytes(_NONCE_BYTES) + value
+            stored = self._seal(key, body)
             known = self._known.get(key)
-            answer = self._swap(key, old.stored, stored)
+            answer = self._compare_set_raw(key, old.stored, stored)
             if answer == stored:
                 self._known[key] = _Entry(old.version + 1, value, stored)
                 return value
-            # The answer is the winner's value, which saves a round trip. For an erased key it is the expected one.
+            # Another write came first, and the answer is its value, which saves a round trip. But if the key has been
+            # erased, torch answers with the expected value.
             old = self._read(key) if answer == old.stored else self._verify(key, answer, known)
         return old.value
 
@@ -107,12 +115,15 @@ class SignedStore(Store):
         return [entry.value or b"" for entry in map(self._verify, keys, answers, known)]
 
     def add(self, key: str, value: int) -> int:
-        return int(self._update(key, lambda old: b"%d" % (int(old or 0) + value) if value else None) or 0)
+        def add_to(old: bytes | None) -> bytes | None:
+            return b"%d" % (int(old or 0) + value) if value else None  # adding 0 only reads
+
+        return int(self._update(key, add_to) or 0)
 
     def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
         expected = _to_bytes(expected_value)
-        found = self._update(key, lambda old: _to_bytes(desired_value) if (old or b"") == expected else None)
-        return expected if found is None else found
+        value = self._update(key, lambda old: _to_bytes(desired_value) if (old or b"") == expected else None)
+        return expected if value is None else value
 
     def append(self, key: str, value: str | bytes) -> None:
         self._update(key, lambda old: (old or b"") + _to_bytes(value))
@@ -125,9 +136,9 @@ class SignedStore(Store):
             return
         timeout = timeout or self._store.timeout  # type: ignore[attr-defined]
         deadline = monotonic() + timeout.total_seconds()
-        if not hasattr(self._own, "store"):  # a wait blocks all users of the same client
-            self._own.store = self._store.clone()  # type: ignore[attr-defined]
-        self._own.store.wait([f"{self._prefix}/{key}" for key in keys if key not in self._known], timeout)
+        if not hasattr(self._per_thread, "store"):  # a wait blocks all users of the same client
+            self._per_thread.store = self._store.clone()  # type: ignore[attr-defined]
+        self._per_thread.store.wait([f"{self._prefix}/{key}" for key in keys if key not in self._known], timeout)
         if not wait_for_keys(self, keys, deadline - monotonic()):
             raise RuntimeError(f"wait timeout: {', '.join(keys)}")
 
