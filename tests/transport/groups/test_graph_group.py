@@ -15,7 +15,7 @@ from decentral.errors import LostMeetingError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.spanning_tree import choose_parents, split_into_pieces
-from decentral.runtime.transport.survival.courier import PIECE_BYTES, Courier
+from decentral.runtime.transport.survival.control_links import PIECE_BYTES, ControlLink
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 from tests.transport.survival.test_membership import KilledError, end, fall_silent
@@ -38,15 +38,15 @@ def add_up(driver: RankDriver) -> tuple[float, tuple[int, ...]]:
     return float(total[0]), driver.living_nodes
 
 
-def before_each_message(driver: RankDriver, act: Callable[[Courier, list[Any]], None]) -> None:
+def before_each_message(driver: RankDriver, act: Callable[[ControlLink, list[Any]], None]) -> None:
     assert driver.membership is not None
-    for courier in (edge.collective for edge in driver.membership._membership.open_edges):
+    for control in (edge.collective for edge in driver.membership._membership.open_edges):
 
-        def send(words: list[Any], *data: Any, courier: Courier = courier) -> None:
-            act(courier, words)
-            Courier.send(courier, words, *data)
+        def send(words: list[Any], *data: Any, control: ControlLink = control) -> None:
+            act(control, words)
+            ControlLink.send(control, words, *data)
 
-        courier.send = send  # type: ignore[method-assign, assignment]
+        control.send = send  # type: ignore[method-assign, assignment]
 
 
 @pytest.mark.parametrize(("survive", "wire"), [(False, "gloo"), (True, "shared-memory")])

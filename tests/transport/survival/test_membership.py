@@ -17,7 +17,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import Handover
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
-from decentral.runtime.transport.survival import activity, membership, readmission
+from decentral.runtime.transport.survival import activity, link_policy, readmission
 from decentral.runtime.transport.survival.edges import LinkRecord
 from tests.contract.directed import in_lockstep
 from tests.contract.problems import DIMENSION, LAYOUTS
@@ -37,7 +37,7 @@ COMPLETE, RING, PATH = nx.complete_graph(4), nx.cycle_graph(4), nx.path_graph(3)
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readmission, "RETRY_INTERVAL_S", 0.02)
-    monkeypatch.setattr(membership, "RETRY_INTERVAL_S", 0.02)
+    monkeypatch.setattr(link_policy, "RETRY_INTERVAL_S", 0.02)
 
 
 def hand_over(x: torch.Tensor) -> Handover:

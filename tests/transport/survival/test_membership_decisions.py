@@ -126,7 +126,7 @@ def test_of_two_parts_that_meet_the_one_far_behind_skips_rounds(rounds: int | No
         node.lose(1 - node.node, "no answer")
         node.admit(round, rounds)
     called, caller = nodes.all
-    called._pace = 10.0
+    called.policy._rounds_per_s = 10.0
     request = caller.request_link(0)
     assert request is not None
     assert caller.take_answer(Wire(0), request, called.answer_request(Wire(1), request)) == is_linked

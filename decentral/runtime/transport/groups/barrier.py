@@ -1,4 +1,4 @@
-"""Barrier of ranks on one host, which count their arrivals in shared memory.
+"""The barrier of a `SharedMemoryGroup`: ranks on one host count their arrivals in shared memory.
 
 A rank that arrives last wakes the others by an empty notification on a Unix socket. The others sleep after a short
 while, which leaves the cores to ranks that compute. The kernel closes the sockets of a process that ends, which wakes
@@ -25,7 +25,7 @@ _WAKE = b"\1"
 
 
 class Barrier:
-    """Barrier of some ranks.
+    """One rank's end of a barrier that can be passed any number of times.
 
     Args:
         rank: number of this rank.
@@ -35,11 +35,11 @@ class Barrier:
 
     def __init__(self, rank: int, connections: Mapping[int, socket.socket], memory: Tensor) -> None:
         rows = memory.numpy().view(np.int64).reshape(len(connections) + 1, -1)
-        self._arrived = rows[:, 0]
-        self._asleep = rows[:, 1]
-        self._sizes = (rows[:, 2], rows[:, 3])
+        self._arrived = rows[:, 0]  # by rank, the number of the last barrier at which it has arrived
+        self._asleep = rows[:, 1]  # by rank, whether it must be woken
+        self._sizes = (rows[:, 2], rows[:, 3])  # by rank, its `nbytes` at even and at odd barriers
         self._rank = rank
-        self._number = 0
+        self._number = 0  # of the present barrier
         self._fence = Lock()
         self._connections = connections
         self._by_file = {connection.fileno(): connection for connection in connections.values()}
@@ -59,7 +59,7 @@ class Barrier:
             BrokenLinkError: a rank is gone, did not arrive in time, or works on a vector of another size.
         """
         self._number += 1
-        sizes = self._sizes[self._number % 2]  # a rank that is one barrier ahead writes the other ones
+        sizes = self._sizes[self._number % 2]  # a rank that is one barrier ahead writes the other column
         sizes[self._rank] = nbytes
         self._order_memory()
         self._arrived[self._rank] = self._number
@@ -70,14 +70,17 @@ class Barrier:
             self._sleep(deadline)
         self._order_memory()
         if (sizes != nbytes).any():
-            found = ", ".join(map(str, sizes.tolist()))
-            raise BrokenLinkError(f"ranks have vectors of {found} bytes; required: the same size on all ranks")
+            listed = ", ".join(map(str, sizes.tolist()))
+            raise BrokenLinkError(f"ranks have vectors of {listed} bytes; required: the same size on all ranks")
 
     def _have_all_arrived(self) -> bool:
         return bool(self._arrived.min() >= self._number)
 
     def _order_memory(self) -> None:
-        """Let no write or read pass this line; on some processors, others would see them in another order."""
+        """Act as a memory fence; without one, other ranks see writes in another order on some processors.
+
+        Python has no fence, so a lock is taken twice: its release and the acquisition after it keep that order.
+        """
         for _ in range(2):
             with self._fence:
                 pass

@@ -1,6 +1,7 @@
-"""Collective operations of all ranks, or of some: for centralized methods, measurement between rounds, and groups.
+"""The interfaces of process groups, and their form over gloo.
 
-Decentralized methods never involve all ranks at once.
+Collectives serve centralized methods, measurements between rounds, and methods that average in small groups. The steps
+of decentralized methods never involve all ranks at once.
 """
 
 from abc import ABC, abstractmethod
@@ -32,7 +33,7 @@ class ProcessGroup(ABC):
     device_type: str = "cpu"
     """Type of the device whose memory the group sums."""
     last_transfer: Transfer | None = None
-    """That of the latest operation, if the group performs operations on a stream."""
+    """The transfer of the latest operation, if the group performs operations on a stream."""
 
     def connect(self) -> None:  # noqa: B027  some backends are connected from the start
         """Connect to the other ranks, which the first operation would do otherwise."""
@@ -42,7 +43,7 @@ class ProcessGroup(ABC):
         """Replace `x: (d,)` by the sum over these ranks; the backend chooses the order of summation."""
 
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
-        """Do a rare all-reduce, which may take more memory to be quick also if some hosts are far apart."""
+        """Do `all_reduce` in a way for rare sums: it may take more memory, to be quick even with distant hosts."""
         self.all_reduce(x, timeout_s)
 
     def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:
@@ -60,7 +61,7 @@ class ProcessGroup(ABC):
 
 
 class WorldGroup(ProcessGroup):
-    """Process group that also serves measurement and the start of a run."""
+    """A process group that can also gather and broadcast, as measurements and the start of a run need."""
 
     members: tuple[int, ...] | None = None  # ranks that took part in the last operation; None if it is always all
 
@@ -69,19 +70,19 @@ class WorldGroup(ProcessGroup):
         """Return the `(k,)` numbers of each of these ranks, in order of ranks: `(ranks, k)`.
 
         Args:
-            own: numbers in main memory; as many, of the same dtype, at each rank.
+            own: this rank's numbers, in main memory. All ranks have equally many, of the same dtype.
             out: contiguous memory for the result; allocated by default.
         """
 
     @abstractmethod
     def broadcast(self, x: Tensor, timeout_s: float) -> None:
-        """Replace `x` by that of the first of these ranks."""
+        """Overwrite `x` with the `x` of the first of these ranks."""
 
     def begin_round(self, round: int) -> None:
-        """Begin a round of the run."""
+        """Record that a round begins, for groups that number their operations within each round."""
 
     def skip_round(self, round: int) -> None:
-        """Take no part in what the others do together after a round."""
+        """Take no part in the remaining operations of a round, which the other ranks then do without this one."""
 
 
 class GlooGroup(WorldGroup):
@@ -98,8 +99,12 @@ class GlooGroup(WorldGroup):
         self._perform(AllreduceOptions(), timeout_s, lambda group, options: group.allreduce([x], options))
 
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
-        """Each rank gets one part from all, and returns its sum to all; a ring would send all over the slowest link."""
-        parts = pad(x.view(-1), (0, -x.numel() % self._size)).view(self._size, -(-x.numel() // self._size))
+        """Sum in two steps: each rank gets one part of `x` from all ranks, and sends the sum of that part to all.
+
+        A ring would send the whole vector over the slowest link.
+        """
+        padded = pad(x.view(-1), (0, -x.numel() % self._size))
+        parts = padded.view(self._size, padded.numel() // self._size)
         received = torch.empty_like(parts)
         deadline = monotonic() + timeout_s
         self.connect()
@@ -111,10 +116,12 @@ class GlooGroup(WorldGroup):
             for transfer in transfers:
                 transfer.wait(timedelta(seconds=max(deadline - monotonic(), 0.001)))
 
-        # All receives first. In gloo's all-to-all their notices queue behind data, and the two directions take turns.
+        # All receives are posted first. In gloo's own all-to-all, their announcements queue behind data, so that the
+        # two directions of a link take turns.
         with LinkErrors():
             terms = [group.recv([received[other]], other, _TERM_TAG) for other in others]
-            sums = [group.recv([parts[other]], other, _SUM_TAG) for other in others]  # comes after that part has left
+            # A sum overwrites the part that is sent for it, but cannot arrive before that part has left.
+            sums = [group.recv([parts[other]], other, _SUM_TAG) for other in others]
             wait([*terms, *(group.send([parts[other]], other, _TERM_TAG) for other in others)])
             received[rank] = parts[rank]
             parts[rank] = reduce(Tensor.add_, received)
@@ -134,8 +141,8 @@ class GlooGroup(WorldGroup):
             self._group = self._group or self._make()
 
     def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any, Any], Any]) -> None:
-        # The operation itself needs the timeout, too: one that outlasts the wait would delay `close`.
-        options.timeout = timeout = timedelta(seconds=timeout_s)
+        timeout = timedelta(seconds=timeout_s)
+        options.timeout = timeout  # an operation that outlasts the wait for it would delay `close`
         self.connect()
         with LinkErrors():
             begin(self._group, options).wait(timeout)
@@ -145,10 +152,10 @@ class GlooGroup(WorldGroup):
 
 
 class SelectedGroup(WorldGroup):
-    """Group whose backend is selected when it connects, by all of its ranks alike."""
+    """A group that calls `select` for its backend when it is first used. All its ranks must select the same."""
 
     def __init__(self, select: Callable[[], WorldGroup], name: str) -> None:
-        self.name = name  # until then, for error messages
+        self.name = name  # for error messages, until the backend is selected
         self.select = select
         self._group: WorldGroup | None = None
 

@@ -1,7 +1,8 @@
-"""Gathers of one node in one real process: each brings the frames of all ranks to all ranks."""
+"""The effect `Gather` in a real rank: every node gets the payloads of all nodes, each in a frame with a header."""
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -25,11 +26,19 @@ from decentral.runtime.transport.gpu.transfer_watch import Transfer
 from decentral.runtime.transport.media.process_group_links import StreamFramePool
 
 AllGatherFrames = Callable[[Tensor, Tensor], None]
-"""Called as gather(own, out): brings the `(bytes,)` of each rank to all ranks, as `(ranks, bytes)`."""
+"""Called with this rank's frame `(bytes,)` and memory `(ranks, bytes)`, which it fills with the frames of all ranks."""
+
+
+class _UncheckedHeaders(NamedTuple):
+    """The headers of one gather on a stream, on their way to main memory."""
+
+    copy: Transfer
+    headers: Tensor  # (nodes, HEADER_BYTES)
+    expected: Header
 
 
 class Gathers:
-    """All gathers of one node."""
+    """Performs the gathers of one node, checks their headers, and reuses their memory from round to round."""
 
     def __init__(self, run: RunInfo) -> None:
         self._node = run.node
@@ -38,7 +47,7 @@ class Gathers:
         self._round = 0
         self._sequence = 0  # gathers begun in this round
         self._memory: dict[int, Tensor] = {}  # by gather of a round, (1 + nodes, bytes): the own frame, then all
-        self._unchecked: deque[tuple[Transfer, Tensor, Header]] = deque()  # headers on their way to the host
+        self._unchecked: deque[_UncheckedHeaders] = deque()
 
     def begin_round(self, round: int) -> None:
         """Number the gathers of a round from 0, and reuse the memory of the last round's."""
@@ -52,13 +61,14 @@ class Gathers:
             stream: on which `all_gather` runs; None if it needs main memory. On a stream, headers are checked later.
 
         Raises:
-            LostNeighborError: a node sent another message.
+            LostNeighborError: a node sent another message than the expected one.
         """
         nbytes = payload_bytes(payload)
         header = Header(*self._run.id, self._node, self._round, self._sequence, signature(payload), nbytes)
         frames = self._get_frames(header.frame_bytes, payload, stream)
         self._sequence += 1
-        (write_frame if stream is None else StreamFramePool(stream).write_frame)(frames[0], header, payload)
+        write = write_frame if stream is None else StreamFramePool(stream).write_frame
+        write(frames[0], header, payload)
         all_gather(frames[0], frames[1:])
         if stream is None:
             self._check(frames[1:], header)
@@ -75,7 +85,8 @@ class Gathers:
             total = (1 + self._nodes) * size
             is_on_gpu = any(tensor.is_cuda for tensor in payload)
             memory = allocate_frame(total, pinned=is_on_gpu) if stream is None else stream.allocate(total)
-            self._memory[self._sequence] = frames = memory.view(-1, size)
+            frames = memory.view(-1, size)
+            self._memory[self._sequence] = frames
         return frames
 
     def _fetch_headers(self, frames: Tensor, expected: Header, stream: CommStream) -> None:
@@ -84,17 +95,17 @@ class Gathers:
         with stream.activate():
             headers.copy_(frames[:, :HEADER_BYTES], non_blocking=True)
         copy = Transfer(stream.record_event())
-        stream.make_compute_wait(copy.done)  # which may give the frames' memory to other tensors
-        self._unchecked.append((copy, headers, expected))
+        stream.make_compute_wait(copy.done)  # since the compute stream may give the frames' memory to other tensors
+        self._unchecked.append(_UncheckedHeaders(copy, headers, expected))
         self.check_headers(0.0)
 
     def check_headers(self, timeout_s: float) -> None:
         """Check the headers of earlier gathers, waiting at most `timeout_s` seconds for each copy to the host.
 
         Raises:
-            LostNeighborError: a node sent another message.
+            LostNeighborError: a node sent another message than the expected one.
         """
-        while self._unchecked and self._unchecked[0][0].wait(timeout_s):
+        while self._unchecked and self._unchecked[0].copy.wait(timeout_s):
             _, headers, expected = self._unchecked.popleft()
             self._check(headers, expected)
 

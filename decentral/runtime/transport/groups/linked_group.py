@@ -1,7 +1,7 @@
 """Collectives of nodes that all have links to each other, over those links.
 
-Each node sums one part of a vector, which it gets from all others and then sends to all. So every link carries the same
-share, and a node sends less than twice the vector, as in a ring.
+Each node sums one part of a vector, which it gets from all others, and then sends that sum to all. So every link
+carries the same share, and a node sends less than twice the vector, as in a ring.
 """
 
 from collections.abc import Mapping
@@ -30,12 +30,12 @@ class LinkedGroup(WorldGroup):
         self._size = len(links) + 1
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        parts = x.view(-1).tensor_split(self._size)
-        own = parts[self._node]
-        terms = {node: torch.empty_like(own) if node in self._links else own.clone() for node in range(self._size)}
-        self._swap(dict(enumerate(parts)), terms, timeout_s)
-        own.copy_(reduce(Tensor.add_, terms.values()))
-        self._swap(dict.fromkeys(self._links, own), dict(enumerate(parts)), timeout_s)
+        parts = dict(enumerate(x.view(-1).tensor_split(self._size)))
+        own_part = parts[self._node]
+        terms = {node: torch.empty_like(own_part) if node in self._links else own_part.clone() for node in parts}
+        self._swap(parts, terms, timeout_s)
+        own_part.copy_(reduce(Tensor.add_, terms.values()))
+        self._swap(dict.fromkeys(self._links, own_part), parts, timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
         rows = own.new_empty((self._size, *own.shape)) if out is None else out
@@ -50,12 +50,12 @@ class LinkedGroup(WorldGroup):
         if self._node == 0:
             self._swap(parts, {}, timeout_s)
             return
-        own = parts[self._node]
-        self._swap({}, {0: own}, timeout_s)
-        self._swap(dict.fromkeys(parts, own), parts, timeout_s)
+        own_part = parts[self._node]
+        self._swap({}, {0: own_part}, timeout_s)
+        self._swap(dict.fromkeys(parts, own_part), parts, timeout_s)
 
     def _swap(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor], timeout_s: float) -> None:
-        """Send and receive `(k,)` numbers, by node; this node's own entries are left out."""
+        """Send `sent[j]` to each node j, and fill `received[j]` from it. Entries for this node itself are ignored."""
         deadline = monotonic() + timeout_s
         links = self._links.items()
         waits = [link.receive_aside(received[j]) for j, link in links if j in received and len(received[j])]

@@ -1,7 +1,8 @@
-"""The ranks of one node, which train one model together. They agree in main memory, and move numbers on their devices.
+"""Collectives of the ranks of one node, which train one model together. They never wait for another node.
 
-Every method is a collective: all ranks of the node call it in the same order. It never waits for another node. Each
-call names its `place` in the program, so ranks that have gone different ways get an error, and not each other's data.
+All ranks of the node call the same methods in the same order. Small agreements go through main memory, and tensors over
+their devices where a backend allows it. Most calls name their `place` in the program, such as "a step", so ranks that
+have gone different ways get an error, and not each other's data.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,12 +19,12 @@ from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import FOR_EVER_S, BrokenLinkError
 
 MOST_NUMBERS = 3
-"""Numbers in one agreement."""
+"""The most numbers that one call of `agree` takes."""
 _SAME_CALLS = "all ranks of a node must take the same steps, and make the same calls"
 
 
 class NodeGroups(Protocol):
-    """Connects some ranks of a node, which it numbers from 0."""
+    """Builds process groups of some ranks of a node. Each group numbers its ranks from 0."""
 
     def build_host_group(self, among: tuple[int, ...]) -> WorldGroup:
         """Return a group for main memory."""
@@ -36,26 +37,27 @@ class NodeRanks:
     """One rank's connection to the other ranks of its node; by default the node has no others.
 
     Args:
-        node: its number, for messages.
+        node: the node's number, for messages.
         members: the numbers of these ranks within the node.
-        own: the number of this rank.
+        rank: the number of this rank within the node.
+        groups: builds the process groups; None for a node with one rank.
         timeout_s: how long to wait for the others.
 
     Attributes:
-        index: of this rank among the members.
+        index: the position of this rank among the members.
         size: the number of members.
-        before_failure: called if another rank is gone, before that is raised as an error.
+        before_failure: called if another rank is gone, before the error for that is raised.
     """
 
     def __init__(
         self,
         node: int = 0,
         members: tuple[int, ...] = (0,),
-        own: int = 0,
+        rank: int = 0,
         groups: NodeGroups | None = None,
         timeout_s: float = FOR_EVER_S,
     ) -> None:
-        self.index = members.index(own)
+        self.index = members.index(rank)
         self.size = len(members)
         self.before_failure: Callable[[], None] = lambda: None
         self._node = node
@@ -72,7 +74,7 @@ class NodeRanks:
         return self.index == 0
 
     def select(self, members: tuple[int, ...]) -> "NodeRanks":
-        """Return the connection to some of the ranks, among which this one is; only those call this."""
+        """Return the connection among some of the ranks, including this one. Only those ranks call this."""
         if members == self._members:
             return self
         if members not in self._selections:
@@ -82,7 +84,7 @@ class NodeRanks:
         return self._selections[members]
 
     def agree(self, place: str, *numbers: float) -> list[list[float]]:
-        """Return for each of up to `MOST_NUMBERS` numbers its value at each rank.
+        """Gather up to `MOST_NUMBERS` numbers from all ranks. Return for each number the list of its values by rank.
 
         Raises:
             ConfigError: another rank is at another place.
@@ -91,9 +93,9 @@ class NodeRanks:
         if self._host_group is None:
             return [[float(number)] for number in numbers]
         padding = [0.0] * (MOST_NUMBERS - len(numbers))
-        own = torch.tensor([crc32(place.encode()), *numbers, *padding], dtype=torch.float64, device="cpu")
+        row = torch.tensor([crc32(place.encode()), *numbers, *padding], dtype=torch.float64, device="cpu")
         with self._wait(place) as group:
-            places, *columns = group.all_gather(own, self._timeout_s).T.tolist()
+            places, *columns = group.all_gather(row, self._timeout_s).T.tolist()
         if min(places) != max(places):
             raise self._explain_places(place)
         return list(columns[: len(numbers)])
@@ -103,12 +105,12 @@ class NodeRanks:
         return number if self.size == 1 else max(self.agree(place, number)[0])
 
     def any(self, place: str, holds: bool) -> bool:
-        """Return whether something holds at any rank."""
+        """Return whether `holds` is true at any rank."""
         return bool(self.max(place, holds))
 
     def _explain_places(self, place: str) -> ConfigError:
-        places = [each.decode() for each in self.gather_bytes("", place.encode())]
-        other = next(index for index, each in enumerate(places) if each != places[0])
+        places = [name.decode() for name in self.gather_bytes("", place.encode())]
+        other = next(index for index, name in enumerate(places) if name != places[0])
         return ConfigError(
             f"found rank {self._members[0]} of node {self._node} in {places[0]}, and its rank {self._members[other]} "
             f"in {places[other]}; {_SAME_CALLS}"
@@ -119,43 +121,50 @@ class NodeRanks:
         if self._host_group is None:
             return [content]
         (sizes,) = self.agree(place, len(content))
-        own = torch.frombuffer(bytearray(content.ljust(int(max(sizes)) + 1)), dtype=torch.uint8)
+        padded = content.ljust(int(max(sizes)) + 1)  # `frombuffer` refuses an empty buffer
+        row = torch.frombuffer(bytearray(padded), dtype=torch.uint8)
         with self._wait(place) as group:
-            rows = group.all_gather(own, self._timeout_s)
+            rows = group.all_gather(row, self._timeout_s)
         return [row[: int(size)].numpy().tobytes() for row, size in zip(rows, sizes, strict=True)]
 
     def broadcast_bytes(self, place: str, content: bytes) -> bytes:
         """Return the bytes of the first rank."""
         if self._host_group is None:
             return content
-        size = int(self.agree(place, len(content))[0][0])
+        (sizes,) = self.agree(place, len(content))
+        size = int(sizes[0])
         memory = torch.frombuffer(bytearray(content[:size].ljust(size + 1)), dtype=torch.uint8)
         self.broadcast_(memory)
         return memory[:size].numpy().tobytes()
 
     @contextmanager
     def fail_together(self, place: str, *kinds: type[Exception]) -> Iterator[None]:
-        """Raise an error of one of these classes at all ranks, if the context raises it at any; earlier ones prevail.
+        """Return a context that raises at all ranks if its body raises one of the classes `kinds` at any rank.
 
-        Each rank has links of its own, so one may be left out, or fail to reach a neighbor, and the others not.
+        Each rank has links of its own, so one rank may be left out, or fail to reach a neighbor, while the others do
+        not. If ranks raise different classes, all of them raise the class that comes first in `kinds`.
         """
         if self.size == 1:
             yield
             return
-        own: Exception | None = None
+        local_error: Exception | None = None
         try:
             yield
         except kinds as error:
-            own = error
-        own_kind = next((index for index, kind in enumerate(kinds) if isinstance(own, kind)), len(kinds))
-        (found,) = self.agree(place, own_kind)
-        if (first_kind := int(min(found))) == len(kinds):
+            local_error = error
+        no_error = len(kinds)
+        local_kind = next((index for index, kind in enumerate(kinds) if isinstance(local_error, kind)), no_error)
+        (kinds_by_rank,) = self.agree(place, local_kind)
+        first_kind = int(min(kinds_by_rank))
+        if first_kind == no_error:
             return
-        text = self.gather_bytes(place, str(own).encode())[found.index(first_kind)].decode()
-        raise own if own is not None and own_kind == first_kind else kinds[first_kind](text)
+        texts = self.gather_bytes(place, str(local_error).encode())
+        if local_error is not None and local_kind == first_kind:
+            raise local_error
+        raise kinds[first_kind](texts[kinds_by_rank.index(first_kind)].decode())
 
     def all_gather_(self, rows: Tensor) -> None:
-        """Fill `rows: (size, n)`, of which each rank has its own, with those of the others."""
+        """Fill `rows: (size, n)` with the other ranks' rows. Each rank has written the row of its own `index`."""
         if (backend := self._find_device_group(rows.device)) is not None:
             backend.allgather([[*rows]], [rows[self.index]]).wait()
             return
@@ -176,7 +185,7 @@ class NodeRanks:
             x.copy_(on_host)
 
     def broadcast_(self, x: Tensor) -> None:
-        """Replace a tensor by that of the first rank."""
+        """Overwrite a tensor with the first rank's."""
         if self._host_group is None or not x.numel():
             return
         content = to_bytes(x)
@@ -193,7 +202,7 @@ class NodeRanks:
 
     @contextmanager
     def _wait(self, place: str) -> Iterator[WorldGroup]:
-        """Yield the group for main memory, and explain its errors."""
+        """Yield the group for main memory, and turn its BrokenLinkError into a LostNeighborError that names `place`."""
         assert self._host_group is not None
         try:
             yield self._host_group

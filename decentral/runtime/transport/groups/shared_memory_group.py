@@ -11,6 +11,7 @@ import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from datetime import timedelta
+from math import ceil
 from time import monotonic
 from typing import NamedTuple
 
@@ -37,7 +38,7 @@ PIECE_BYTES = 1 << 25
 in the processor's cache, but there are more barriers, at which the kernel wakes sleeping ranks, and that costs more."""
 WHOLE_BYTES = 1 << 19
 """If the vectors of all ranks together have at most this size, every rank sums them whole, which saves a barrier."""
-_BLOCK = 1 << 15  # numbers
+_BLOCK = 1 << 15  # numbers that are summed at a time
 _ALIGNED = 16  # numbers: each part begins at a multiple of it
 _ROOM_BYTES = 32 * _ALIGNED  # by which a part may be longer than an equal share of its piece
 
@@ -47,6 +48,10 @@ class _Half(NamedTuple):
 
     piece: Tensor  # (bytes,) of the rank's own vector
     part: Tensor  # (bytes,) that the rank has summed
+
+
+def _view_half(memory: Tensor) -> _Half:
+    return _Half(piece=memory[:PIECE_BYTES], part=memory[PIECE_BYTES:])
 
 
 class SharedMemoryGroup(WorldGroup):
@@ -69,11 +74,9 @@ class SharedMemoryGroup(WorldGroup):
         half_bytes = PIECE_BYTES + PIECE_BYTES // self._size // ROW_BYTES * ROW_BYTES + _ROOM_BYTES
         segments = _exchange_segments(rank, connections, 2 * half_bytes + self._size * ROW_BYTES, timeout_s)
         self._barrier = Barrier(rank, connections, segments[0][2 * half_bytes :])
-        halves = [(each[:half_bytes], each[half_bytes : 2 * half_bytes]) for each in segments]
-        # Halves of all ranks: to be read, and to be written.
-        self._written, self._next = (
-            [_Half(half[:PIECE_BYTES], half[PIECE_BYTES:]) for half in side] for side in zip(*halves, strict=True)
-        )
+        # The halves of all ranks that were written before the last barrier, and those to be written before the next.
+        self._written = [_view_half(segment[:half_bytes]) for segment in segments]
+        self._next = [_view_half(segment[half_bytes : 2 * half_bytes]) for segment in segments]
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         self._reduce(x, x, 1, timeout_s)
@@ -85,7 +88,8 @@ class SharedMemoryGroup(WorldGroup):
         """Write the sum over all ranks, divided by a number, into `out`, which may be `x`."""
         deadline = monotonic() + timeout_s
         if self._size * x.nbytes <= WHOLE_BYTES:
-            _sum_into(out.detach().view(-1), self._exchange(x.detach().view(-1), x.nbytes, deadline), divisor)
+            vectors = self._exchange(x.detach().view(-1), x.nbytes, deadline)
+            _sum_into(out.detach().view(-1), vectors, divisor)
             return
         summing: Tensor | None = None  # receives the sum of the pieces written before the last barrier
         # The sum of a piece and the writing of the next one share a barrier.
@@ -101,13 +105,14 @@ class SharedMemoryGroup(WorldGroup):
             summing = target
 
     def _sum_own_part(self, like: Tensor, divisor: int) -> None:
+        """Sum this rank's part of the pieces that all ranks have written, which have the length and dtype of `like`."""
         pieces = [_view(half.piece, like) for half in self._written]
         parts = [self._split_into_parts(piece)[self._rank] for piece in pieces]
         _sum_into(_view(self._next[self._rank].part, parts[0]), parts, divisor)
 
     def _split_into_parts(self, piece: Tensor) -> list[Tensor]:
         """Return the part of a piece that each rank sums; the last ones may be empty."""
-        length = -(-piece.numel() // (self._size * _ALIGNED)) * _ALIGNED
+        length = ceil(piece.numel() / (self._size * _ALIGNED)) * _ALIGNED
         return [piece[rank * length : (rank + 1) * length] for rank in range(self._size)]
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
@@ -125,13 +130,13 @@ class SharedMemoryGroup(WorldGroup):
             piece.copy_(self._exchange(piece, x.nbytes, deadline)[0])
 
     def _exchange(self, piece: Tensor, nbytes: int, deadline: float) -> list[Tensor]:
-        """Return the pieces of all ranks, to be read before the next barrier."""
+        """Write this rank's piece, pass a barrier, and return the pieces of all ranks, valid until the next barrier."""
         _view(self._next[self._rank].piece, piece).copy_(piece)
         self._wait_for_all(nbytes, deadline)
         return [_view(half.piece, piece) for half in self._written]
 
     def _wait_for_all(self, nbytes: int, deadline: float) -> None:
-        """Wait until all ranks have written what this barrier is for; then it may be read."""
+        """Wait until all ranks have written their next halves, and swap the halves, so that those may be read."""
         self._barrier.wait(nbytes, deadline)
         self._written, self._next = self._next, self._written
 
@@ -144,13 +149,13 @@ class SharedMemoryGroup(WorldGroup):
 def _exchange_segments(
     rank: int, connections: Mapping[int, socket.socket], size: int, timeout_s: float
 ) -> list[Tensor]:
-    """Return the segments of all ranks."""
+    """Create this rank's segment, pass its file to all other ranks, and return the mapped segments of all ranks."""
     segments = {}
     try:
-        with os.fdopen(create_shared_file(f"decentral-rank-{rank}", size)) as own:
-            segments[rank] = map_shared_file(own.fileno(), size)
+        with os.fdopen(create_shared_file(f"decentral-rank-{rank}", size)) as file:
+            segments[rank] = map_shared_file(file.fileno(), size)
             for connection in connections.values():
-                socket.send_fds(connection, [b"segment"], [own.fileno()])
+                socket.send_fds(connection, [b"segment"], [file.fileno()])
         for other, connection in connections.items():
             connection.settimeout(timeout_s)
             _, files, _, _ = socket.recv_fds(connection, len(b"segment"), 1)
@@ -159,7 +164,7 @@ def _exchange_segments(
             segments[other] = map_received_file(files[0], size)
     except OSError as error:
         raise BrokenLinkError(describe_socket_error(error)) from error
-    return [segments[each] for each in sorted(segments)]
+    return [segments[owner] for owner in sorted(segments)]
 
 
 def _split(x: Tensor) -> Iterator[Tensor]:
@@ -170,7 +175,7 @@ def _split(x: Tensor) -> Iterator[Tensor]:
 
 
 def _view(memory: Tensor, like: Tensor) -> Tensor:
-    """Return the beginning of some memory, `(bytes,)`, as numbers like those of a vector."""
+    """Return the beginning of `memory: (bytes,)` as a vector with the length and dtype of `like`."""
     return memory[: like.nbytes].view(like.dtype)
 
 

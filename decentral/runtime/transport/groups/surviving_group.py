@@ -1,10 +1,10 @@
-"""Collectives of the living nodes, over the links that their memberships hold."""
+"""Collectives of the living nodes under `survive`, over the links for collectives that their memberships hold."""
 
 from collections import deque
 from collections.abc import Collection
 from threading import Condition, Lock
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import torch
@@ -12,73 +12,84 @@ from torch import Tensor
 
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.groups.collectives import ProcessGroup
-from decentral.runtime.transport.groups.graph_group import LOOK_S, GraphGroup, SkippedOperationError
+from decentral.runtime.transport.groups.graph_group import LOOK_S, NO_ARRIVAL, GraphGroup, SkippedOperationError
 from decentral.runtime.transport.groups.spanning_tree import Adjacency, split_into_pieces
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 from decentral.runtime.transport.survival.activity import RESPONSE_S
-from decentral.runtime.transport.survival.control_links import RankEdge
-from decentral.runtime.transport.survival.courier import Courier
+from decentral.runtime.transport.survival.control_links import ControlLink, RankEdge
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import EVERY_EXCHANGE
 
-_ALL = 2**62  # more operations than any round has
+_ALL_OPERATIONS = 2**62  # more operations than any round has
 
 
 class ExcludedRankError(BrokenLinkError):
     """The others go on without this rank, although it runs."""
 
 
+class Summand(NamedTuple):
+    """A piece of the vector that a member of a `SteppingGroup` has sent."""
+
+    segment: int
+    piece: Tensor
+
+
 class SurvivingGroup(GraphGroup):
     """Process group of the nodes that are connected to this one. Operations are numbered in each round.
 
     Args:
-        graph: of the nodes that start the run; the others have no edges.
-        lock: of all calls of the membership.
+        graph: of all nodes; vacant nodes have no edges in it.
+        lock: held during every call of the membership.
 
     Attributes:
-        summands: by link, the segments and pieces that a member of a `SteppingGroup` has sent.
+        summands: by link, the unread pieces that a member of a `SteppingGroup` has sent.
+        has_summand: guards `summands`, and is notified of each new one.
     """
 
     def __init__(self, graph: nx.Graph, membership: Membership[RankEdge], lock: Lock) -> None:
         super().__init__(membership.node, graph.adj, Links())
         self._membership = membership
         self._lock = lock
-        self._edges: dict[Courier, RankEdge] = {}
-        self.summands: dict[Courier, deque[tuple[int, Tensor]]] = {}
+        self._edges: dict[ControlLink, RankEdge] = {}
+        self.summands: dict[ControlLink, deque[Summand]] = {}
         self.has_summand = Condition()
 
     @property
     def round(self) -> int:
-        """The present one; in an asynchronous run, the number of the segment."""
+        """The present round; in an asynchronous run, the number of the segment."""
         return self._passed[0]
 
     def begin_round(self, round: int) -> None:
         self._passed = round, 0
 
     def skip_round(self, round: int) -> None:
-        self._passed = round, _ALL
+        self._passed = round, _ALL_OPERATIONS
 
-    def receive(self, courier: Courier, words: list[Any], data: Tensor) -> None:
-        if words[:1] == ["summand"]:
+    def receive(self, link: ControlLink, fields: list[Any], data: Tensor) -> None:
+        if fields[:1] == ["summand"]:
             with self.has_summand:
-                self.summands.setdefault(courier, deque()).append((words[1], data))
+                self.summands.setdefault(link, deque()).append(Summand(fields[1], data))
                 self.has_summand.notify_all()
         else:
-            super().receive(courier, words, data)
+            super().receive(link, fields, data)
 
-    def _perform(self, own: Tensor, timeout_s: float, is_broadcast: bool = False) -> Tensor:
-        if self._passed[1] >= _ALL and not self._membership.is_left_out:
+    def _perform(self, x: Tensor, timeout_s: float, is_broadcast: bool = False) -> Tensor:
+        _, operations = self._passed
+        if operations >= _ALL_OPERATIONS and not self._membership.is_left_out:
             raise SkippedOperationError("it has just come back, or has skipped a part of this measurement")
         try:
-            return super()._perform(own, timeout_s, is_broadcast)
+            return super()._perform(x, timeout_s, is_broadcast)
         except SkippedOperationError:
-            # The rest of the round too: nodes that skip in different places would sum different things.
-            self._tell(["skipping", *self._key])
+            # Skip the rest of the round too: nodes that skip in different places would sum different things.
+            self._tell_neighbors(["skipping", *self._key])
             self.skip_round(self.round)
             raise
 
-    def list_couriers(self, done: Collection[int] = ()) -> dict[int, Courier]:
+    def list_usable_links(self, done: Collection[int] = ()) -> dict[int, ControlLink]:
         """Return the links of the neighbors that take part in this round, and give up those whose link has broken.
+
+        Args:
+            done: neighbors that have the result of the present operation, and so may have closed their links.
 
         Raises:
             BrokenLinkError: a neighbor ends the run.
@@ -96,33 +107,37 @@ class SurvivingGroup(GraphGroup):
             raise ExcludedRankError("the others go on without this node")
         self._edges = {edge.collective: edge for edge in edges}
         for by_link in (self.arrivals, self.summands):
-            for courier in [courier for courier in [*by_link] if courier.has_ended.is_set()]:
-                del by_link[courier]
-        return {courier.neighbor: courier for courier in self._edges if self._is_usable(courier)}
+            for link in list(by_link):  # a copy, since the threads of links add entries
+                if link.has_ended.is_set():
+                    del by_link[link]
+        return {link.neighbor: link for link in self._edges if self._is_usable(link)}
 
     def _give_up(self, edge: RankEdge, reason: str) -> None:
         with self._lock:
             if not self._membership.is_left_out:
                 self._membership.give_up(edge, reason)
 
-    def _is_usable(self, courier: Courier) -> bool:
-        edge = self._edges[courier]
-        return super()._is_usable(courier) and edge.is_open and edge.departure is None
+    def _is_usable(self, link: ControlLink) -> bool:
+        edge = self._edges[link]
+        return super()._is_usable(link) and edge.is_open and edge.departure is None
 
     def _update_links(self, done: Collection[int]) -> None:
-        known = {*self._couriers.values()}
-        self._couriers = self.list_couriers(done)
-        for courier in {*self._couriers.values()} - known:
-            for node, account in self._accounts.items():
-                if account.version:
-                    courier.send(["links", node, *account])
-        self._spread(self._node, self._accounts[self._node])
+        """Follow the membership's links: tell new neighbors all changed adjacencies, and spread this node's own."""
+        known_links = set(self._control_links.values())
+        self._control_links = self.list_usable_links(done)
+        for link in set(self._control_links.values()) - known_links:
+            for node, adjacency in self._adjacencies.items():
+                if adjacency.version:
+                    link.send(["links", node, *adjacency])
+        self._spread(self._node, self._adjacencies[self._node])
 
-    def _spread(self, node: int, account: Adjacency) -> None:
-        if node == self._node and account >= self._accounts[node]:  # it may be of an earlier process
-            neighbors = tuple(sorted(self._couriers))
-            account = Adjacency(account.version + (account.neighbors != neighbors), neighbors)
-        super()._spread(node, account)
+    def _spread(self, node: int, adjacency: Adjacency) -> None:
+        # A node knows its own links best. A higher version of them may stem from an earlier process of this node.
+        if node == self._node and adjacency >= self._adjacencies[node]:
+            neighbors = tuple(sorted(self._control_links))
+            if adjacency.neighbors != neighbors:
+                adjacency = Adjacency(adjacency.version + 1, neighbors)
+        super()._spread(node, adjacency)
 
     def _on_awaited(self, waited_s: float) -> None:
         with self._lock:
@@ -133,18 +148,21 @@ class SurvivingGroup(GraphGroup):
         for edge in self._edges.values():
             if edge.neighbor in late and edge.heartbeat.is_stuck:
                 self._give_up(edge, NO_ANSWER)
-        if timeouts > len(self._accounts):
+        if timeouts > len(self._adjacencies):
             raise SkippedOperationError(NO_ANSWER)
 
     def close(self) -> None:
-        """The links are the membership's."""
+        """Do nothing, since the membership closes the links."""
 
 
 class SteppingGroup(ProcessGroup):
-    """The mean of a few nodes of an asynchronous run, which are neighbors, over those of them that step.
+    """Averages among a few nodes of an asynchronous run that are all neighbors, as far as they still step.
 
-    In each step a member sends its vector to all others. One that has made its steps is known by its wait in a
-    collective of all nodes.
+    In each step a member sends its vector to all other members. A member that has made all steps of the segment is
+    recognized by its waiting in a collective of all nodes, and is not waited for.
+
+    Args:
+        world: the group of all nodes, whose links this group shares.
     """
 
     name = "links of the group"
@@ -158,41 +176,46 @@ class SteppingGroup(ProcessGroup):
         x.copy_(torch.stack(self._gather(x, timeout_s)).sum(0))
 
     def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:  # noqa: ARG002
-        """Write the mean over the members that take part into `out`, which is x after an error."""
+        """Write the mean over the members that take part into `out`. After an error, `out` holds `x`."""
         out.copy_(x)
         torch.mean(torch.stack(self._gather(out, timeout_s)), 0, out=out)
 
     def _gather(self, x: Tensor, timeout_s: float) -> list[Tensor]:
+        """Return the vectors of the members that take part, in the order of their numbers."""
         vectors = {self._node: x}
         pieces = split_into_pieces(x.clone())
-        couriers = [courier for neighbor, courier in self._world.list_couriers().items() if neighbor in self._members]
-        for courier in filter(self._steps, couriers):
+        links = [link for neighbor, link in self._world.list_usable_links().items() if neighbor in self._members]
+        for link in filter(self._is_stepping, links):
             for piece in pieces:
-                courier.send(["summand", self._world.round], piece)
-        for courier in couriers:
-            if received := self._receive(courier, len(pieces), timeout_s):
-                vectors[courier.neighbor] = torch.cat(received).view(x.dtype)
+                link.send(["summand", self._world.round], piece)
+        for link in links:
+            if received := self._receive(link, len(pieces), timeout_s):
+                vectors[link.neighbor] = torch.cat(received).view(x.dtype)
         return [vectors[node] for node in sorted(vectors)]
 
-    def _steps(self, courier: Courier) -> bool:
-        return self._world.arrivals.get(courier, ((-1, 0), ""))[0][0] < self._world.round
+    def _is_stepping(self, link: ControlLink) -> bool:
+        """Whether a member still steps: it has not begun a collective at the end of the present segment."""
+        segment, _ = self._world.arrivals.get(link, NO_ARRIVAL).key
+        return segment < self._world.round
 
-    def _receive(self, courier: Courier, count: int, timeout_s: float) -> list[Tensor]:
+    def _receive(self, link: ControlLink, count: int, timeout_s: float) -> list[Tensor]:
+        """Wait for the `count` pieces of a member's next vector; return none if it has stopped stepping, or is lost."""
         world = self._world
         began = monotonic()
         while True:
-            is_coming = self._steps(courier) and courier in world.list_couriers().values()
+            is_coming = self._is_stepping(link) and link in world.list_usable_links().values()
             with world.has_summand:
-                pieces = world.summands.setdefault(courier, deque())
-                while pieces and pieces[0][0] < world.round:  # sent after this node's last step of a segment
-                    pieces.popleft()
-                if len(pieces) >= count:
-                    return [pieces.popleft()[1] for _ in range(count)]
+                summands = world.summands.setdefault(link, deque())
+                while summands and summands[0].segment < world.round:  # sent after this node's last step of a segment
+                    summands.popleft()
+                if len(summands) >= count:
+                    return [summands.popleft().piece for _ in range(count)]
                 if not is_coming:
                     return []
                 world.has_summand.wait(LOOK_S)
-            if (waited_s := monotonic() - began) > timeout_s:
-                world.on_overdue([courier.neighbor], waited_s / timeout_s)
+            waited_s = monotonic() - began
+            if waited_s > timeout_s:
+                world.on_overdue([link.neighbor], waited_s / timeout_s)
 
     def close(self) -> None:
-        """The links are the membership's."""
+        """Do nothing, since the membership closes the links."""

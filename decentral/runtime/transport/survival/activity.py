@@ -1,7 +1,7 @@
-"""What a node is doing: whether it lags, and how long it goes on waiting for a neighbor.
+"""Tracks what a node is doing, so that its `Membership` can tell whether it lags, and how long to wait for a neighbor.
 
-A timeout alone would not do: behind one node that stands still all others come to wait, and would give up on each other
-at the same time.
+A timeout alone would not do. Behind one node that stands still, all others come to wait, and they would give up on each
+other at the same time.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from decentral.config import Transport
 from decentral.runtime.transport.survival.notices import NO_EXCHANGE, ExchangeId, Heartbeat
 
 RESPONSE_S = 2.0
-"""Seconds in which a process responds, if it runs."""
+"""Seconds within which a running process responds."""
 
 
 def compute_silence_s(transport: Transport) -> float:
@@ -22,6 +22,8 @@ def compute_silence_s(transport: Transport) -> float:
 
 @dataclass(slots=True)
 class _Wait:
+    """The node's wait for one neighbor's part of an exchange."""
+
     neighbor: int
     exchange: ExchangeId
     began_s: float
@@ -30,21 +32,21 @@ class _Wait:
 
 
 class Activity:
-    """Steps, exchanges and waits of one node.
+    """The steps, exchanges and waits of one node, with their times.
 
     Args:
         clock: returns seconds.
 
     Attributes:
         begun: the last exchange that the node has begun.
-        wait: the present one, or None.
+        wait: the node's present wait for a neighbor, or None.
     """
 
     def __init__(self, transport: Transport, clock: Callable[[], float]) -> None:
         self._transport = transport
         self._clock = clock
         self._longest_gap_s = compute_silence_s(transport) / 4
-        self._read_s = clock()
+        self._read_s = clock()  # when the clock was last read
         self._frozen_s = 0.0
         self._is_stepping = False
         self._progressed_s = self._read_s
@@ -53,7 +55,11 @@ class Activity:
         self.wait: _Wait | None = None
 
     def read_clock(self) -> float:
-        """Return the time without that in which this process stood still, which is no neighbor's fault."""
+        """Return the time in seconds, minus the time for which this process was frozen, which is no neighbor's fault.
+
+        Each tick of the membership reads the clock, so a long gap between two readings means that the process stood
+        still.
+        """
         last_s = self._read_s
         self._read_s = self._clock()
         self._frozen_s += max(self._read_s - last_s - self._longest_gap_s, 0.0)
@@ -74,7 +80,7 @@ class Activity:
         self.wait = _Wait(neighbor, exchange, self.read_clock(), allowed_s)
 
     def end_wait(self) -> None:
-        """Record that it waits no more."""
+        """Record the end of the node's wait, if it waits."""
         if self.wait is not None:
             self._progressed_s = self.read_clock()
             self._waited_s += self._progressed_s - self.wait.began_s
@@ -82,30 +88,36 @@ class Activity:
 
     @property
     def busy_s(self) -> float:
-        """Seconds since the node last made progress, unless it waits for another one."""
+        """Seconds since the node last began or ended a step, or ended a wait; 0 while it waits for a neighbor."""
         return 0.0 if self.wait else self.read_clock() - self._progressed_s
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the node has computed for `timeout_s`."""
+        """Whether the node has computed for `transport.timeout_s` without progress."""
         return self.busy_s >= self._transport.timeout_s
 
     def lags(self, awaited: ExchangeId, waited_s: float) -> bool:
-        """Whether it is this node's fault that another one has waited so long, and that one is to wait no longer."""
+        """Whether this node must leave, because its step has kept a neighbor waiting for too long.
+
+        Args:
+            awaited: the exchange for which the neighbor waits.
+            waited_s: how long the neighbor has waited.
+        """
         if self._transport.late == "wait" or not self._is_stepping or not NO_EXCHANGE < self.begun < awaited:
             return False
-        # The time that this node had to wait itself is the delay of another one.
-        return min(2 * self.busy_s, waited_s - self._waited_s) >= self._transport.patience_s
+        own_delay_s = waited_s - self._waited_s  # the time that this node had to wait itself is another node's fault
+        return min(2 * self.busy_s, own_delay_s) >= self._transport.patience_s
 
     def build_heartbeat(self, neighbor: int) -> Heartbeat:
-        """Return what a neighbor is to know."""
+        """Return the heartbeat for a neighbor, which says how long this node has waited for it, if it does."""
         if self.wait is None or self.wait.neighbor != neighbor:
             return Heartbeat(self.begun, self.is_stuck)
         return Heartbeat(self.begun, False, self.wait.exchange, self.read_clock() - self.wait.began_s)
 
     def has_waited_too_long(self, neighbor: int, heartbeat: Heartbeat, nodes: int) -> bool:
-        """Whether the node waits for a neighbor with this last heartbeat, and is to give up."""
-        if (wait := self.wait) is None or wait.neighbor != neighbor:
+        """Whether this node waits for a neighbor and must give it up, given the neighbor's last heartbeat."""
+        wait = self.wait
+        if wait is None or wait.neighbor != neighbor:
             return False
         now_s = self.read_clock()
         if wait.exchange <= heartbeat.begun:  # only from then on can the transfer be late

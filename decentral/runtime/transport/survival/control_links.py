@@ -1,42 +1,157 @@
-"""The edge of a rank: a link for the method, one for notices, and one for collectives."""
+"""Control links, over which any thread sends short messages without waiting, and the edge of a rank, which has two.
 
-from collections.abc import Callable
+The membership sends its notices over a control link. Collectives along the graph and the checkpoint coordinator use the
+same class, on links of their own. Each end of a control link has one thread that writes and one that reads.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from queue import SimpleQueue
+from threading import Event, Thread
 from typing import Any, get_args
 
-from decentral.runtime.transport.links import Link
-from decentral.runtime.transport.survival.courier import Courier, Receive
+import torch
+from torch import Tensor
+
+from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
+from decentral.runtime.transport.media.shared_memory import SharedLink
 from decentral.runtime.transport.survival.edges import Edge
 from decentral.runtime.transport.survival.notices import Notice
 
-_KINDS = get_args(Notice)
-_LONGEST_LINE = 1000
+FRAME_BYTES = 1 << 18
+"""Bytes of the longest frame of a control link."""
+PIECE_BYTES = FRAME_BYTES - 256
+"""Bytes of data that fit into one message beside a few fields."""
+NO_DATA = torch.empty(0, dtype=torch.uint8)
+_SMALLEST_FRAME_BYTES = 1 << 10  # frames have few sizes, since pools keep them by size
+_SENT_MULTIPLE_BYTES = 64  # what is sent of a frame is padded to a multiple of this
+_LENGTH_BYTES = 4  # a frame begins with the length of its JSON text
+_SHORTEST_PAUSE_S = 1e-4
+_LONGEST_PAUSE_S = 1e-2
+_NOTICE_CLASSES = get_args(Notice)  # a notice travels as its index in this tuple, followed by its fields
+_LONGEST_LINE = 1000  # characters of a text in a notice
+
+Receive = Callable[["ControlLink", list[Any], Tensor], None]
+"""Called with the link, the fields and the data of each message; and once without fields, when the link ends."""
+
+
+class ControlLink:
+    """One end of a control link. A message is a list of fields that JSON can write, and a tensor of data.
+
+    An error of the function that handles messages ends the link at both ends. It is raised in the reading thread, so
+    Python prints its traceback.
+
+    Attributes:
+        has_ended: set once the link has ended, and all messages of the neighbor are handled.
+    """
+
+    def __init__(self, neighbor: int, link: Link) -> None:
+        self.neighbor = neighbor
+        self.link = link
+        self.has_ended = Event()
+        self._unsent: SimpleQueue[tuple[Sequence[Any], Tensor]] = SimpleQueue()
+        self._threads: list[Thread] = []
+
+    def start(self, receive: Receive) -> None:
+        """Begin to send, and to pass the neighbor's messages to `receive` in the reading thread."""
+        self._threads = [
+            Thread(target=self._write, name=f"control-to-{self.neighbor}", daemon=True),
+            Thread(target=self._read, args=(receive,), name=f"control-from-{self.neighbor}", daemon=True),
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def send(self, fields: Sequence[Any], data: Tensor = NO_DATA) -> None:
+        """Queue a message. `data: (k,)` must not change until it has arrived. Empty `fields` end the link."""
+        if not self.has_ended.is_set():
+            self._unsent.put((fields, data))
+
+    def abort(self) -> None:
+        """Close the link at once, and wait for its threads."""
+        self.link.close()
+        for thread in self._threads:
+            thread.join(1.0)
+
+    def _write(self) -> None:
+        frame_pool = get_frame_pool(self.link)
+        with suppress(BrokenLinkError):  # the reading thread finds the link broken too, and reports its end
+            while True:
+                fields, data = self._unsent.get()
+                if not self._wait_for_room():
+                    return
+                frame, size = _encode_message(fields, data, frame_pool)
+                self.link.send_and_wait(frame if isinstance(self.link, SharedLink) else frame[:size])
+                frame_pool.release(frame)
+                if not fields:
+                    return
+
+    def _wait_for_room(self) -> bool:
+        """Wait until a neighbor over shared memory has read earlier messages; return False if the link has ended."""
+        pause_s = _SHORTEST_PAUSE_S
+        while isinstance(self.link, SharedLink) and not self.link.has_room() and not self.has_ended.wait(pause_s):
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        return not self.has_ended.is_set()
+
+    def _read(self, receive: Receive) -> None:
+        try:
+            while (message := self._receive_message()) is not None:
+                receive(self, *message)
+        except Exception as error:
+            error.add_note(f"This error ends the control link to node {self.neighbor}, and any heartbeats over it.")
+            raise
+        finally:
+            self._end(receive)
+
+    def _end(self, receive: Receive) -> None:
+        """Report the end of the link to `receive`, stop the writing thread, and close the link."""
+        try:
+            receive(self, [], NO_DATA)
+        finally:
+            self.has_ended.set()
+            self._unsent.put(((), NO_DATA))
+            self.link.close()
+
+    def _receive_message(self) -> tuple[list[Any], Tensor] | None:
+        """Return the fields and data of the next message; None if the link has ended, or a frame is malformed."""
+        try:
+            frame = self.link.receive(FRAME_BYTES)
+            fields, data = _decode_message(frame)
+        except (BrokenLinkError, IndexError, TypeError, ValueError):
+            return None
+        self.link.release(frame)
+        return (fields, data) if fields else None
 
 
 class RankEdge(Edge):
-    """All links to one neighbor. Collectives have their own, so that no heartbeat waits behind a model.
+    """The three links of a real rank to one neighbor: for the method, for notices, and for collectives.
 
-    The control link outlasts `close` until the neighbor has read all notices, so that one that is frozen learns later
-    that it is left out.
+    Collectives have a link of their own, so that no heartbeat waits behind a model. The link for notices outlasts
+    `close` until the neighbor has read them all, so that a frozen neighbor learns later that it is left out.
 
     Attributes:
-        has_ended: set once all notices of the neighbor are handled.
+        has_ended: set once the neighbor's notices have ended, and all of them are handled.
     """
 
     def __init__(self, neighbor: int, link: Link, control: Link, collective: Link) -> None:
         super().__init__(neighbor)
         self.link = link
-        self.control = Courier(neighbor, control)
-        self.collective = Courier(neighbor, collective)
+        self.control = ControlLink(neighbor, control)
+        self.collective = ControlLink(neighbor, collective)
         self.has_ended = self.control.has_ended
 
     def start(self, receive: Callable[["RankEdge", Notice | None], None], receive_collective: Receive) -> None:
-        """Begin to send, and to pass the neighbor's notices to `receive`."""
-        self.control.start(lambda _, words, __: receive(self, _decode(*words) if words else None))
+        """Begin to send, and to pass the neighbor's notices to `receive`; it gets None when they have ended."""
+
+        def receive_notice(_link: ControlLink, fields: list[Any], _data: Tensor) -> None:
+            receive(self, _decode_notice(*fields) if fields else None)
+
+        self.control.start(receive_notice)
         self.collective.start(receive_collective)
 
     def send(self, notice: Notice) -> None:
         fields = (field[:_LONGEST_LINE] if isinstance(field, str) else field for field in notice)
-        self.control.send([_KINDS.index(type(notice)), *fields])
+        self.control.send([_NOTICE_CLASSES.index(type(notice)), *fields])
 
     def close(self) -> None:
         self.control.send([])
@@ -44,12 +159,44 @@ class RankEdge(Edge):
         self.collective.link.close()
 
     def abort(self) -> None:
-        """Close all links at once, and wait for the threads."""
+        """Close all three links at once, and wait for their threads."""
         self.link.close()
         self.control.abort()
         self.collective.abort()
 
 
-def _decode(kind: int, *fields: Any) -> Notice:
-    notice: Notice = _KINDS[kind](*(tuple(field) if isinstance(field, list) else field for field in fields))
+def get_frame_pool(link: Link) -> FramePool:
+    """Return a pool whose frames any thread can send over a link."""
+    return link.frame_pool if isinstance(link, SharedLink) else FramePool()
+
+
+def _encode_message(fields: Sequence[Any], data: Tensor, frame_pool: FramePool) -> tuple[Tensor, int]:
+    """Return a frame that holds a message, and the number of its bytes that must be sent."""
+    text = json.dumps([data.nbytes, *fields]).encode()
+    head = bytearray(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+    used_bytes = len(head) + data.nbytes
+    frame_bytes = _SMALLEST_FRAME_BYTES
+    while frame_bytes < used_bytes:
+        frame_bytes *= 4
+    frame = frame_pool.acquire(frame_bytes)
+    frame[: len(head)] = torch.frombuffer(head, dtype=torch.uint8)
+    frame[len(head) : used_bytes] = data.view(torch.uint8) if data.numel() else NO_DATA
+    padding_bytes = -used_bytes % _SENT_MULTIPLE_BYTES
+    sent_bytes = used_bytes + padding_bytes
+    frame[used_bytes:sent_bytes] = 0  # otherwise the padding would leak what the memory held before
+    return frame, sent_bytes
+
+
+def _decode_message(frame: Tensor) -> tuple[list[Any], Tensor]:
+    """Return the fields of a message, and a copy of its data as bytes."""
+    content = frame.numpy()
+    data_start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES].tobytes(), "little")
+    data_bytes, *fields = json.loads(content[_LENGTH_BYTES:data_start].tobytes())
+    data = frame[data_start : data_start + data_bytes].clone() if data_bytes else NO_DATA
+    return fields, data
+
+
+def _decode_notice(class_index: int, *fields: Any) -> Notice:
+    values = (tuple(field) if isinstance(field, list) else field for field in fields)  # JSON has made tuples lists
+    notice: Notice = _NOTICE_CLASSES[class_index](*values)
     return notice

@@ -1,12 +1,12 @@
-"""Record of the ranks that take part in a job, in a store, for supervisors; neither steps nor collectives need it.
+"""The record in the job's store of which ranks take part. Supervisors read it; steps and collectives do not need it.
 
-It has the latest rumor of each rank, and the deaths that supervisors have seen. If nodes have several ranks, those of
-each index have a part of the store, in which they count as nodes. In the whole store, ranks have the job's numbers.
+It has the latest rumor about each rank, which the ranks' `Recorder`s copy from their memberships, and the exits that
+supervisors have seen. If nodes have several ranks, the ranks with the same index in their nodes share a part of the
+store, in which they are numbered like their nodes. In the whole store, ranks have the job's numbers.
 """
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from threading import Thread
 from typing import NamedTuple, TypeVar
 from uuid import uuid4
@@ -44,29 +44,27 @@ def read_ranks_per_node(store: Store) -> int:
 
 
 def name_part(index: int) -> str:
-    """Return the name of the part of the job's store for the ranks that have an index in their nodes."""
+    """Return the name of the part of the job's store that belongs to the ranks with this index in their nodes."""
     return f"part/{index}"
 
 
 def name_record(store: Store, kind: str, rank: int) -> str:
-    """Return the key of a rank's record of some kind."""
-    if (count := read_ranks_per_node(store)) == 1:
+    """Return the key under which a store has a fact about a rank; `kind` names the fact, such as `linked`."""
+    ranks_per_node = read_ranks_per_node(store)
+    if ranks_per_node == 1:
         return f"{kind}/{rank}"
-    return f"{name_part(rank % count)}/{kind}/{rank // count}"
+    node, index = divmod(rank, ranks_per_node)
+    return f"{name_part(index)}/{kind}/{node}"
 
 
 class Liveness:
-    """Which ranks are dead.
-
-    Args:
-        store: of the job.
-    """
+    """Reads and writes, in the job's store, which ranks are dead."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def read_version(self, rank: int) -> int:
-        """Return how often a rank has gone or come back."""
+        """Return the version of the latest `Rumor` about a rank: how often it has gone or come back."""
         return read_number(self._store, name_record(self._store, "version", rank))
 
     def record(self, rumor: Rumor) -> None:
@@ -75,33 +73,34 @@ class Liveness:
 
     def declare_dead(self, rank: int) -> None:
         """Record that a rank's process has ended."""
-        version = self.read_version(rank) | 1
+        version = self.read_version(rank) | 1  # the next odd version, unless the rank is known to be gone
         self.record(Rumor(rank, version))
         raise_number(self._store, name_record(self._store, "ended", rank), version)
 
     def has_ended(self, rank: int) -> bool:
-        """Whether a rank is known to have no process that trains; one that is only gone may be beyond a partition."""
+        """Whether a rank is known to have no process that trains. A rank that only `is_dead` may train out of reach."""
         ended = read_number(self._store, name_record(self._store, "ended", rank))
         return ended > 0 and ended >= self.read_version(rank)
 
     def is_dead(self, rank: int) -> bool:
-        """Whether a rank has gone, and is not back."""
-        return self.read_version(rank) % 2 == 1
+        """Whether the others go on without a rank: it has ended or is left out, and is not back."""
+        return Rumor(rank, self.read_version(rank)).is_gone
 
 
 class Recorder(Listener):
-    """Writes what one rank's membership learns to the record, in a thread, and tells the user.
+    """Copies the decisions of one rank's membership to the job's store, and tells the user. Threads do the waiting.
 
-    Of a host's ranks that decide the same, the first tells the user; while the store cannot say which that is, all do.
-    Why a node has left by itself is told on all hosts.
+    If several ranks of a host decide the same, only the first one tells the user. While the store cannot say which
+    rank is first, all of them do. The reason why a node has left by itself is told on all hosts.
 
     Args:
-        node: that of this rank.
-        read_fault: returns the first error that is known to end the run, or None.
-        write_fault: records one, unless another is known.
+        node: the node of this rank.
+        notify: called with lines for the user.
+        read_fault: returns the exit code and text of the first error that is known to end the run, or None.
+        write_fault: records such an error, unless another one is known.
 
     Attributes:
-        log_link: called with the record of each link.
+        log_link: called with the record of each link that the node drops.
     """
 
     def __init__(
@@ -121,8 +120,8 @@ class Recorder(Listener):
         self._read_fault = read_fault
         self._write_fault = write_fault
         self.log_link: Callable[[LinkRecord], None] = lambda _: None
-        self._telling: list[Thread] = []
-        self._partition: int | None = None
+        self._telling: list[Thread] = []  # threads that may still have a line to tell
+        self._partition: int | None = None  # the number of the last one
 
     def on_left_out(self, node: int, incarnation: int, line: str) -> None:
         key = f"left out/{node}/{incarnation}"
@@ -149,6 +148,7 @@ class Recorder(Listener):
         self.log_link(record)
 
     def _tell_if_first(self, key: str, line: str) -> None:
+        """Tell the user a line in a thread, after all earlier lines, unless another rank has claimed the key."""
         is_first = self._calls.submit(lambda: self._announcements.claim(key))
         earlier = [*filter(Thread.is_alive, self._telling)]
 
@@ -164,20 +164,22 @@ class Recorder(Listener):
         self._telling = [*earlier, thread]
 
     def find_failure(self) -> Failure | None:
-        """Return the first error that is known to end the run, once all before has been recorded."""
+        """Return the first error that is known to end the run, or None. Waits until earlier writes are in the store."""
         fault = _wait_for_answer(self._calls.submit(self._read_fault))
         return None if fault is None else Failure(*fault)
 
     def flush(self) -> None:
-        """Wait until the user has been told all."""
+        """Wait until the user has been told all lines."""
         for thread in self._telling:
             thread.join()
 
 
 def _wait_for_answer(answer: Future[T]) -> T | None:
-    with suppress(RuntimeError, TimeoutError):
+    """Return the result of a call of the store; None if the store has failed, or does not answer in time."""
+    try:
         return answer.result(RESPONSE_S)
-    return None
+    except (RuntimeError, TimeoutError):
+        return None
 
 
 def announce_linked(store: Store, rank: int) -> None:
@@ -191,5 +193,5 @@ def was_linked(store: Store, rank: int) -> bool:
 
 
 def are_all_linked(store: Store, size: int) -> bool:
-    """Return True if all ranks have their links."""
+    """Whether all `size` ranks of the job have made their links."""
     return bool(store.check([name_record(store, "linked", rank) for rank in range(size)]))

@@ -1,53 +1,66 @@
 """Every decision of a node in a run that survives failures: a state machine over a clock and links, real or simulated.
 
-How links end is in `losses`.
+A node gives up a neighbor whose link breaks, whose heartbeats end, or whose message it refuses, and tells it so. That
+neighbor is then left out, and tells its other neighbors. A node that lags leaves by itself, and begins no further
+exchange. So both ends of each edge skip the same exchanges, and the mean of all models stays as it is.
 
-A node that is left out comes back like a new process: it asks a neighbor for a link, which grants it a new incarnation
-and a first round that neither has begun. Then it asks its other neighbors. A round has the same number at all nodes, so
-no two can wait for each other. Asynchronous runs have segments in place of rounds, and use a link from the next step.
+A node that is left out comes back like a new process. It asks one neighbor for a link, and is granted a new
+incarnation and a first round. Then it asks its other neighbors. `link_policy.py` has the rules for that.
 
-The parts of a graph that has fallen apart go on at their own pace. When they meet, a node that is far behind leaves,
-and comes back at the other part's round, with a snapshot from there but its own model; its neighbors then do the same.
-
-Nothing here waits. Ranks feed it from their threads, under one lock (`surviving_neighbors`), and simulators from their
-events (`simulator.cluster`).
+Nothing here waits. Ranks call it from several threads under one lock (`surviving_neighbors.py`), and the simulator
+calls it from its events (`simulator/cluster.py`).
 """
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
+from typing import Generic
 
 import networkx as nx
 
 from decentral.config import Transport
+from decentral.runtime.transport.links import NO_ANSWER
+from decentral.runtime.transport.survival.activity import Activity, compute_silence_s
 from decentral.runtime.transport.survival.bridges import Bridges
-from decentral.runtime.transport.survival.edges import Listener
-from decentral.runtime.transport.survival.losses import E, Losses
+from decentral.runtime.transport.survival.edge_table import E, EdgeTable
+from decentral.runtime.transport.survival.edges import LinkRecord, Listener
+from decentral.runtime.transport.survival.link_policy import LinkPolicy, list_neighbors
 from decentral.runtime.transport.survival.notices import (
     NEVER,
     NO_EXCHANGE,
-    NOT_NOW,
     Departure,
+    ExchangeId,
+    Expulsion,
+    Failure,
+    Heartbeat,
     LinkAnswer,
     LinkRequest,
+    Notice,
+    Proposal,
+    Rumor,
 )
-
-RETRY_INTERVAL_S = 0.5
-"""Seconds between two attempts to link with a lost neighbor."""
-CATCH_UP_S = 1.0
-"""Seconds for which one part of a graph may wait for another to reach its round."""
+from decentral.runtime.transport.survival.partitions import Census
 
 
-class Membership(Losses[E]):
-    """With which nodes one node links, and from which round on.
+class Membership(Generic[E]):
+    """Which neighbors of one node take part, and whether the node itself does. A new membership is left out.
 
     Args:
-        graph: directed, of all nodes.
+        graph: the directed graph of all nodes.
         clock: returns seconds.
-        spare_rounds: between the next round and the first one of a new link, so that the neighbor can get ready.
+        listener: is told of each decision.
+        spare_rounds: as for `LinkPolicy`.
         bridge_weights: from `compute_bridge_weights`, if the graph is to heal.
 
     Attributes:
-        guide: the neighbor whose round the node is to take, if it has left for that.
+        edges: by neighbor, the last link that the node has used.
+        quarantined: the neighbors with which the node never links again.
+        round: the current round, for messages to the user; in an asynchronous run, the node's own step.
+        keeps_state: whether the node, if it is left out, comes back with its own state.
+        departure: the line that says why the node was last left out.
+        guide: the node in another part of the graph whose round this node is to take, if it has left for that.
+        tick_s: seconds between two calls of `tick`.
+        on_proposal: called with each notice for the `RoundAgreement`.
     """
 
     def __init__(
@@ -60,55 +73,264 @@ class Membership(Losses[E]):
         spare_rounds: int = 1,
         bridge_weights: Sequence[float] = (),
     ) -> None:
-        super().__init__(node, graph, transport, clock, listener, Bridges(node, graph, bridge_weights, clock))
-        self._spare_rounds = spare_rounds
-        self._next_round = 0
-        self._wanted, self._wanted_s = set[int](), -inf  # ends of bridges, and when they were found
-        self._rounds: float | None = 0
-        self._asked: set[int] = set()  # for a link, without an answer so far
-        self._retry_s: dict[int, float] = {}
+        self.node = node
+        self.neighbors = list_neighbors(graph, node)
+        self._nodes = len(graph)
+        self._transport = transport
+        self._listener = listener
+        self._silence_s = compute_silence_s(transport)
+        self.tick_s = self._silence_s / 10
+        self.activity = Activity(transport, clock)
+        self.bridges = Bridges(node, graph, bridge_weights, clock)
+        self._census = Census(graph, transport)
+        self._table = EdgeTable[E](self.neighbors)
+        self.policy = LinkPolicy(
+            node, graph, self._table, self._census, self.bridges, self.activity.read_clock, spare_rounds
+        )
+        self.edges = self._table.current
+        self.quarantined = self._table.quarantined
+        self.incarnation = 0
+        self.round = 0
+        self.is_left_out = True
+        self.keeps_state = False
+        self.departure = ""
         self.guide: int | None = None
-        self._pace, self._paced_at = 0.0, (0, inf)  # rounds a second; a round and its time
+        self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
+        self._refusals: Counter[int] = Counter()  # by neighbor, its messages that this node has refused
+        self._partition_check_at_s = inf
+
+    def start(self, edges: Iterable[E]) -> None:
+        """Take part from the beginning of the run, over the edges to the neighbors that do so too."""
+        self._table.start(edges)
+        for edge in self.edges.values():  # the neighbor may still be linking with others
+            edge.heard_s = self.activity.read_clock() + self._transport.connect_timeout_s
+        self.is_left_out = False
+
+    @property
+    def lost(self) -> set[int]:
+        """The neighbors that the node goes on without. Only calls from its own steps change this, never a notice."""
+        return self._table.lost
+
+    @lost.setter
+    def lost(self, neighbors: set[int]) -> None:
+        self._table.lost = neighbors
+
+    @property
+    def open_edges(self) -> list[E]:
+        """The links that this node has not closed, including those whose first round has not come."""
+        return self._table.open_edges
+
+    def pop_lost_neighbors(self) -> list[int]:
+        """Return the neighbors lost since the last call, which the method is to forget before its next step."""
+        return self._table.pop_newly_lost()
+
+    def is_first(self) -> bool:
+        """Whether this node has the lowest number among the nodes that it is connected with, as far as it has heard."""
+        return self._census.is_first(self.node)
+
+    def find_cohort(self) -> tuple[int, ...]:
+        """Return this node and the nodes that train together with it, as far as it has heard."""
+        return self._census.find_cohort(self.node)
+
+    def tick(self) -> None:
+        """Send heartbeats, and give up the neighbors that are silent or too late. Call this every `tick_s`."""
+        now_s = self.activity.read_clock()
+        for edge in self.open_edges:
+            is_silent = now_s - edge.heard_s >= self._silence_s
+            is_late = self.activity.has_waited_too_long(edge.neighbor, edge.heartbeat, self._nodes)
+            if is_silent or (is_late and edge is self.edges.get(edge.neighbor)):
+                self.give_up(edge, NO_ANSWER)
+            else:
+                edge.send(self.activity.build_heartbeat(edge.neighbor))
+
+    def receive(self, edge: E, notice: Notice | None) -> None:
+        """Handle a neighbor's notice. None means that its notices have ended; its messages may still be unread."""
+        if not edge.is_open:
+            return
+        edge.heard_s = inf if notice is None else self.activity.read_clock()
+        match notice:
+            case Heartbeat():
+                edge.heartbeat = notice
+                self.leave_if_lagging(notice.awaited, notice.waited_s)
+            case Expulsion():
+                self._depart(notice.line, keeps_state=False)
+            case Departure():
+                edge.departure = notice
+                self._end_hopeless_wait()
+            case Failure():
+                edge.has_failed = True
+                self._listener.on_failure(notice)
+            case Rumor():
+                self._spread(notice)
+            case Proposal():
+                self.on_proposal(edge, notice)
+
+    def begin_exchange(self, exchange: ExchangeId) -> None:
+        """Record an exchange before anything of it is sent. A node that is left out closes all its links instead."""
+        if self.is_left_out:
+            self.drop_all()
+        else:
+            self.activity.begin_exchange(exchange)
+
+    def begin_wait(self, neighbor: int, exchange: ExchangeId, allowed_s: float) -> None:
+        """Record that the node waits for a neighbor's part of an exchange. A wait in vain ends by closing the link."""
+        self.activity.begin_wait(neighbor, exchange, allowed_s)
+        self._end_hopeless_wait()
+
+    def _end_hopeless_wait(self) -> None:
+        """Give up the awaited neighbor if it has left before it began the awaited exchange."""
+        if (wait := self.activity.wait) is not None:
+            edge = self.edges[wait.neighbor]
+            if edge.departure is not None and edge.departure.begun < wait.exchange:
+                self.give_up(edge, None)
+
+    def end_wait(self, is_complete: bool) -> None:
+        """Record the end of the node's wait, and whether the neighbor's part has arrived."""
+        if self.activity.wait is not None:
+            if is_complete:
+                self.edges[self.activity.wait.neighbor].exchanges += 1
+            self.activity.end_wait()
+
+    def give_up(self, edge: E, reason: str | None) -> None:
+        """Close a link and leave its neighbor out, from any thread. `reason` is None if it has left by itself."""
+        if not edge.is_open:
+            return
+        is_needless_bridge = edge.departure is not None and not edge.departure.line
+        if not self.is_left_out and not edge.has_failed and not is_needless_bridge:
+            line = edge.departure.line if edge.departure else self._describe_exclusion(edge.neighbor, reason)
+            self._listener.on_left_out(edge.neighbor, edge.incarnation, line)
+            if reason is not None:
+                edge.send(Expulsion(line))
+            is_back = self._table.pending.get(edge.neighbor, edge) is not edge
+            if not is_back:
+                self._spread(self._census.build_rumor(edge.neighbor, is_gone=True))
+        self._table.close(edge)
+
+    def lose(self, neighbor: int, reason: str) -> None:
+        """Give up a neighbor whose link has failed, and add it to `lost`. Only the thread that steps calls this.
+
+        Raises:
+            LostNeighborError: the graph has fallen apart, and that ends the run.
+        """
+        if neighbor not in self.lost:
+            self.give_up(self.edges[neighbor], reason)
+            self._drop(neighbor)
+            self._check_connected()
+
+    def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:
+        """`lose` the neighbors that have sent something wrong; `others` counts those whose messages were right."""
+        if len(faults) > max(others, 1):  # then it is this node that is wrong
+            self.leave("it refused what most neighbors sent")
+        limit = self._transport.max_refusals
+        for neighbor, fault in faults.items():
+            if not self.is_left_out:
+                self._refusals[neighbor] += 1
+            count = self._refusals[neighbor]
+            if count >= limit:
+                self.quarantined.add(neighbor)
+            self.lose(neighbor, f"node {self.node} refused its message ({count} of at most {limit}): {fault}")
+
+    def _drop(self, neighbor: int) -> None:
+        """Add a neighbor to `lost` and close its link, without a notice to anybody."""
+        if neighbor not in self.lost:
+            self._table.mark_lost(neighbor)
+            self.bridges.weights.pop(neighbor, None)
+            edge = self.edges[neighbor]
+            keeps_state = self.keeps_state or not self.is_left_out
+            record = LinkRecord(self.node, self.incarnation, neighbor, edge.incarnation, edge.exchanges, keeps_state)
+            self._listener.on_link_closed(record)
+            self._table.close(edge)
+
+    def drop_all(self) -> None:
+        """Close all links, whose neighbors then go on without this node."""
+        self.activity.end_wait()
+        for neighbor in self.edges:
+            self._drop(neighbor)
+        for edge in self.open_edges:
+            self._table.close(edge)
+
+    def leave(self, reason: str, keeps_state: bool = False) -> None:
+        """Let the others go on without this node, unless they do already."""
+        if not self.is_left_out:
+            self._depart(self._describe_exclusion(self.node, reason), keeps_state)
+
+    def leave_too(self, line: str) -> None:
+        """Leave because another rank of this node is left out; `line` is that rank's `departure`."""
+        if not self.is_left_out:
+            self._depart(line, keeps_state=True)  # if the other rank needs a neighbor's state, all ranks take one
+
+    def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
+        """Leave if a neighbor that has waited `waited_s` for an exchange is held up by this node's step."""
+        if self.activity.lags(awaited, waited_s):
+            reason = f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
+            self.leave(reason, keeps_state=self._transport.late == "skip")
+
+    def _depart(self, line: str, keeps_state: bool) -> None:
+        self.keeps_state = keeps_state
+        if not self.is_left_out:
+            self.is_left_out = True
+            self.policy.is_admitting = False
+            self.departure = line
+            self._listener.on_left_out(self.node, self.incarnation, line)
+            self.note(self._census.build_rumor(self.node, is_gone=True))
+            for edge in self.open_edges:
+                edge.send(Departure(line, self.activity.begun))
+
+    def _describe_exclusion(self, node: int, reason: str | None) -> str:
+        return f"node {node} is left out in round {self.round}: {reason}"
+
+    def note(self, rumor: Rumor) -> bool:
+        """Record a rumor without passing it on, and return whether it is new."""
+        if is_new := self._census.add(rumor):
+            self._listener.on_rumor(rumor)
+        return is_new
+
+    def _spread(self, rumor: Rumor) -> None:
+        """Pass a new rumor on to all neighbors; deny it instead if it is about this node, which takes part."""
+        if not self.note(rumor):
+            return
+        if rumor.node == self.node and not self.is_left_out:
+            rumor = self._census.build_rumor(self.node, is_gone=False)
+            self.note(rumor)
+        self._partition_check_at_s = self.activity.read_clock() + self._silence_s  # by then a false rumor is denied
+        for edge in self.open_edges:
+            edge.send(rumor)
+
+    def _check_connected(self) -> None:
+        self._partition_check_at_s = inf
+        if not self.is_left_out and (partition := self._census.describe_partition()):
+            self._listener.on_partition(partition.number, partition.line)
 
     def admit(self, round: int, rounds: float | None) -> list[E]:
-        """Take and return the links that are used from now on; called before each step. Raises as `lose` does.
+        """Begin to use the new links that are due, and return them. Call this before each step; raises as `lose` does.
 
         Args:
-            round: of that step; in an asynchronous run, the number of the segment.
-            rounds: number of rounds of the run; None in an asynchronous run.
+            round: the round of that step; in an asynchronous run, the number of the segment.
+            rounds: the number of rounds of the run; None in an asynchronous run.
         """
-        self._next_round = round + (rounds is not None)
-        self._rounds = rounds
-        self._is_admitting = not self.is_left_out
+        self.policy.is_admitting = not self.is_left_out
         now_s = self.activity.read_clock()
-        (paced_round, paced_s) = self._paced_at
-        if not 0 <= now_s - paced_s < CATCH_UP_S:
-            self._pace = max((round - paced_round) / (now_s - paced_s), 0.0)
-            self._paced_at = (round, now_s)
-        if now_s >= self._census_due_s:
+        self.policy.begin_round(round, rounds, now_s)
+        if now_s >= self._partition_check_at_s:
             self._check_connected()
-        edges = self._take_new_edges(round)
+        edges = self._use_due_edges(round)
         while len(self.bridges.weights) > self.bridges.count_room(self.lost):
-            needless = min(self.bridges.weights, key=self._find_wanted().__contains__)
+            needless = self.policy.choose_needless_bridge()
             self.edges[needless].send(Departure("", self.activity.begun))
             self._drop(needless)
         return edges
 
-    def _find_wanted(self) -> set[int]:
-        return self.bridges.find_wanted(self.lost, self._census.gone)
-
     def stop_admitting(self) -> list[E]:
-        """Link with no further neighbor until the next `admit`; return the links that were agreed on."""
-        self._is_admitting = False
-        return self._take_new_edges(self._next_round - (self._rounds is not None))
+        """Make no further link until the next `admit`. Begin to use the new links that are due, and return them."""
+        self.policy.is_admitting = False
+        return self._use_due_edges(self.policy.round)
 
-    def _take_new_edges(self, round: int) -> list[E]:
-        due = [edge for edge in self._new_edges.values() if edge.first_round <= round]
+    def _use_due_edges(self, round: int) -> list[E]:
+        due = [edge for edge in self._table.pending.values() if edge.first_round <= round]
         for edge in due:
-            if edge.neighbor in self.edges:  # if its failure has not been noticed yet
+            if edge.neighbor in self.edges:  # the failure of the old link may not have been noticed yet
                 self._drop(edge.neighbor)
-            self.edges[edge.neighbor] = self._new_edges.pop(edge.neighbor)
-            self.lost.discard(edge.neighbor)
+            self._table.make_current(edge.neighbor)
             if edge.neighbor not in self.neighbors:
                 self.bridges.use(edge.neighbor)
                 self._listener.on_bridge(self.node, edge)
@@ -116,104 +338,63 @@ class Membership(Losses[E]):
 
     def list_neighbors_to_ask(self) -> list[int]:
         """Return the nodes with which to try a link now: lost neighbors, and the ends of missing bridges."""
-        if (now_s := self.activity.read_clock()) >= self._wanted_s + RETRY_INTERVAL_S / 2:
-            self._wanted = self._find_wanted()
-            self._wanted_s = now_s
-        missing = filter(self._lacks_link, sorted({*self.neighbors, *self._wanted} - self.quarantined))
-        due = [neighbor for neighbor in missing if self._retry_s.get(neighbor, -inf) <= now_s]
-        self._retry_s |= dict.fromkeys(due, now_s + RETRY_INTERVAL_S)
-        return due
-
-    def note_call(self, other: int, is_answered: bool) -> None:
-        """Record whether a node could be reached for a link."""
-        self.bridges.note_call(other, is_answered)
-        if not is_answered and self.bridges.count_room(self.lost) and self._lacks_link(other) and self.open_edges:
-            self._spread(self._census.build_rumor(other, is_gone=True))
-
-    def _lacks_link(self, other: int) -> bool:
-        return (other in self.lost or other not in self.edges) and other not in self._new_edges
+        return self.policy.list_neighbors_to_ask()
 
     def list_ways_back(self) -> list[int]:
-        """Return the nodes that one which is left out may ask for its first link."""
+        """Return the nodes that this node, while it is left out, may ask for its first link."""
         guides = () if self.guide is None else (self.guide,)
-        return sorted({*self.neighbors, *guides, *self._find_wanted()} - self.quarantined)
+        return sorted({*self.neighbors, *guides, *self.policy.find_wanted_bridges()} - self.quarantined)
+
+    def note_call(self, other: int, is_answered: bool) -> None:
+        """Record whether a call has reached a node. If the graph heals, spread the rumor that a silent one is gone."""
+        self.bridges.note_call(other, is_answered)
+        if not is_answered and self.bridges.count_room(self.lost) and self._table.lacks_link(other) and self.open_edges:
+            self._spread(self._census.build_rumor(other, is_gone=True))
 
     def request_return(self, earliest_round: int) -> LinkRequest:
-        """Return the request for the first link of a node that is left out and has dropped all others."""
+        """Return the request for this node's first link, once it is left out and has dropped all its links."""
         self.incarnation += 1
-        return LinkRequest(self.incarnation, earliest_round, True)
+        return LinkRequest(self.incarnation, earliest_round, is_return=True)
 
     def request_link(self, neighbor: int) -> LinkRequest | None:
-        """Return the request for a further link, if it is still needed. Do not `admit` before `take_answer`."""
-        if not self._is_admitting or not self._lacks_link(neighbor):
-            return None
-        self._asked.add(neighbor)
-        return LinkRequest(self.incarnation, self._next_round, False)
-
-    def find_refusal(self, neighbor: int) -> int | None:
-        """Return why a neighbor gets neither a snapshot nor a link; None if it may."""
-        if neighbor in self.quarantined:
-            return NEVER
-        bridges = {*self.bridges.weights, *self._new_edges, neighbor}.difference(self.neighbors)
-        room = self.bridges.count_room(self.lost)  # one more replaces a needless one
-        has_room = neighbor in self.neighbors or (room > 0 and len(bridges) <= room + 1)
-        return None if self._is_admitting and has_room else NOT_NOW
+        """Return the request for a further link, if one is still needed. Do not call `admit` before `take_answer`."""
+        return self.policy.build_request(neighbor, self.incarnation)
 
     def answer_request(self, edge: E, request: LinkRequest) -> LinkAnswer:
-        """Take a new link or not, which the caller then closes."""
-        last = self._new_edges.get(edge.neighbor) or self.edges.get(edge.neighbor)
-        # A new process may not know its earlier incarnations.
-        granted = max(request.incarnation, last.incarnation + 1) if request.is_return and last else request.incarnation
-        is_linked = last is not None and last.is_open and last.heard_s < inf and last.incarnation >= granted
-        has_asked_too = edge.neighbor in self._asked and self.node < edge.neighbor  # then its own request holds
-        first_round = self.find_refusal(edge.neighbor) or (
-            NOT_NOW if is_linked or has_asked_too else self._choose_first_round(edge.neighbor, request)
-        )
-        if first_round >= 0:
-            self._keep(edge, granted, first_round)
-        return LinkAnswer(self.incarnation, first_round, granted)
-
-    def _choose_first_round(self, neighbor: int, request: LinkRequest) -> int:
-        earliest_round = request.earliest_round
-        rounds = inf if self._rounds is None else self._rounds
-        lead = earliest_round - self._next_round
-        most = self._pace * CATCH_UP_S + self._nodes
-        is_of_another_part = self._census.read_version(neighbor) % 2 or neighbor not in self.neighbors
-        if is_of_another_part and not request.is_return and abs(lead) > (0 if self._rounds is None else most):
-            if lead > 0 and earliest_round + self._spare_rounds < rounds:
-                self.guide = neighbor
-                unit = "segments" if self._rounds is None else "rounds"
-                self.leave(f"it skips {lead} {unit} to meet node {neighbor}")
-            return NOT_NOW  # if this node is ahead, its own request has that effect
-        if self._rounds is None:
-            return NOT_NOW if lead else earliest_round
-        first_round = max(self._next_round + self._spare_rounds, earliest_round)
-        return first_round if first_round < rounds else NOT_NOW
+        """Answer a request that has come over a new link. The caller closes the link if the answer is a refusal."""
+        decision = self.policy.decide(edge.neighbor, request)
+        if decision.rounds_to_skip:
+            self.guide = edge.neighbor
+            unit = "segments" if self.policy.is_asynchronous else "rounds"
+            self.leave(f"it skips {decision.rounds_to_skip} {unit} to meet node {edge.neighbor}")
+        if decision.first_round >= 0:
+            self._add_edge(edge, decision.granted_incarnation, decision.first_round)
+        return LinkAnswer(self.incarnation, decision.first_round, decision.granted_incarnation)
 
     def take_answer(self, edge: E, request: LinkRequest, answer: LinkAnswer | None) -> bool:
-        """Take the answer to a request, or None if the link broke; return False if the caller is to close the link."""
-        self._asked.discard(edge.neighbor)
+        """Handle the answer to a request, which is None if the link broke. Return False if the caller must close it."""
+        self.policy.note_answer(edge.neighbor)
         if answer is not None and answer.first_round == NEVER:
             self.quarantined.add(edge.neighbor)
-        if answer is None or answer.first_round < 0 or self.is_left_out != request.is_return:
+        is_outdated = self.is_left_out != request.is_return  # the node has left or come back since it asked
+        if answer is None or answer.first_round < 0 or is_outdated:
             return False
         if request.is_return:
             self.incarnation = answer.granted_incarnation
             self.is_left_out = False
             self.keeps_state = False
+            self.guide = None
             self.activity.begin_exchange(NO_EXCHANGE)
-            self._retry_s.clear()
-            self.guide, self._paced_at = None, (answer.first_round, self.activity.read_clock())
+            self.policy.note_return(answer.first_round)
             self.note(self._census.build_rumor(self.node, is_gone=False))
-        self._keep(edge, answer.incarnation, answer.first_round)
+        self._add_edge(edge, answer.incarnation, answer.first_round)
         return True
 
-    def _keep(self, edge: E, incarnation: int, first_round: int) -> None:
-        if (replaced := self._new_edges.get(edge.neighbor)) is not None:
-            self._close(replaced)
+    def _add_edge(self, edge: E, incarnation: int, first_round: int) -> None:
+        """Keep a link that both ends have agreed on, and tell its neighbor all rumors."""
         edge.incarnation = incarnation
         edge.first_round = first_round
         edge.heard_s = self.activity.read_clock()
-        self._new_edges[edge.neighbor] = edge
+        self._table.add_pending(edge)
         for rumor in self._census.rumors:
             edge.send(rumor)

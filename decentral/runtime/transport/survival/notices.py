@@ -1,73 +1,82 @@
-"""What the memberships of two neighbors tell each other, beside the method's messages."""
+"""Notices: what the memberships of two neighbors tell each other over their control link."""
 
 from typing import NamedTuple
 
 ExchangeId = tuple[int, int]
 """The round of an exchange, and its number in that round."""
 NO_EXCHANGE: ExchangeId = -1, 0
+"""Compares as earlier than all exchanges."""
 EVERY_EXCHANGE: ExchangeId = 2**62, 0
-NOT_NOW, NEVER = -1, -2
-"""Refusals, in place of a round."""
+"""Compares as later than all exchanges."""
+NOT_NOW = -1
+"""In place of a first round: the request is refused, and may be repeated."""
+NEVER = -2
+"""In place of a first round: the request is refused for good, since the node that asks is quarantined."""
 
 
 class Heartbeat(NamedTuple):
     """The sender's process runs."""
 
-    begun: ExchangeId = NO_EXCHANGE  # its last exchange
-    is_stuck: bool = False  # whether it has computed for `timeout_s`
-    awaited: ExchangeId = NO_EXCHANGE  # in which it waits for the receiver
-    waited_s: float = 0.0
+    begun: ExchangeId = NO_EXCHANGE  # the last exchange that the sender has begun
+    is_stuck: bool = False  # whether the sender has computed for `timeout_s` without progress
+    awaited: ExchangeId = NO_EXCHANGE  # the exchange in which the sender waits for the receiver
+    waited_s: float = 0.0  # how long it has waited in that exchange
 
 
 class Expulsion(NamedTuple):
     """The sender goes on without the receiver, which is thereby left out."""
 
-    line: str  # for the user
+    line: str  # tells the user why
 
 
 class Departure(NamedTuple):
     """The sender is left out, and begins no further exchange."""
 
-    line: str  # empty if it only closes a bridge
-    begun: ExchangeId
+    line: str  # tells the user why; empty if the sender is not left out, and only closes a bridge
+    begun: ExchangeId  # the last exchange that the sender has begun
 
 
 class Failure(NamedTuple):
-    """The sender ends with an error that ends the run."""
+    """The sender ends with an error that ends the whole run. It passes on the first such error that it knows of."""
 
-    exit_code: int  # of the first such error that it knows of
+    exit_code: int
     text: str
 
 
 class Rumor(NamedTuple):
-    """Some node has gone, if the version is odd, or is back. The highest version holds."""
+    """A node has gone, or is back. The version rises by one with each change, and the highest version holds."""
 
     node: int
     version: int
 
+    @property
+    def is_gone(self) -> bool:
+        """Whether the rumor says that the node has gone, which an odd version does."""
+        return self.version % 2 == 1
+
 
 class Proposal(NamedTuple):
-    """The sender waits before this round, until all have agreed on one. The highest proposal holds."""
+    """The sender will wait before this round until all nodes have agreed on a round. The highest proposal holds."""
 
     round: int
     is_agreed: bool = False
-    wave: int = 0  # that finds out whether all wait; 0 before the first
+    wave: int = 0  # the number of the wave that finds out whether all nodes wait; 0 before the first wave
 
 
 Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal
 
 
 class LinkRequest(NamedTuple):
-    """The first words over a new link."""
+    """The first message over a new link, from the node that asks for it."""
 
-    incarnation: int
-    earliest_round: int
-    is_return: bool  # whether the sender is left out, and begins an incarnation with this link
+    incarnation: int  # of the sender
+    earliest_round: int  # in which the sender can use the link
+    is_return: bool  # whether the sender is left out, and begins a new incarnation with this link
 
 
 class LinkAnswer(NamedTuple):
-    """The answer to them."""
+    """The answer to a `LinkRequest`."""
 
-    incarnation: int
-    first_round: int  # that uses the link, or a refusal
+    incarnation: int  # of the node that answers
+    first_round: int  # in which the link is used; NOT_NOW or NEVER if the request is refused
     granted_incarnation: int  # of the node that has asked

@@ -1,7 +1,8 @@
-"""How a rank that comes back, or has lost a neighbor, gets new links; its `Membership` decides on each of them.
+"""The protocol by which a rank gets new links when it comes back or has lost a neighbor. Its `Membership` decides.
 
-Both ends work in threads of their own. A node that does not keep its state first gets that of its neighbors, by
-`state_transfer.py`. The ranks of a node make each attempt together, through the same neighbor and for the same round.
+A node that comes back does so in the thread that steps (`come_back`). Unless it keeps its state, it first fetches that
+of its neighbors (`state_transfer.py`). The ranks of a node make each attempt together, through the same neighbor and
+for the same round. Threads named `readmission` answer calls, and call lost neighbors while the node trains.
 """
 
 import json
@@ -22,34 +23,34 @@ from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.timed_store import resolve_future
-from decentral.runtime.transport.survival.control_links import RankEdge
-from decentral.runtime.transport.survival.courier import Receive
+from decentral.runtime.transport.survival.control_links import RankEdge, Receive
+from decentral.runtime.transport.survival.link_policy import RETRY_INTERVAL_S
 from decentral.runtime.transport.survival.liveness import Liveness, Return
-from decentral.runtime.transport.survival.membership import RETRY_INTERVAL_S, Membership
+from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import NEVER, NOT_NOW, LinkAnswer, LinkRequest, Notice
 from decentral.runtime.transport.survival.relinking import Caller, Relinker, receive_bytes, send_bytes
 from decentral.runtime.transport.survival.state_transfer import Copy, StateFetch, TurnedAwayError, serve_state
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 
 MOST_HELPERS = 3
-"""Further neighbors from which a node gets pieces of its state."""
+"""The number of further neighbors from which a node that comes back gets pieces of its state."""
 NOTICE_S = 60.0
-"""Seconds of attempts after which a line says so; the job may have ended meanwhile."""
-_REQUEST = Struct("<qq?")
-_ANSWER = Struct("<qqq")
-_RETURN = "its return to the job"
-_FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
+"""Seconds of failed attempts to come back after which the user is told; the job may have ended meanwhile."""
+_REQUEST = Struct("<qq?")  # a LinkRequest
+_ANSWER = Struct("<qqq")  # a LinkAnswer
+_RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
+_FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # an attempt fails, and a later one may not
 
 
 class Readmission:
-    """Both sides of the protocol at one rank.
+    """One rank's part in the protocol, both as the node that asks and as the node that answers.
 
     Args:
-        lock: of all calls of the membership.
-        store: of the job.
-        receive_collective: takes the messages of collectives.
+        lock: held during every call of the membership.
+        store: the job's store.
+        receive_collective: handles the messages of each edge's link for collectives.
         notify: called with lines for the user.
-        ranks: of this node.
+        ranks: the ranks of this node.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class Readmission:
         self.membership = membership
         self.lock = lock
         self.ranks = ranks
-        self._lead = 0  # rounds by which the ranks of this node ask for a later one, so that all get the same
+        self._extra_rounds = 0  # added to the round that the node's ranks ask for, so that all are granted the same
         self._run = run
         self._node = run.node
         self._store = store
@@ -76,20 +77,21 @@ class Readmission:
         self._notify = notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
         self._copy_requests: list[tuple[Copy[Any], Future[Any]]] = []  # that wait for the end of a step
-        self._serving: set[SealedStream] = set()
+        self._serving: set[SealedStream] = set()  # streams over which neighbors fetch this node's state
         self._edges: list[RankEdge] = []  # whose threads may run
         self._threads: list[Thread] = []
-        self._repairing: dict[int, Thread] = {}  # by neighbor, since a silent one takes long
+        self._repairing: dict[int, Thread] = {}  # one for each neighbor, since calling a silent one takes long
         for edge in membership.open_edges:
-            self._start(edge)
+            self._start_edge(edge)
         relinker.listen(partial(self._start_thread, self._answer))
 
-    def _start(self, edge: RankEdge) -> None:
+    def _start_edge(self, edge: RankEdge) -> None:
+        """Start the threads of an edge, and end those of closed edges to the same neighbor."""
         edge.start(self._receive, self._receive_collective)
         with self.lock:
             older = [old for old in self._edges if old.neighbor == edge.neighbor and not old.is_open]
             self._edges = [old for old in self._edges if old not in older] + [edge]
-        for old in older:  # a host that has lost power never ends them
+        for old in older:  # a neighbor whose host has lost power never closes them
             old.abort()
 
     def _receive(self, edge: RankEdge, notice: Notice | None) -> None:
@@ -104,7 +106,7 @@ class Readmission:
         return thread
 
     def admit(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> list[RankEdge]:
-        """Call `Membership.admit`, and copy what neighbors ask for; threads send it, and call lost neighbors."""
+        """Call `Membership.admit`, start calls to lost neighbors, and copy the state that neighbors ask for."""
         with self._asking, self.lock:
             edges = self.membership.admit(round, rounds)
             missing = self.membership.list_neighbors_to_ask() if self.membership.lost else []
@@ -118,17 +120,22 @@ class Readmission:
         return edges
 
     def stop_admitting(self) -> list[RankEdge]:
-        """Call `Membership.stop_admitting`, and turn away those that ask for the node's state."""
+        """Call `Membership.stop_admitting`, and turn away the neighbors that wait for the node's state."""
         with self._asking, self.lock:
             edges = self.membership.stop_admitting()
         while self._copy_requests:
-            self._copy_requests.pop()[1].set_exception(TurnedAwayError(NOT_NOW))
+            _, outcome = self._copy_requests.pop()
+            outcome.set_exception(TurnedAwayError(NOT_NOW))
         return edges
 
     def _answer(self, caller: Caller) -> None:
+        """Answer a call, in a thread of its own."""
         try:
             with suppress(*_FAILURES):
-                self._serve_state(caller) if caller.wants_state else self._accept_link(caller)
+                if caller.wants_state:
+                    self._serve_state(caller)
+                else:
+                    self._accept_link(caller)
         except ConfigError as error:
             self._notify(f"refused a link: {error}")
 
@@ -136,7 +143,7 @@ class Readmission:
         def request_copy(copy: Copy[Any]) -> Future[Any]:
             outcome: Future[Any] = Future()
             with self.lock:
-                if (refusal := self.membership.find_refusal(caller.node)) is None:
+                if (refusal := self.membership.policy.find_refusal(caller.node)) is None:
                     self._copy_requests.append((copy, outcome))
                 else:
                     outcome.set_exception(TurnedAwayError(refusal))
@@ -154,26 +161,30 @@ class Readmission:
         timeout_s = self._relinker.timeout_s
         first_round = NOT_NOW
         try:
-            request = LinkRequest(*_REQUEST.unpack(receive_bytes(edge.control.link, _REQUEST.size, timeout_s)))
+            content = receive_bytes(edge.control.link, _REQUEST.size, timeout_s)
+            request = LinkRequest(*_REQUEST.unpack(content))
             with self.lock:
                 answer = self.membership.answer_request(edge, request)
             first_round = answer.first_round
             send_bytes(edge.control.link, _ANSWER.pack(*answer), timeout_s)
         finally:
-            self._start(edge) if first_round >= 0 else edge.abort()
+            if first_round >= 0:  # the membership has the edge, even if the answer could not be sent
+                self._start_edge(edge)
+            else:
+                edge.abort()
 
-    def come_back(self, own: Handover) -> Return:
-        """Link with a first neighbor, as a new incarnation.
+    def come_back(self, present_state: Handover) -> Return:
+        """Try the neighbors in turn until one of them links with this node, which then is a new incarnation.
 
         Args:
-            own: the node's present state, of which it need not get again what is constant and the same.
+            present_state: the node's state. Its constant tensors are fetched only if the neighbors' differ.
 
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
         began = monotonic()
-        self._lead = 0
-        fetch = StateFetch(self._node, own, self._call_for_state, self._notify)
+        self._extra_rounds = 0
+        fetch = StateFetch(self._node, present_state, self._call_for_state, self._notify)
         has_told = False
         while True:
             since_s = max(began, fetch.progressed_at)
@@ -184,22 +195,26 @@ class Readmission:
             obstacle = self._find_obstacle(since_s + timeout_s)
             if not self.ranks.any(_RETURN, obstacle is None):
                 raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
-            ways, living = json.loads(self.ranks.broadcast_bytes(_RETURN, json.dumps(self._list_ways()).encode()))
-            for neighbor in ways:
+            candidates = json.dumps(self._list_candidates()).encode()
+            neighbors, sources = json.loads(self.ranks.broadcast_bytes(_RETURN, candidates))  # the first rank's
+            for neighbor in neighbors:
+                helpers = [source for source in sources if source != neighbor][:MOST_HELPERS]
                 with suppress(*_FAILURES):
-                    return self._come_back_through(neighbor, fetch, [j for j in living if j != neighbor][:MOST_HELPERS])
+                    return self._come_back_through(neighbor, fetch, helpers)
             sleep(RETRY_INTERVAL_S)
 
-    def _list_ways(self) -> tuple[list[int], list[int]]:
-        """Return the neighbors to ask for a link, the best first, and those that may send pieces of the state."""
+    def _list_candidates(self) -> tuple[list[int], list[int]]:
+        """Return the nodes to ask for a link, the best first, and the nodes that may send pieces of the state."""
         membership = self.membership
         is_dead = self._liveness.is_dead
         with self.lock:
-            ways = membership.list_ways_back()
-        living = [neighbor for neighbor in ways if not is_dead(neighbor) and membership.guide is None]
-        return sorted(ways, key=lambda j: (j != membership.guide, is_dead(j))), living
+            neighbors = membership.list_ways_back()
+        # With a guide, the other neighbors are in the part of the graph that is behind.
+        sources = [neighbor for neighbor in neighbors if not is_dead(neighbor) and membership.guide is None]
+        return sorted(neighbors, key=lambda neighbor: (neighbor != membership.guide, is_dead(neighbor))), sources
 
     def _find_obstacle(self, deadline: float) -> str | None:
+        """Return why the node cannot come back any more; None if it should go on trying."""
         if self._store.check(["over"]):
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
@@ -209,13 +224,14 @@ class Readmission:
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
+        """Make one attempt to come back; raises one of `_FAILURES` at all ranks of the node if it fails."""
         keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
         keeps_model = self.ranks.any(_RETURN, self.membership.guide is not None)
         earliest = self.membership.round + 1
         snapshot = None
         if not keeps_state:
             earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
-            if self.ranks.size > 1:  # again what is small, which has aged while the slowest rank got its pieces
+            if self.ranks.size > 1:  # the head again, which has aged while the slowest rank got its pieces
                 earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
         first_round = self._link_all_ranks(neighbor, int(self.ranks.max(_RETURN, earliest)))
         model = "its own model" if keeps_state or keeps_model else f"the model of {fetch.name_sources(neighbor)}"
@@ -232,8 +248,12 @@ class Readmission:
                 raise
 
     def _link_all_ranks(self, neighbor: int, earliest: int) -> int:
-        """Return the first round of the node's new links; leave again unless each of its ranks has one for that."""
-        earliest += self._lead
+        """Link each rank of this node with its counterpart in a neighbor, and return the first round of the links.
+
+        Raises:
+            BrokenLinkError: not all ranks were granted the same round. Those that were granted one have left again.
+        """
+        earliest += self._extra_rounds
         first_round = NOT_NOW
         with suppress(*_FAILURES):
             first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
@@ -241,7 +261,7 @@ class Readmission:
         if min(first_rounds) == max(first_rounds) >= 0:
             return first_round
         if min(first_rounds) >= 0:  # the neighbor has gone on between the ranks' requests
-            self._lead = 2 * (self._lead + int(max(first_rounds)) - earliest)
+            self._extra_rounds = 2 * (self._extra_rounds + int(max(first_rounds)) - earliest)
         if first_round >= 0:
             with self.lock:
                 self.membership.leave("its ranks could not come back at the same time")
@@ -249,6 +269,7 @@ class Readmission:
         raise BrokenLinkError("turned away")
 
     def _repair(self, neighbor: int) -> None:
+        """Try once to link with a lost neighbor or the end of a bridge, in a thread of its own."""
         with suppress(*_FAILURES):
             if not self.membership.is_left_out:
                 self._request_link(neighbor, self.membership.request_link)
@@ -269,32 +290,35 @@ class Readmission:
             return self._relinker.call_for_state(neighbor, self._liveness.is_dead(neighbor))
 
     def _request_link(self, neighbor: int, build_request: Callable[[int], LinkRequest | None]) -> int:
+        """Call a neighbor, ask it for a link, and return the link's first round; raises one of `_FAILURES`."""
         with self._note_call(neighbor):
-            edge = RankEdge(neighbor, *self._relinker.call_for_links(neighbor, self._liveness.is_dead(neighbor)))
+            links = self._relinker.call_for_links(neighbor, self._liveness.is_dead(neighbor))
+            edge = RankEdge(neighbor, *links)
         timeout_s = self._relinker.timeout_s
         answer = None
         with self._asking:
             with self.lock:
                 request = build_request(neighbor)
-            with suppress(BrokenLinkError):
-                if request is not None:
+            if request is not None:
+                with suppress(BrokenLinkError):  # `answer` stays None
                     send_bytes(edge.control.link, _REQUEST.pack(*request), timeout_s)
-                    answer = LinkAnswer(*_ANSWER.unpack(receive_bytes(edge.control.link, _ANSWER.size, timeout_s)))
+                    content = receive_bytes(edge.control.link, _ANSWER.size, timeout_s)
+                    answer = LinkAnswer(*_ANSWER.unpack(content))
             with self.lock:
                 is_linked = request is not None and self.membership.take_answer(edge, request, answer)
         if not is_linked:
             edge.abort()
             raise BrokenLinkError("turned away")
-        self._start(edge)
+        self._start_edge(edge)
         return edge.first_round
 
     def close(self, deadline: float) -> None:
-        """Stop answering, and let neighbors read the last notices until a time of `monotonic`."""
+        """Stop answering calls. Neighbors may read the last notices until `deadline`, a time of `monotonic`."""
         for edge in self._edges:
             edge.has_ended.wait(max(deadline - monotonic(), 0.0))
             edge.abort()
         if not self.membership.is_left_out:  # so that nodes that try to come back give up
-            with suppress(RuntimeError):
+            with suppress(RuntimeError):  # the store may have ended already
                 self._store.set("over", "1")
         self._relinker.stop_listening()
         for stream in self._serving.copy():

@@ -1,4 +1,7 @@
-"""New links between two running nodes: over shared memory on one host, else over TCP. One calls, the other answers."""
+"""Makes new links between two running nodes, for `Readmission`: over shared memory on one host, otherwise over TCP.
+
+One node calls the other's port, whose address it finds in the job's store, and the other node answers.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -14,30 +17,30 @@ from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
 from decentral.runtime.transport.media.shared_memory import LocalListener, SharedFramePool, SharedLink
 from decentral.runtime.transport.media.tcp import TcpLink
-from decentral.runtime.transport.survival.courier import get_frame_pool
+from decentral.runtime.transport.survival.control_links import get_frame_pool
 from decentral.runtime.transport.tcp.calls import NOBODY_LISTENS, Call, Contact
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
 
-_ARE_BULK = True, False, True  # the links of the method, of notices and of collectives
-_CONTROL = 1
+_ARE_BULK = True, False, True  # whether a link carries much data: the method's, that of notices, that of collectives
+_CONTROL = 1  # the index of the link for notices
 _READY = b"!"
 
 
 class Caller(NamedTuple):
-    """A node that calls."""
+    """A call of another node that has arrived, and what it asks for."""
 
     node: int
-    wants_state: bool  # or else links
-    local_address: str  # of its listener, if the links are to be over shared memory
-    ends: list[StreamEnd]
+    wants_state: bool  # False if it wants links
+    local_address: str  # of its listener, if the links are to be over shared memory; otherwise empty
+    ends: list[StreamEnd]  # of the encrypted streams that came with the call
 
 
 class Relinker:
-    """Makes new links of one node; raises BrokenLinkError, OSError or RuntimeError if the other end has failed.
+    """Makes the new links of one node. Methods raise BrokenLinkError, OSError or RuntimeError if the other end fails.
 
     Args:
-        store: of the job, in which nodes say how to call them.
-        frame_pools: of the three links that an edge has.
+        store: the job's store, in which nodes say how to call them.
+        frame_pools: one for each of the three links of a `RankEdge`.
         timeout_s: seconds in which a running node answers.
     """
 
@@ -51,11 +54,11 @@ class Relinker:
         self.timeout_s = timeout_s
         self.connect_timeout_s = connector.timeout_s
         domain = shared_memory.memory_domain() if isinstance(frame_pools[0], SharedFramePool) else None
-        self._domain = domain or f"node-{self._node}"
+        self._domain = domain or f"node-{self._node}"  # nodes of the same domain can share memory
         self._has_stopped = Event()
 
     def listen(self, answer: Callable[[Caller], object]) -> None:
-        """Pass each caller to a function that must not wait."""
+        """Begin to take calls, and publish how to make them. `answer` gets each call, and must not wait."""
 
         def take_call(call: Call) -> None:
             node, wants_state, local_address = call.words
@@ -67,14 +70,16 @@ class Relinker:
     def _look_up(self, neighbor: int, seems_dead: bool) -> tuple[Contact, bool]:
         """Return a neighbor's contact, and whether it shares memory with this node.
 
-        One that seems dead is called only on another host, to which the way may have been cut.
+        A neighbor that seems dead is called only if it is on another host, where it may live behind a broken network.
         """
-        if not self._store.check([key := f"listens/{neighbor}"]):
+        key = f"listens/{neighbor}"
+        if not self._store.check([key]):
             raise BrokenLinkError(NOBODY_LISTENS)
         domain, _, contact = self._store.get(key).decode().partition(" ")
-        if domain == self._domain and seems_dead:
+        shares_memory = domain == self._domain
+        if shares_memory and seems_dead:
             raise BrokenLinkError(NOBODY_LISTENS)
-        return Contact.from_text(contact), domain == self._domain
+        return Contact.from_text(contact), shares_memory
 
     def call_for_state(self, neighbor: int, seems_dead: bool) -> SealedStream:
         """Return a stream over which a neighbor serves its state."""
@@ -84,30 +89,31 @@ class Relinker:
 
     def call_for_links(self, neighbor: int, seems_dead: bool) -> list[Link]:
         """Return the links of a new edge, once the neighbor's process has taken them."""
-        contact, is_near = self._look_up(neighbor, seems_dead)
-        if is_near:
+        contact, shares_memory = self._look_up(neighbor, seems_dead)
+        if shares_memory:
             with closing(LocalListener()) as listener:
                 self._port.call(contact, [self._node, False, listener.address], [])
-                return self._share_memory(lambda: listener.accept(self.timeout_s, self._has_stopped.is_set)[1])
-        links = self._wrap(neighbor, self._port.call(contact, [self._node, False, ""], _ARE_BULK))
-        with _close_on_failure(links):  # a supervisor also takes the calls of a rank that stands still
+                return self._build_shared_links(lambda: listener.accept(self.timeout_s, self._has_stopped.is_set)[1])
+        links = self._build_tcp_links(neighbor, self._port.call(contact, [self._node, False, ""], _ARE_BULK))
+        # A supervisor takes calls even for a frozen rank, so only a byte from the rank itself shows that it runs.
+        with _close_on_failure(links):
             receive_bytes(links[_CONTROL], len(_READY), self.timeout_s)
         return links
 
     def answer(self, caller: Caller) -> list[Link]:
-        """Return the links of a new edge to a neighbor that calls; from any thread."""
+        """Return the links of a new edge to a neighbor that calls. Any thread may call this."""
         if caller.local_address:
-            return self._share_memory(lambda: LocalListener.connect(caller.local_address, self._node))
-        links = self._wrap(caller.node, caller.ends)
+            return self._build_shared_links(lambda: LocalListener.connect(caller.local_address, self._node))
+        links = self._build_tcp_links(caller.node, caller.ends)
         with _close_on_failure(links):
             send_bytes(links[_CONTROL], _READY, self.timeout_s)
         return links
 
-    def _wrap(self, neighbor: int, ends: list[StreamEnd]) -> list[Link]:
+    def _build_tcp_links(self, neighbor: int, ends: list[StreamEnd]) -> list[Link]:
         return [self._connector.pace(TcpLink(end, self._connector.pinned), neighbor) for end in ends]
 
-    def _share_memory(self, connect: Callable[[], socket]) -> list[Link]:
-        """Link over connections that prove the listener's own secret, which has travelled in the call."""
+    def _build_shared_links(self, connect: Callable[[], socket]) -> list[Link]:
+        """Return links over shared memory. Their connections prove the listener's secret, sent in the call."""
         links: list[Link] = []
         with _close_on_failure(links):
             for frame_pool in self._frame_pools:
@@ -116,7 +122,7 @@ class Relinker:
         return links
 
     def stop_listening(self) -> None:
-        """Take no further call, and wait no longer for the other end of one; that may have died since."""
+        """Take no further call, and stop waiting for called nodes to connect, since they may have died."""
         self._has_stopped.set()
         self._line.close()
 
@@ -141,14 +147,17 @@ def send_bytes(link: Link, content: bytes, timeout_s: float) -> None:
     frame_pool = get_frame_pool(link)
     frame = frame_pool.acquire(len(content))
     try:
-        link.start_exchange(frame.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8)), 0, False)(timeout_s)
+        frame.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
+        finish = link.start_exchange(frame, 0, False)
+        finish(timeout_s)
     finally:
         frame_pool.release(frame)
 
 
 def receive_bytes(link: Link, size: int, timeout_s: float) -> bytes:
     """Receive what the other end of a link passes to `send_bytes`."""
-    frame = link.start_exchange(None, size, False)(timeout_s)
+    finish = link.start_exchange(None, size, False)
+    frame = finish(timeout_s)
     assert frame is not None
     content = frame.numpy().tobytes()
     link.release(frame)

@@ -1,4 +1,4 @@
-"""A state that stands still, which other nodes fetch outside of any run: before their first step, or after the last."""
+"""Lets other nodes fetch a node's state while it does not step: before the first step, or after the last."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -18,7 +18,7 @@ SILENT_S = 60.0
 
 @contextmanager
 def offer_state(port: Port, state: Handover) -> Iterator[str]:
-    """Serve a state within the context, in which its tensors must not change; yield the text by which to fetch it."""
+    """Serve a state, whose tensors must not change within the context. Yield the offer: a text for `fetch_state`."""
 
     def copy_at_once(copy: Copy[Any]) -> Future[Any]:
         outcome: Future[Any] = Future()
@@ -26,24 +26,32 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
         return outcome
 
     def serve(call: Call) -> None:
+        # BrokenLinkError is also the normal end, when the other node closes the stream.
         with closing(SealedStream(call.ends[0], SILENT_S)) as stream, suppress(BrokenLinkError):
             serve_state(stream, copy_at_once)
 
-    line = port.listen(lambda call: Thread(target=serve, args=(call,), name="state offer", daemon=True).start())
+    def start_serving(call: Call) -> None:
+        Thread(target=serve, args=(call,), name="state offer", daemon=True).start()
+
+    line = port.listen(start_serving)
     try:
         yield line.contact.to_text()
     finally:
         line.close()
 
 
-def fetch_state(port: Port, offer: bytes, node: int, own: Handover, notify: Callable[[str], None]) -> Handover:
-    """Return the state of an offer; the other arguments are those of `StateFetch`.
+def fetch_state(
+    port: Port, offer: bytes, node: int, present_state: Handover, notify: Callable[[str], None]
+) -> Handover:
+    """Return the state that another node offers by `offer_state`. The last three arguments are those of `StateFetch`.
 
     Raises:
-        BrokenLinkError, OSError: the node that offers it has failed, or cannot be reached.
+        BrokenLinkError, OSError: the node that offers the state has failed, or cannot be reached.
     """
 
     def call(_: int) -> SealedStream:
-        return SealedStream(port.call(Contact.from_text(offer), [], [True])[0], SILENT_S)
+        (end,) = port.call(Contact.from_text(offer), [], [True])
+        return SealedStream(end, SILENT_S)
 
-    return StateFetch(node, own, call, notify).run(node, [])[1]
+    _, state = StateFetch(node, present_state, call, notify).run(node, helpers=[])
+    return state

@@ -1,4 +1,8 @@
-"""The neighbors of a rank that goes on without some of them: threads and links feed a `Membership`, which decides."""
+"""What the driver of a real rank sees of its neighbors under `survive`. The node's `Membership` makes the decisions.
+
+The thread that steps calls most of the methods here, and a thread named `heartbeat` calls `Membership.tick`. Every call
+of the membership holds one lock, which the threads of the control links and of `Readmission` share.
+"""
 
 from collections.abc import Callable, Mapping
 from threading import Event, Thread
@@ -24,16 +28,17 @@ from decentral.runtime.transport.survival.round_agreement import RoundAgreement
 
 
 class SurvivingNeighbors(Neighbors):
-    """Neighbors of one rank in a run that survives failures.
+    """The neighbors of one rank in a run that survives failures. Methods without a docstring have one in `Neighbors`.
 
     Args:
-        readmission: has the node's membership, and the lock of all calls of it.
+        readmission: makes new links; it also holds the node's membership and its lock.
 
     Attributes:
-        decode: returns the numbers of a payload of a round; raises ValueError if a compressed one is invalid.
+        decode: given a payload and its round, returns the numbers that it stands for. It raises ValueError if a
+            compressed payload is invalid.
         bridges: weights of the links around missing neighbors, by the node at the other end.
-        recorder: tells the user and the job's store what has been decided.
-        agreement: on the round of a checkpoint.
+        recorder: tells the user and the job's store what the membership has decided.
+        agreement: agrees with the other nodes on the round of a checkpoint.
     """
 
     def __init__(
@@ -48,7 +53,7 @@ class SurvivingNeighbors(Neighbors):
         self._lock = readmission.lock
         self._readmission = readmission
         super().__init__(run, links)
-        self.lost = self._membership.lost
+        self.lost = self._membership.lost  # the same set, not a copy
         self.recorder = recorder
         self.bridges = self._membership.bridges.weights
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
@@ -56,8 +61,8 @@ class SurvivingNeighbors(Neighbors):
         self._membership.on_proposal = self.agreement.receive
         self._max_magnitude = transport.max_magnitude
         self._is_closing = Event()
-        self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
-        self._ticking.start()
+        self._heartbeat_thread = Thread(target=self._tick, name="heartbeat", daemon=True)
+        self._heartbeat_thread.start()
 
     @property
     def round(self) -> int:
@@ -85,15 +90,17 @@ class SurvivingNeighbors(Neighbors):
 
     def lose(self, neighbor: int, reason: str, operation: Operation) -> None:
         if neighbor not in self.lost:
-            _wait_for_notices(edge := self._membership.edges[neighbor])
+            edge = self._membership.edges[neighbor]
+            _wait_for_notices(edge)
             if edge.has_failed:
-                self.recorder.find_failure()  # so that the error names the cause
-                super().lose(neighbor, reason, operation)
+                self.recorder.find_failure()  # waits until the cause is in the store, so that the error names it
+                super().lose(neighbor, reason, operation)  # raises
             with self._lock:
                 self._membership.lose(neighbor, reason)
 
     def announce(self, neighbor: int, link: Link, reason: str) -> None:
-        if (edge := self._membership.edges[neighbor]).link is link:
+        edge = self._membership.edges[neighbor]
+        if edge.link is link:  # otherwise the broken link has been replaced already
             _wait_for_notices(edge)
             with self._lock:
                 self._membership.give_up(edge, reason)
@@ -112,19 +119,23 @@ class SurvivingNeighbors(Neighbors):
             numbers = self.decode(payload, self.round)
         except ValueError as error:
             raise FrameError(str(error)) from error
-        # The node's own compressed message is no measure: it may be of another edge, or empty.
-        check_values(numbers, own if numbers is payload else (torch.ones(()),) * len(numbers), self._max_magnitude)
+        is_compressed = numbers is not payload
+        # The node's own compressed message is no measure of size: it may be for another edge, or empty.
+        reference = (torch.ones(()),) * len(numbers) if is_compressed else own
+        check_values(numbers, reference, self._max_magnitude)
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         with self._lock:
             self._membership.begin_exchange(exchange)
 
     def wait(self, neighbor: int, finish: Finish, exchange: ExchangeId, period: tuple[float, float]) -> Tensor | None:
+        began_s, deadline_s = period
         with self._lock:
-            self._membership.begin_wait(neighbor, exchange, period[1] - period[0])
+            self._membership.begin_wait(neighbor, exchange, deadline_s - began_s)
         is_complete = False
         try:
-            frame, is_complete = finish(FOR_EVER_S), True  # the membership ends it, by closing the link
+            frame = finish(FOR_EVER_S)  # the membership ends a wait in vain by closing the link
+            is_complete = True
         finally:
             with self._lock:
                 self._membership.end_wait(is_complete)
@@ -134,14 +145,16 @@ class SurvivingNeighbors(Neighbors):
         """Let the others go on without this node, unless they do already.
 
         Args:
-            needs_state: whether it takes a neighbor's state also if it was left out before, for lagging.
+            needs_state: whether the node must come back with a neighbor's state, even if it has already left for
+                lagging, after which it would keep its own.
         """
         with self._lock:
             self._membership.leave(reason)
-            self._membership.keeps_state &= not needs_state
+            if needs_state:
+                self._membership.keeps_state = False
 
     def leave_together(self) -> bool:
-        """Leave if another rank of this node is left out, and return whether the node is; all its ranks call this."""
+        """Leave if any rank of this node is left out, and return whether one is. All ranks of the node call this."""
         ranks = self._readmission.ranks
         membership = self._membership
         with self._lock:
@@ -160,41 +173,43 @@ class SurvivingNeighbors(Neighbors):
         return True
 
     def find_cohort(self) -> tuple[int, ...]:
-        """Return the nodes that train together with this one, which is among them; called by any thread."""
+        """Return this node and the nodes that train together with it. Any thread may call this."""
         with self._lock:
             return self._membership.find_cohort()
 
     def take_losses(self) -> list[int]:
-        """Return the neighbors lost since the last call."""
+        """Return the neighbors lost since the last call, which the method is to forget before its next step."""
         with self._lock:
             return self._membership.pop_lost_neighbors()
 
     def admit(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> None:
-        """Help neighbors to come back, and take the links of those that take part from now on; called between steps.
+        """Help neighbors to come back, and begin to use the new links that are due. Call this between steps.
 
         Args:
-            round: the next one; in an asynchronous run, the number of the segment.
+            round: the next round; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
+            hand_over: returns the node's state; called only if a neighbor has asked for it.
         """
-        self._use(self._readmission.admit(round, rounds, hand_over))
+        self._use_links(self._readmission.admit(round, rounds, hand_over))
 
     def stop_admitting(self) -> None:
         """Link with no further neighbor until the next `admit`."""
-        self._use(self._readmission.stop_admitting())
+        self._use_links(self._readmission.stop_admitting())
 
-    def _use(self, edges: list[RankEdge]) -> None:
+    def _use_links(self, edges: list[RankEdge]) -> None:
         for edge in edges:
-            self.links[edge.neighbor] = self.link_groups[0].links[edge.neighbor] = edge.link
+            self.links[edge.neighbor] = edge.link
+            self.link_groups[0].links[edge.neighbor] = edge.link
 
-    def rejoin(self, own: Handover) -> Return:
-        """Come back to the run, with the node's present state as `own`.
+    def rejoin(self, present_state: Handover) -> Return:
+        """Drop all links of a node that is left out, and wait until a neighbor has taken it back.
 
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
         self.stop_admitting()
         self.drop_all()
-        return self._readmission.come_back(own)
+        return self._readmission.come_back(present_state)
 
     def close(self) -> None:
         self.stop_admitting()
@@ -205,7 +220,7 @@ class SurvivingNeighbors(Neighbors):
                     edge.send(failure)
             self._membership.drop_all()
         self._is_closing.set()
-        self._ticking.join()
+        self._heartbeat_thread.join()
         self.recorder.flush()
         self._readmission.close(monotonic() + RESPONSE_S)
         super().close()
