@@ -16,6 +16,7 @@ from decentral.config.regularizers import Regularizers
 from decentral.config.section import OWN_CODE_PATTERN, NameShorthand, OwnCode, Section
 from decentral.config.sparsity import SparsitySection
 from decentral.config.topology import Topology
+from decentral.config.transports import TransportName
 from decentral.config.weight_matching import Matching
 from decentral.errors import ConfigError
 
@@ -23,7 +24,7 @@ from decentral.errors import ConfigError
 class Transport(Section):
     """Transport of messages, over one link per edge of the graph."""
 
-    name: Literal["auto", "gloo", "tcp", "shared-memory", "mpi", "nccl"] = "auto"
+    name: TransportName = "auto"
     """auto, edge by edge: NCCL between different GPUs; shared memory on one host; else MPI under mpirun, or gloo. An
     all-reduce, and DDP, use NCCL or shared memory if all ranks can; else gloo. tcp is encrypted, and needs one port a
     host. It replaces gloo with `survive`, and in auto for methods that never wait, such as streaming."""

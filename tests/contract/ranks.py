@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from torch.distributed import HashStore, Store
 
 from decentral.config import Transport
+from decentral.config.transports import TRANSPORTS
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.streams import BlockingStream
 from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
@@ -20,9 +21,12 @@ from decentral.runtime.transport.tcp.own_port import OwnPort
 T = TypeVar("T")
 
 
-WIRES = ("gloo", "shared-memory", "colored")
-"""The transports of rounds that threads can be linked by; colored links, which are for NCCL, over gloo groups that
-block. `tcp` links them too, and replaces gloo in a run that survives."""
+_TESTED_APART = ("auto", "tcp", "mpi")
+"""`auto` only chooses among the others, the tests of survival run over `tcp`, and `mpi` needs processes of mpirun."""
+
+WIRES = tuple("colored" if name == "nccl" else name for name in TRANSPORTS if name not in _TESTED_APART)
+"""The transports over which every method must give the same bits as in lockstep; a new line of `TRANSPORTS` enters by
+itself. `colored` stands in for NCCL: the same links, over gloo groups that block."""
 
 
 def _gloo_group(device: Any, store: Store, rank: int, size: int, connect_s: float) -> Any:

@@ -1,18 +1,22 @@
-"""Connects a node to its neighbors: chooses the transport of each edge, and brings its two ends together."""
+"""Connects a node to its neighbors at the start of a run, and chooses the kind of link for each edge.
+
+`World.build_connector` builds a `Connector`, which follows the transport's line in `config/transports.py`: NCCL between
+different GPUs, then shared memory within the host, then the transport's opener for the neighbors that are left. The two
+ends of an edge find each other through the job's key-value store.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
+from pkgutil import resolve_name
 from socket import socket
-from threading import local
 from time import monotonic
 from typing import Any, NamedTuple
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
+from decentral.config.transports import TRANSPORTS
 from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
 from decentral.runtime.transport.authentication import authenticate, read_secret
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
@@ -27,21 +31,26 @@ from decentral.runtime.transport.media.shared_memory import (
     connect_locally,
 )
 from decentral.runtime.transport.media.tcp import TcpLink
-from decentral.runtime.transport.store.timed_store import call_within
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.pairing import Pairing
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 
-_CONNECTING_AT_ONCE = 8
-_GRACE_S = 2.0
 MAIN_MEMORY = "main memory"
 
 MakeLink = Callable[[int], Link]
 """Makes the link to one neighbor; both ends call it at about the same time."""
 
+Opener = Callable[["Connector", Sequence[int], float], Mapping[int, Link]]
+"""`open_links(connector, neighbors, deadline)` returns a link to each of the neighbors; `openers.py` has examples.
+
+All nodes call their opener at about the same time. The neighbors, which may be none, come in an order of edges that all
+nodes share, so connecting to them one by one cannot deadlock. `deadline` is a time of `monotonic`. For a neighbor that
+does not answer by then, the opener raises `connector.build_error(neighbor, error)`.
+"""
+
 
 class LinkGroup(NamedTuple):
-    """Links of one node, in the order in which an exchange begins them, and the memory that they send from."""
+    """Links of one node that send from the same frame pool, in the order in which an exchange starts them."""
 
     links: dict[int, Link]
     frame_pool: FramePool
@@ -73,8 +82,13 @@ class Links:
             link_group.frame_pool.close()
 
 
+def count_seconds_left(deadline: float) -> float:
+    """Return the seconds until a time of `monotonic`; at least a millisecond, since a timeout of 0 may mean none."""
+    return max(deadline - monotonic(), 1e-3)
+
+
 def describe_memory(backend: Backend | None, node: int) -> str:
-    """Return a text that differs between nodes if NCCL can link them; MAIN_MEMORY for a node that cannot use it."""
+    """Name the memory in which a node computes: its GPU, or MAIN_MEMORY. NCCL links only nodes on different GPUs."""
     return MAIN_MEMORY if backend is None else backend.memory_id or f"node {node}"
 
 
@@ -91,26 +105,26 @@ class Connector:
     """Connects one node of a run to its neighbors."""
 
     node: int
-    store: Store  # of this run alone, shared by all nodes
-    device: Any  # on which gloo listens, as `create_gloo_group` takes it
-    timeout_s: float  # to connect all links together
-    transport: str = "auto"  # or `gloo`, `tcp`, `shared-memory`, `mpi`, `nccl`
+    store: Store  # shared by all nodes, and used by this run only
+    device: Any  # the network device on which gloo listens, as `create_gloo_group` takes it
+    timeout_s: float  # for connecting all links together
+    transport: str = "auto"  # a key of `TRANSPORTS`
     make_mpi_link: MakeLink | None = None  # None in a process without MPI
-    largest: int = 0  # bytes of the receives that are posted ahead at first; 0 for none
-    backend: Backend | None = None  # of process group links; None if there are none
-    transfer_timeout_s: float = 30.0  # for one exchange over a process group link
+    largest: int = 0  # bytes of the largest frame expected, for links that post receives ahead; 0 to post none
+    backend: Backend | None = None  # NCCL, or a stand-in for it; None if the node cannot use NCCL
+    transfer_timeout_s: float = 30.0  # for one exchange over NCCL
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
-    port: Port | None = None  # through which to link hosts by encrypted TCP; None for gloo or MPI
-    address: str = ""  # of this host, for errors
-    pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # returns a link as the node uses it
-    is_bulk: bool = True  # whether links over TCP may need several connections
+    port: Port | None = None  # if given, encrypted TCP through this port replaces the transport's opener
+    address: str = ""  # of this host, for error messages
+    pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # slows a link down, in an emulated network
+    is_bulk: bool = True  # whether links over TCP carry so much that they may need several connections
 
     def connect(self, neighbors: Iterable[int], colors: Mapping[int, int] | None = None) -> Links:
         """Connect to each neighbor.
 
         Args:
-            colors: by neighbor, the color of the edge in an edge coloring of the whole graph. Without it edges are used
-                in ascending order, which is as safe, and slower.
+            colors: by neighbor, the color of the edge in an edge coloring of the whole graph. Without colors, edges are
+                used in ascending order, which is equally safe but slower.
 
         Raises:
             LostNeighborError: a neighbor did not answer in time.
@@ -123,40 +137,42 @@ class Connector:
         # Every node takes its edges in the same global order, so no two can wait for each other.
         ordered = sorted(neighbors, key=color_and_edge)
         deadline = monotonic() + self.timeout_s
-        colored = self._connect_process_groups(ordered, deadline)
-        rest = [neighbor for neighbor in ordered if colored is None or neighbor not in colored.links]
-        link_groups = [colored] if colored else []
-        return Links((*link_groups, self._over_the_host(rest, deadline)) if rest else tuple(link_groups))
+        gpu_group = self._connect_between_gpus(ordered, deadline)
+        link_groups = [] if gpu_group is None else [gpu_group]
+        remaining = [neighbor for neighbor in ordered if gpu_group is None or neighbor not in gpu_group.links]
+        if remaining:
+            link_groups.append(self._connect_through_main_memory(remaining, deadline))
+        return Links(tuple(link_groups))
 
     def connect_nobody(self) -> Links:
-        """Return links to which those to neighbors can be added while the node runs."""
-        shared = self.transport in ("auto", "shared-memory") and shared_memory.memory_domain() is not None
+        """Return an empty set of links with a frame pool, to which links can be added while the node runs."""
+        shared = TRANSPORTS[self.transport].uses_shared_memory and shared_memory.memory_domain() is not None
         return Links((LinkGroup({}, self._create_frame_pool(shared)),))
 
     def _create_frame_pool(self, shared: bool) -> FramePool:
         return SharedFramePool(f"decentral-node-{self.node}") if shared else FramePool(self.pinned)
 
-    def _connect_process_groups(self, ordered: Sequence[int], deadline: float) -> LinkGroup | None:
-        """Connect, one color after the other, to the neighbors that compute in other memory than this node."""
-        if self.transport not in ("auto", "nccl"):
+    def _connect_between_gpus(self, neighbors: Sequence[int], deadline: float) -> LinkGroup | None:
+        """Link by NCCL, in the given order, the neighbors that compute on other GPUs; None if there are none."""
+        if not TRANSPORTS[self.transport].uses_nccl:
             return None
-        own = describe_memory(self.backend, self.node)
-        self.store.set(f"memory/{self.node}", own)  # also without a GPU: neighbors may have one
+        our_memory = describe_memory(self.backend, self.node)
+        self.store.set(f"memory/{self.node}", our_memory)  # also without a GPU: neighbors may have one
         if self.backend is None:
             return None
-        memories = {other: self._read(f"memory/{other}", other, deadline) for other in ordered}
-        same = [other for other, memory in memories.items() if memory in (own, MAIN_MEMORY)]
-        if same and self.transport == "nccl":
-            reason = (
-                f"node {same[0]} computes on the CPU"
-                if memories[same[0]] == MAIN_MEMORY
-                else f"nodes {self.node} and {same[0]} share the GPU {own}, which NCCL refuses"
-            )
+        memories = {other: self.read_key(f"memory/{other}", other, deadline) for other in neighbors}
+        unreachable = [other for other, memory in memories.items() if memory in (our_memory, MAIN_MEMORY)]
+        if unreachable and self.transport == "nccl":
+            other = unreachable[0]
+            if memories[other] == MAIN_MEMORY:
+                reason = f"node {other} computes on the CPU"
+            else:
+                reason = f"nodes {self.node} and {other} share the GPU {our_memory}, which NCCL refuses"
             raise MissingEnvironmentError(f"transport: nccl, but {reason}; use auto, which links them through the host")
         links: dict[int, Link] = {}
         try:
-            for neighbor in ordered:
-                if neighbor not in same:
+            for neighbor in neighbors:
+                if neighbor not in unreachable:
                     links[neighbor] = self._connect_process_group(neighbor, self.backend, deadline)
         except DecentralError:
             for link in links.values():
@@ -167,27 +183,33 @@ class Connector:
     def _connect_process_group(self, neighbor: int, backend: Backend, deadline: float) -> ProcessGroupLink:
         low, high = sorted((self.node, neighbor))
         edge = PrefixStore(f"colored/{low}-{high}", self.store)
+        rank_in_pair = int(self.node == high)
         try:
-            return ProcessGroupLink(
-                backend, edge, int(self.node == high), max(deadline - monotonic(), 1e-3), self.transfer_timeout_s
-            )
+            return ProcessGroupLink(backend, edge, rank_in_pair, count_seconds_left(deadline), self.transfer_timeout_s)
         except (RuntimeError, BrokenLinkError) as error:
-            raise self._connect_error(neighbor, error) from error
+            raise self.build_error(neighbor, error) from error
 
-    def _over_the_host(self, ordered: Sequence[int], deadline: float) -> LinkGroup:
-        may_share = self.transport in ("auto", "shared-memory")
-        near = self._connect_within_host(ordered, deadline) if may_share else {}
-        far = [neighbor for neighbor in ordered if neighbor not in near]
-        frame_pool = self._create_frame_pool(bool(near))
-        links: dict[int, Link] = {}
+    def _connect_through_main_memory(self, neighbors: Sequence[int], deadline: float) -> LinkGroup:
+        """Link neighbors by shared memory where the transport allows it, and the others by its opener."""
+        may_share = TRANSPORTS[self.transport].uses_shared_memory
+        local_sockets = self._connect_within_host(neighbors, deadline) if may_share else {}
+        frame_pool = self._create_frame_pool(shared=bool(local_sockets))
+        local_links: dict[int, Link] = {}
         if isinstance(frame_pool, SharedFramePool):
-            links = {neighbor: SharedLink(connection, frame_pool) for neighbor, connection in near.items()}
-        links |= self._between_hosts(far, deadline)
+            local_links = {other: SharedLink(connection, frame_pool) for other, connection in local_sockets.items()}
+        remaining = [neighbor for neighbor in neighbors if neighbor not in local_links]
+        links = {**local_links, **self._call_opener(remaining, deadline)}
         # TLS has proven the secret for links over TCP.
-        self._authenticate(
-            {j: link for j, link in links.items() if j in near or self.port is None}, frame_pool, deadline
-        )
+        self._authenticate(links if self.port is None else local_links, frame_pool, deadline)
         return LinkGroup(links, frame_pool)
+
+    def _call_opener(self, neighbors: Sequence[int], deadline: float) -> Mapping[int, Link]:
+        path = TRANSPORTS[self.transport if self.port is None else "tcp"].opener
+        if path is None:
+            assert not neighbors
+            return {}
+        open_links: Opener = resolve_name(path)
+        return open_links(self, neighbors, deadline)
 
     def _authenticate(self, links: Mapping[int, Link], frame_pool: FramePool, deadline: float) -> None:
         """Check that the other ends of some links know the job's secret, if there is one."""
@@ -196,77 +218,56 @@ class Connector:
         # All nodes take their edges in the same order, so no two can wait for each other.
         for neighbor in sorted(links, key=lambda neighbor: sorted((self.node, neighbor))):
             try:
-                timeout_s = max(deadline - monotonic(), 1e-3)
-                authenticate(links[neighbor], frame_pool, secret, (self.node, neighbor), timeout_s)
+                authenticate(links[neighbor], frame_pool, secret, (self.node, neighbor), count_seconds_left(deadline))
             except BrokenLinkError as error:
-                raise self._connect_error(neighbor, error) from error
+                raise self.build_error(neighbor, error) from error
 
     def _connect_within_host(self, neighbors: Sequence[int], deadline: float) -> dict[int, socket]:
-        """Connect to the neighbors that share memory with this node."""
+        """Return a Unix socket to each neighbor that can share memory with this node."""
+        is_required = self.transport == "shared-memory"
         if (domain := shared_memory.memory_domain()) is None:
             self.store.set(f"host/{self.node}", NO_DOMAIN)
-            if self.transport == "shared-memory":
+            if is_required:
                 raise separate_hosts_error(self.node, neighbors[0])
             return {}
         with closing(LocalListener()) as listener:
             self.store.set(f"host/{self.node}", f"{domain} {listener.address}")
-            hosts = {other: self._read(f"host/{other}", other, deadline).rpartition(" ") for other in neighbors}
-            near = {other: address for other, (other_domain, _, address) in hosts.items() if other_domain == domain}
-            if len(near) < len(hosts) and self.transport == "shared-memory":
-                raise separate_hosts_error(self.node, next(other for other in hosts if other not in near))
+            addresses: dict[int, str] = {}  # of the neighbors in this node's domain
+            for neighbor in neighbors:
+                their_domain, _, address = self.read_key(f"host/{neighbor}", neighbor, deadline).rpartition(" ")
+                if their_domain == domain:
+                    addresses[neighbor] = address
+            elsewhere = [neighbor for neighbor in neighbors if neighbor not in addresses]
+            if elsewhere and is_required:
+                raise separate_hosts_error(self.node, elsewhere[0])
             connections: dict[int, socket] = {}
             try:
-                connect_locally(connections, self.node, near, listener, deadline)
+                connect_locally(connections, self.node, addresses, listener, deadline)
             except OSError as error:
-                raise self._connect_error(min(near.keys() - connections.keys()), error) from error
+                raise self.build_error(min(addresses.keys() - connections.keys()), error) from error
             return connections
 
-    def _read(self, key: str, neighbor: int, deadline: float) -> str:
+    def read_key(self, key: str, neighbor: int, deadline: float) -> str:
+        """Wait until a neighbor has set a key of the store, and return its value.
+
+        Raises:
+            LostNeighborError: the key is not set by the deadline, a time of `monotonic`.
+        """
         try:
-            self.store.wait([key], timedelta(seconds=max(deadline - monotonic(), 0.001)))
+            self.store.wait([key], timedelta(seconds=count_seconds_left(deadline)))
             return str(self.store.get(key).decode())
         except RuntimeError as error:
-            raise self._connect_error(neighbor, error) from error
-
-    def _between_hosts(self, neighbors: Sequence[int], deadline: float) -> dict[int, Link]:
-        if self.port is not None:
-            links = self.connect_over_tcp(neighbors, deadline - monotonic())
-            return {neighbor: self.pace(link, neighbor) for neighbor, link in links.items()}
-        if self.transport in ("auto", "mpi") and self.make_mpi_link is not None:
-            return {neighbor: self.make_mpi_link(neighbor) for neighbor in neighbors}
-        if self.transport == "mpi":
-            raise MissingEnvironmentError("transport: mpi needs ranks started by mpirun; start them so, or use auto")
-        thread_local = local()
-        self.store.set(f"address/{self.node}", self.address)
-        # Now, since the store's host may have given up by the time of an error.
-        addresses = {other: self._read(f"address/{other}", other, deadline) for other in neighbors}
-
-        def make_link(neighbor: int) -> Link:
-            low, high = sorted((self.node, neighbor))
-            try:
-                # Each thread has its own client, since a wait in a TCPStore blocks all users of the same one.
-                thread_local.store = getattr(thread_local, "store", None) or self.store.clone()  # type: ignore[attr-defined]
-                edge = PrefixStore(f"edge/{low}-{high}", thread_local.store)
-                timeout_s = max(deadline - monotonic(), 0.001)
-                end = int(self.node == high)
-                link = partial(GlooLink, edge, end, self.device, timeout_s, self.largest, self.pinned)
-                # gloo tries again and again if packets vanish, far beyond its timeout.
-                return self.pace(call_within(timeout_s + _GRACE_S, link), neighbor)
-            except (RuntimeError, TimeoutError) as error:
-                raise self._connect_error(neighbor, error, addresses[neighbor]) from error
-
-        with ThreadPoolExecutor(_CONNECTING_AT_ONCE) as pool:
-            return dict(zip(neighbors, pool.map(make_link, neighbors), strict=True))
+            raise self.build_error(neighbor, error) from error
 
     def connect_over_tcp(self, neighbors: Sequence[int], timeout_s: float) -> dict[int, TcpLink]:
-        """Link with some nodes through the port, also with those of this host; raises LostNeighborError."""
+        """Link nodes by encrypted TCP through the port, even if they are on this host; raises LostNeighborError."""
         assert self.port is not None
         if not neighbors:
             return {}
         try:
             outcomes = Pairing(self.node, self.port, self.store, timeout_s, is_bulk=self.is_bulk).connect(neighbors)
         except RuntimeError as error:  # of the store
-            raise self._connect_error(neighbors[0], error) from error
+            raise self.build_error(neighbors[0], error) from error
         links = {j: TcpLink(end, self.pinned) for j, end in outcomes.items() if isinstance(end, StreamEnd)}
         for neighbor, outcome in outcomes.items():
             if isinstance(outcome, StreamEnd):
@@ -274,17 +275,12 @@ class Connector:
             for link in links.values():
                 link.close()
             if isinstance(outcome, TimeoutError):
-                raise self._connect_error(neighbor, outcome)
+                raise self.build_error(neighbor, outcome)
             raise LostNeighborError(str(outcome))
         return links
 
-    def _connect_error(self, neighbor: int, error: Exception, address: str = "") -> LostNeighborError:
-        if address:
-            return LostNeighborError(
-                f"node {self.node} at {self.address} could not connect to node {neighbor} at {address} "
-                f"({str(error).splitlines()[0]}); gloo needs all TCP ports above 1023 at these addresses: check "
-                "firewalls, NAT and transport.interface, or use transport: tcp, which needs one port"
-            )
+    def build_error(self, neighbor: int, error: Exception) -> LostNeighborError:
+        """Return the error for a neighbor to which this node could not connect in time."""
         return LostNeighborError(
             f"node {self.node} could not connect to node {neighbor} within {self.timeout_s:g} s "
             f"({describe_error(error)}); check that its process started, or raise transport.connect_timeout_s"
