@@ -1,4 +1,9 @@
-"""The rank driver hosts one node in one real process, and performs its effects over links to its neighbors."""
+"""The rank driver hosts one node in one real process, and performs the node's effects over links to its neighbors.
+
+An effect is a request that a method awaits, such as `Mix` or `Send`. `RankDriver.answer` passes each one to the class
+in `transport/messaging/` or `rank_collectives.py` that performs it. `launch/driver_building.py` builds the driver, and
+the node's own thread calls it.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
@@ -51,18 +56,19 @@ from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNe
 
 
 class RankDriver(Driver):
-    """Driver that hosts one node, whose `Node` advances its steps.
+    """Driver of one node in a real process. The `Node` advances the steps, and calls `answer` for their effects.
 
     Args:
-        links: to the node's neighbors in the graph.
-        world_group: group of all ranks, for AllReduce and for measurement.
-        build_group: returns the process group of some nodes, when they first need it; by default the group of all.
-        membership: of the node's neighbors, if the run survives failures.
+        links: the links to the node's neighbors in the graph.
+        world_group: the process group of all ranks, for AllReduce and for measurement.
+        build_group: returns the process group of some nodes, when they first need it; by default `world_group`.
+        membership: tracks which neighbors take part, if the run survives failures.
         watch: keeps the deadlines of transfers on a GPU.
-        ranks: of the node, if it has several. `bytes_sent` then has those of all, as of the end of their last step.
+        ranks: the ranks of this node, if it has several. `bytes_sent` then counts the bytes of all of them, as of the
+            end of their last step.
 
     Attributes:
-        health: what the rank tells the others of its node; None if it has no others.
+        health: reports the node's state to the other nodes; None if there are no others.
     """
 
     def __init__(
@@ -78,7 +84,7 @@ class RankDriver(Driver):
         self.ranks = ranks or NodeRanks()
         self.health: NodeHealth | None = None
         self._has_withdrawn = False
-        self._others_bytes = 0  # among `bytes_sent`, of the node's other ranks
+        self._others_bytes = 0  # the part of `bytes_sent` that the node's other ranks have sent
         self._run = run
         self._node = run.node
         self.hosted_nodes = (run.node,)
@@ -102,16 +108,23 @@ class RankDriver(Driver):
         self._began_s = perf_counter()
         self._failed = False
         self._last_round = -1
-        self._links_at_start = 0
+        self._links_at_start = 0  # live links when the current round began
 
     def note_error(self, error: BaseException) -> None:
-        """Note why a step was given up: after a failure, `close` waits for no neighbor."""
+        """Note the error that has ended a step. After a failure, `close` waits for no neighbor."""
         if isinstance(error, ExcludedNodeError):
             self.leave(str(error))
-        self._failed |= not isinstance(error, TimeOverError | ExcludedNodeError | LostMeetingError)
+        if not isinstance(error, TimeOverError | ExcludedNodeError | LostMeetingError):
+            self._failed = True
 
     def start_segment(self, number: int, elapsed_s: float, limit_s: float) -> None:
-        """Start a segment of an asynchronous run at a time of its clock; a wait beyond `limit_s` is a TimeOverError."""
+        """Start a segment of an asynchronous run, which is the part between two checkpoints.
+
+        Args:
+            number: the segment's number, which the collectives use in place of a round.
+            elapsed_s: the time that `now_s` continues from.
+            limit_s: the time of `now_s` at which a wait raises TimeOverError.
+        """
         self._world_group.begin_round(number)
         self._channel.is_asynchronous = True
         self._began_s = perf_counter() - elapsed_s
@@ -139,7 +152,10 @@ class RankDriver(Driver):
         answer: object = None
         try:
             with closing(serve()) as step, suppress(TimeOverError):
-                while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.over.is_set():
+                while True:
+                    effect = advance_step(step, answer)
+                    if isinstance(effect, FinishedStep) or detector.over.is_set():
+                        break
                     answer = self.answer(effect)
             receiver.discard_until_over(detector)
         finally:  # the model is the user's again, also at a node that is left out
@@ -150,7 +166,7 @@ class RankDriver(Driver):
         self._collectives.gather(torch.zeros(1), kind="end")  # no node sends again before all have discarded pushes
 
     def report_activity(self, activity: Activity) -> AbstractContextManager[None]:
-        """Return a context within which the node's report says what it does."""
+        """Return a context within which the node's health report shows the given activity."""
         return nullcontext() if self.health is None else self.health.reporter.during(activity)
 
     def hold_responder(self) -> AbstractContextManager[None]:
@@ -168,16 +184,16 @@ class RankDriver(Driver):
         return self.membership is not None and self.membership.is_excluded
 
     def leave_together(self) -> bool:
-        """Return whether the node is left out, with the same answer at all its ranks, which call this together."""
+        """Return whether the others go on without this node. All ranks of the node call this, and get one answer."""
         return self.membership is not None and self.membership.leave_together()
 
     def leave(self, reason: str) -> None:
-        """Let the others go on without the node, which then comes back with a neighbor's model."""
+        """Let the others go on without this node, which can later `rejoin` with a neighbor's model."""
         if self.membership is not None:
             self.membership.leave(reason)
 
     def withdraw(self, reason: str) -> None:
-        """Call `leave` within a step, of which nothing further reaches a neighbor."""
+        """Leave the run in the middle of a step, so that nothing more of this step reaches a neighbor."""
         assert self.membership is not None
         self._has_withdrawn = True
         self.membership.leave(reason, needs_state=True)
@@ -186,17 +202,18 @@ class RankDriver(Driver):
 
     @property
     def _passes_tokens(self) -> bool:
-        """Whether the node sends messages in rounds; others then hold backups of what it had."""
+        """Whether the node sends single messages in rounds, as token methods do; others hold its tokens' backups."""
         return self._messages.is_used and not self._channel.is_asynchronous
 
     def _receive(self, effect: Receive) -> Message | None:
-        """Return the next message; to a node that is left out while it waits for tokens, that of its own death."""
+        """Answer `Receive`. A node of a token method that is left out gets a message about its own death."""
         if self._has_withdrawn and self._passes_tokens:
             return Message(self._node, SENDER_DIED, ())
         message = self._receiver.receive(effect)
         if self.membership is None or not self._passes_tokens:
             return message
-        if self._links_at_start > 1 and not self._count_links():  # far more likely its own cable than so many deaths
+        # Losing all links in one round far more likely means that the node's own network failed than that all died.
+        if self._links_at_start > 1 and not self._count_links():
             self.leave("it has lost all its neighbors at once")
         return Message(self._node, SENDER_DIED, ()) if self.is_left_out else message
 
@@ -209,10 +226,10 @@ class RankDriver(Driver):
         if self.leave_together():
             self._responses.stop()
             with self.report_activity(Activity.COMING_BACK):
-                back = self.membership.rejoin(hand_over())
+                comeback = self.membership.rejoin(hand_over())
             self._has_withdrawn = False
-            self._world_group.skip_round(back.round - 1)
-            return back
+            self._world_group.skip_round(comeback.round - 1)
+            return comeback
         self.membership.admit(round, rounds, hand_over)
         if not self._exchanges.is_used:
             self._channel.update()
@@ -220,16 +237,16 @@ class RankDriver(Driver):
 
     @property
     def linked_nodes(self) -> tuple[int, ...]:
-        """The nodes that the hosted one has a link to, ascending."""
+        """The nodes to which this node has a link, in ascending order."""
         return tuple(sorted(self._neighbors.links))
 
     def begin_round(self, round: int) -> None:
-        """Begin a round, whose effects `answer` answers and whose answers `end_round` releases."""
+        """Begin a round. Call `answer` for each of its effects, and then `end_round`."""
         self._neighbors.round = round
         if self.membership is not None:
             self.membership.set_stepping(True)
             self._links_at_start = self._count_links()
-        # A round that is begun again goes on with the numbers of its collectives.
+        # If the same round begins again, its collectives are numbered on, and not from 0.
         if not self._channel.is_asynchronous and round != self._last_round:
             self._world_group.begin_round(round)
         self._last_round = round
@@ -245,25 +262,26 @@ class RankDriver(Driver):
         self.count_node_bytes()
 
     def count_node_bytes(self) -> None:
-        """Add what the node's other ranks have sent to `bytes_sent`; all of them call this together."""
+        """Add the bytes that the node's other ranks have sent to `bytes_sent`; all its ranks call this together."""
         if self.ranks.size > 1:
-            own = self.bytes_sent[self._node] - self._others_bytes
-            others = int(sum(self.ranks.agree("a step", own)[0])) - own
-            more = others - self._others_bytes
-            self._others_bytes = others
-            self.bytes_sent[self._node] += more
+            rank_bytes = self.bytes_sent[self._node] - self._others_bytes
+            node_bytes = int(sum(self.ranks.agree("a step", rank_bytes)[0]))
+            others_bytes = node_bytes - rank_bytes
+            new_bytes = others_bytes - self._others_bytes
+            self._others_bytes = others_bytes
+            self.bytes_sent[self._node] += new_bytes  # not assigned, since a responder's threads add to it too
 
     def communicate(self, step: Step, round: int) -> Tensor:
         """Run a step that computes no gradient, such as an agreement between two rounds; return its result."""
         self.begin_round(round)
-        answer: object = None
-        while not isinstance(effect := advance_step(step, answer), FinishedStep):
-            answer = self.answer(effect)
+        effect = advance_step(step, None)
+        while not isinstance(effect, FinishedStep):
+            effect = advance_step(step, self.answer(effect))
         self.end_round()
         return effect.loss
 
     def answer(self, effect: Effect[Any]) -> object:
-        """Answer one effect of the hosted node other than a computation."""
+        """Perform an effect and return its answer. Computations, such as gradients, are performed by the `Node`."""
         self._check_communication_kind(effect)
         match effect:
             case Mix():
@@ -300,29 +318,38 @@ class RankDriver(Driver):
 
     def check_loss(self, answer: object) -> None:
         """Leave the run and raise DivergedError if the answer to a computation has a loss that is not finite."""
-        # At once, before a neighbor receives what comes of it. A token that has diverged would do so at any node.
-        if isinstance(answer, LossAndGradient) and not isfinite(loss := answer.loss.item()):
-            if not self._passes_tokens:
-                self.leave(f"its loss is {loss}")
-            raise DivergedError.at(self._node, self._neighbors.round, loss)
+        if not isinstance(answer, LossAndGradient):
+            return
+        loss = answer.loss.item()
+        if isfinite(loss):
+            return
+        # Leave at once, before a neighbor receives the result. But a token that has diverged would do so at any node.
+        if not self._passes_tokens:
+            self.leave(f"its loss is {loss}")
+        raise DivergedError.at(self._node, self._neighbors.round, loss)
 
     def now_s(self) -> float:
         """Return the seconds since an asynchronous run began."""
         return perf_counter() - self._began_s
 
     def _check_communication_kind(self, effect: Effect[Any]) -> None:
+        """Raise if an effect needs the links in another way than earlier effects did.
+
+        A run uses only one of exchanges, messages, pushes and responses, since each reads all frames of a link.
+        """
         kind = type(effect)
-        pushes = kind in (Push, Poll)
-        messages = kind in (Send, Receive)
-        exchanges = kind in (Exchange, Post, Mix)
-        is_other_used = self._pushes.is_used or self._messages.is_used or self._exchanges.is_used
-        if (kind is Respond and is_other_used) or (self._responses.is_used and (pushes or messages or exchanges)):
+        is_push = kind in (Push, Poll)
+        is_message = kind in (Send, Receive)
+        is_exchange = kind in (Exchange, Post, Mix)
+        has_pushed = self._pushes.is_used
+        has_sent = self._messages.is_used
+        has_exchanged = self._exchanges.is_used
+        responds_too_late = kind is Respond and (has_pushed or has_sent or has_exchanged)
+        if responds_too_late or (self._responses.is_used and (is_push or is_message or is_exchange)):
             raise mixed_communication_error(self._node, "responds, and pushes, sends messages or exchanges,")
-        if (pushes and (self._messages.is_used or self._exchanges.is_used)) or (
-            self._pushes.is_used and (messages or exchanges)
-        ):
+        if (is_push and (has_sent or has_exchanged)) or (has_pushed and (is_message or is_exchange)):
             raise mixed_communication_error(self._node, "pushes, and sends messages or exchanges,")
-        if (messages and self._exchanges.is_used) or (exchanges and self._messages.is_used):
+        if (is_message and has_exchanged) or (is_exchange and has_sent):
             raise mixed_communication_error(self._node)
 
     def synchronize(self) -> None:
@@ -346,18 +373,19 @@ class RankDriver(Driver):
         return tuple(node for node in members if node not in self._unmeasured) or members
 
     def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
-        own = vectors[self._node]
-        return self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own).to(own.device)
+        vector = vectors[self._node]
+        term = torch.zeros_like(vector) if self._node in self._unmeasured else vector
+        return self._collectives.sum(term).to(vector.device)
 
     def add_up_all(self, vectors: Mapping[int, Tensor]) -> Tensor:
-        own = vectors[self._node]
-        return self.sum(own).to(own.device)
+        vector = vectors[self._node]
+        return self.sum(vector).to(vector.device)
 
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
-        own = vectors[self._node]
+        vector = vectors[self._node]
         if weights is not None:  # appended to the vector, so that one all-reduce over the same nodes sums both
-            own = torch.cat([own, own.new_tensor([weights[self._node]])])
-        total = self.add_up({self._node: own})
+            vector = torch.cat([vector, vector.new_tensor([weights[self._node]])])
+        total = self.add_up({self._node: vector})
         return total.div_(len(self.living_nodes)) if weights is None else total[:-1].div_(total[-1])
 
     def sum(self, x: Tensor) -> Tensor:
@@ -368,14 +396,17 @@ class RankDriver(Driver):
         return self._collectives.gather(torch.tensor(values[self._node], dtype=torch.float64), patience_s).tolist()
 
     def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:
-        if not self.is_left_out:  # else the others have done this at the start; it will have a neighbor's model
+        # A node that is left out has missed the others' broadcast, and will get a neighbor's model instead.
+        if not self.is_left_out:
             self._collectives.broadcast(x, patience_s)
 
     def close(self, *, graceful: bool = True) -> None:
-        """Release links, threads and memory; if `graceful`, after the neighbors that send messages."""
-        self._failed |= not graceful
+        """Release links, threads and memory. If `graceful`, first wait until neighbors that send messages close too."""
+        if not graceful:
+            self._failed = True
         if not self._failed and not self.is_left_out:
-            with suppress(LostNeighborError):  # only neighbors need this: they may yet collect what is under way
+            # Neighbors may still collect the exchanges under way. This node needs no result, so a loss is no error.
+            with suppress(LostNeighborError):
                 self._exchanges.finish()
         self.watch.close()
         if self.membership is not None and self.is_left_out:
@@ -385,7 +416,7 @@ class RankDriver(Driver):
         elif self._pushes.is_used:
             self._pushes.close(graceful=not self._failed)
         elif self._messages.is_used or (self._run.survive and not self._exchanges.is_used):
-            # Also a node that has sent no message, which would otherwise count as failed.
+            # A node that has sent no message sends close frames too, or its neighbors would count it as failed.
             self._messages.close(graceful=not self._failed)
         self._exchanges.close()
         self._collectives.close()

@@ -1,4 +1,4 @@
-"""Collective operations of one rank: those that centralized methods await, and those of measurement."""
+"""Collective operations of one rank, for `RankDriver`: the effects AllReduce and Gather, and sums for measurement."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,11 +32,11 @@ class RankCollectives:
     """The process groups of one rank. All operations raise LostNeighborError if a rank does not take part.
 
     Args:
-        bytes_sent: the driver's count, by node.
+        bytes_sent: the driver's count of bytes by node, to which this class adds.
 
     Attributes:
         transports: names of the groups that the method has used.
-        connecting_s: seconds spent on connecting groups, which are no part of a round.
+        connecting_s: seconds spent on connecting groups, which do not count as time of a round.
     """
 
     def __init__(
@@ -56,15 +56,16 @@ class RankCollectives:
         self._watch = watch
         self._gathers = Gathers(run)
         self._groups: dict[tuple[int, ...], ProcessGroup] = {}
-        self._sums: dict[int, Tensor] = {}  # by AllReduce of a round
-        self._round = self._reduced = 0  # and the AllReduces begun in it
+        self._sum_buffers: dict[int, Tensor] = {}  # by the number of an AllReduce within its round
+        self._round = 0
+        self._all_reduce_count = 0  # in this round
         self.transports: set[str] = set()
         self.connecting_s = 0.0
 
     def begin_round(self, round: int) -> None:
-        """Begin a round; the answers of the last one must not be read any more."""
+        """Begin a round; the answers of the previous round must not be read any more."""
         self._round = round
-        self._reduced = 0
+        self._all_reduce_count = 0
         self._gathers.begin_round(round)
 
     def all_reduce(self, effect: AllReduce) -> Tensor:
@@ -72,39 +73,43 @@ class RankCollectives:
         members = resolve_members(effect, self._node, self._run.nodes)
         group = self._get_group(members)
         self.transports.add(group.name)
-        out = self._next_sum(effect.x, group)
+        out = self._take_sum_buffer(effect.x, group)
         self._bytes_sent[self._node] += all_reduce_bytes(effect.x, len(members))
-        with suppress(ExcludedNodeError, LostMeetingError):  # a member of a `SteppingGroup` then takes this step alone
+        # A `SteppingGroup` raises these if this node has missed the operation. The node then takes this step alone.
+        with suppress(ExcludedNodeError, LostMeetingError):
             self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
         self._watch_transfer("AllReduce", effect.x.nbytes, members)
         return out.to(effect.x.device)
 
     def _get_group(self, members: tuple[int, ...]) -> ProcessGroup:
+        """Return the process group of some nodes, and connect it at its first use."""
         if members not in self._groups:
             began = perf_counter()
-            self._groups[members] = group = self._build_group(members)
+            group = self._build_group(members)
+            self._groups[members] = group
             self.run("connect", 0, lambda _: group.connect(), members)
             self.connecting_s += perf_counter() - began
         return self._groups[members]
 
-    def _next_sum(self, x: Tensor, group: ProcessGroup) -> Tensor:
-        device = torch.device(_memory(x, group))
-        number = self._reduced
-        self._reduced += 1
-        buffer = self._sums.get(number)
+    def _take_sum_buffer(self, x: Tensor, group: ProcessGroup) -> Tensor:
+        """Return memory for the result of the round's next AllReduce; each round reuses the memory of the last."""
+        device = torch.device(_choose_device(x, group))
+        number = self._all_reduce_count
+        self._all_reduce_count += 1
+        buffer = self._sum_buffers.get(number)
         if buffer is None or (buffer.shape, buffer.dtype, buffer.device) != (x.shape, x.dtype, device):
-            self._sums[number] = torch.empty_like(x, device=device)
-        return self._sums[number]
+            self._sum_buffers[number] = torch.empty_like(x, device=device)
+        return self._sum_buffers[number]
 
     def gather_payloads(self, payload: Payload) -> dict[int, Payload]:
-        """Answer `Gather`: by NCCL if each rank has a GPU of its own, else over the group that also measures."""
+        """Answer `Gather`: by NCCL if each rank has a GPU of its own, else over the group of all ranks."""
         members = None if self._run.survive else self._all
         group = self._world_group if members is None else self._get_group(members)
         assert isinstance(group, StreamGroup | WorldGroup)
 
-        def perform(own: Tensor, out: Tensor) -> None:
-            self.run("Gather", own.nbytes, partial(group.all_gather, own, out=out), members)
-            self._watch_transfer("Gather", own.nbytes, members)
+        def perform(frame: Tensor, out: Tensor) -> None:
+            self.run("Gather", frame.nbytes, partial(group.all_gather, frame, out=out), members)
+            self._watch_transfer("Gather", frame.nbytes, members)
 
         self._bytes_sent[self._node] += gather_bytes(payload, self._run.nodes)
         answer = self._gathers.perform(payload, perform, group.stream if isinstance(group, StreamGroup) else None)
@@ -116,21 +121,21 @@ class RankCollectives:
         # By NCCL if each rank has a GPU of its own.
         members = self._all if x.device.type != "cpu" and not self._run.survive else None
         group = self._world_group if members is None else self._get_group(members)
-        out = torch.empty_like(x, device=_memory(x, group)).copy_(x)
+        out = torch.empty_like(x, device=_choose_device(x, group)).copy_(x)
         self.run("evaluation", x.nbytes, partial(group.sum_over_all_links, out), members)
         self._watch_transfer("evaluation", x.nbytes, members)
         return out
 
-    def gather(self, own: Tensor, patience_s: float = 0.0, kind: str = "evaluation") -> Tensor:
-        """Return the `(k,)` numbers of all ranks, `(ranks, k)`; the others may take `patience_s` longer than usual."""
-        return self.run(kind, own.nbytes, lambda timeout_s: self._world_group.all_gather(own, timeout_s + patience_s))
+    def gather(self, row: Tensor, patience_s: float = 0.0, kind: str = "evaluation") -> Tensor:
+        """Return the `row: (k,)` of every rank, as `(ranks, k)`; wait `patience_s` longer than usual for the others."""
+        return self.run(kind, row.nbytes, lambda timeout_s: self._world_group.all_gather(row, timeout_s + patience_s))
 
     def broadcast(self, x: Tensor, patience_s: float) -> None:
-        """Overwrite `x` with that of the first rank."""
-        own = x.to(_memory(x, self._world_group))  # x itself if the group can send from its memory
-        self.run("start", x.nbytes, lambda timeout_s: self._world_group.broadcast(own, timeout_s + patience_s))
-        if own is not x:
-            x.copy_(own)
+        """Overwrite `x` with the first rank's `x`; wait `patience_s` longer than usual for it."""
+        buffer = x.to(_choose_device(x, self._world_group))  # x itself if the group can send from its memory
+        self.run("start", x.nbytes, lambda timeout_s: self._world_group.broadcast(buffer, timeout_s + patience_s))
+        if buffer is not x:
+            x.copy_(buffer)
 
     def synchronize(self) -> None:
         """Wait until all sums and gathers are complete and checked."""
@@ -139,8 +144,11 @@ class RankCollectives:
         self._gathers.check_headers(self._run.timeout_s)
 
     def _watch_transfer(self, kind: str, nbytes: int, members: tuple[int, ...] | None) -> None:
-        """Keep the deadline of the operation that has just begun, if it runs on a stream."""
-        if members is not None and (transfer := (group := self._groups[members]).last_transfer) is not None:
+        """Let the watch keep the deadline of the operation that has just begun, if it runs on a GPU's stream."""
+        if members is None:
+            return
+        group = self._groups[members]
+        if (transfer := group.last_transfer) is not None:
             self._watch.add(transfer, self._describe(members), self._round, kind, 2 * nbytes, group.name)
 
     def _describe(self, members: tuple[int, ...] | None) -> str:
@@ -150,7 +158,10 @@ class RankCollectives:
         """Perform an operation within the timeout, and name the nodes and the round if it fails.
 
         Args:
-            members: of its group; None for the group of all ranks that measures.
+            kind: the operation's name in error messages.
+            nbytes: the size of this rank's tensor; a large operation gets more time.
+            perform: performs the operation, given a timeout in seconds.
+            members: the nodes of the operation's group; None for the group of all ranks that measures.
         """
         began = monotonic()
         try:
@@ -175,6 +186,6 @@ class RankCollectives:
             group.close()
 
 
-def _memory(x: Tensor, group: ProcessGroup) -> torch.device | str:
+def _choose_device(x: Tensor, group: ProcessGroup) -> torch.device | str:
     """Return the device on which a process group reduces `x`."""
     return x.device if x.device.type == group.device_type else group.device_type

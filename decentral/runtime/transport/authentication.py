@@ -1,9 +1,9 @@
-"""Both ends of a link prove that they know the job's secret, before anything else is sent over it.
+"""Both ends of a link prove that they know the job's secret, before anything else is sent over the link.
 
-It is for links over gloo and shared memory; those of `tcp/` have TLS. Each end sends random bytes, and answers with an
-HMAC (RFC 2104, SHA-256) of both ends' numbers and bytes, so that an answer holds on no other link. The secret itself is
-never sent. This keeps out a process with another secret, but no attacker: gloo interprets what arrives before this
-module sees it, and nothing later is signed.
+`Connector` does this for all links except those over TCP, which have TLS. Each end sends random bytes, and answers with
+an HMAC (RFC 2104, SHA-256) of both ends' node numbers and random bytes. So the secret is never sent, and an answer is
+valid on no other link. This keeps out a process with another secret, but not an attacker: gloo interprets what arrives
+before this module sees it, and later frames are not signed.
 """
 
 import hmac
@@ -19,7 +19,7 @@ from decentral.runtime.transport.links import FramePool, Link
 
 SECRET_VARIABLE = "DECENTRAL_SECRET"
 """Variable with the job's secret, the same for all ranks; without it, links are not authenticated."""
-_BYTES = 32
+_BYTES = 32  # of a random challenge, and of an HMAC
 
 
 def read_secret() -> bytes | None:
@@ -28,30 +28,32 @@ def read_secret() -> bytes | None:
 
 
 def authenticate(link: Link, frame_pool: FramePool, secret: bytes, ends: tuple[int, int], timeout_s: float) -> None:
-    """Check that the other end of a new link knows the secret, which both ends do together.
+    """Check that the other end of a new link knows the secret; both ends call this at the same time.
 
     Args:
-        ends: this node and the other one.
+        ends: the number of this node, and the number of the neighbor.
 
     Raises:
         BrokenLinkError: the other end does not answer.
-        ConfigError: it has another secret.
+        ConfigError: the other end has another secret.
     """
     node, neighbor = ends
-    own = secrets.token_bytes(_BYTES)
-    theirs = _swap(link, frame_pool, own, timeout_s)
-    answer = _swap(link, frame_pool, _sign(secret, node, b"link %d " % neighbor + theirs + own), timeout_s)
-    if not hmac.compare_digest(answer, _sign(secret, neighbor, b"link %d " % node + own + theirs)):
+    our_challenge = secrets.token_bytes(_BYTES)
+    their_challenge = _exchange_bytes(link, frame_pool, our_challenge, timeout_s)
+    our_proof = _sign(secret, node, b"link %d " % neighbor + their_challenge + our_challenge)
+    their_proof = _exchange_bytes(link, frame_pool, our_proof, timeout_s)
+    expected_proof = _sign(secret, neighbor, b"link %d " % node + our_challenge + their_challenge)
+    if not hmac.compare_digest(their_proof, expected_proof):
         raise ConfigError(
             f"node {neighbor} does not know the secret of node {node}; set the same {SECRET_VARIABLE} for all ranks"
         )
 
 
 def authenticate_group(group: Any, store: Store) -> Any:
-    """Return a new process group over gloo, once all pairs of its ranks have proven the secret, if there is one.
+    """Check that all ranks of a new gloo process group know the job's secret, if there is one; return the group.
 
     Args:
-        store: signed, and of this group alone.
+        store: a signed store that only this group uses.
 
     Raises:
         ConfigError: a stranger has taken the place of a rank.
@@ -59,11 +61,12 @@ def authenticate_group(group: Any, store: Store) -> Any:
     if (secret := read_secret()) is None:
         return group
     challenge = store.compare_set("challenge", "", secrets.token_hex(_BYTES))
-    own = group.rank()
-    sent = b"".join(_sign(secret, own, b"%d " % other + challenge) for other in range(group.size()))
-    required = b"".join(_sign(secret, other, b"%d " % own + challenge) for other in range(group.size()))
+    rank = group.rank()
+    sent = b"".join(_sign(secret, rank, b"%d " % other + challenge) for other in range(group.size()))
+    required = b"".join(_sign(secret, other, b"%d " % rank + challenge) for other in range(group.size()))
     proofs = torch.frombuffer(bytearray(sent), dtype=torch.uint8)
-    group.alltoall_base(received := torch.empty_like(proofs), proofs, [], [], AllToAllOptions()).wait()
+    received = torch.empty_like(proofs)
+    group.alltoall_base(received, proofs, [], [], AllToAllOptions()).wait()
     if not hmac.compare_digest(received.numpy().tobytes(), required):
         raise ConfigError(f"a process without the job's {SECRET_VARIABLE} has connected in place of a rank; find it")
     return group
@@ -73,10 +76,12 @@ def _sign(secret: bytes, node: int, challenge: bytes) -> bytes:
     return hmac.digest(secret, b"%d " % node + challenge, "sha256")
 
 
-def _swap(link: Link, frame_pool: FramePool, content: bytes, timeout_s: float) -> bytes:
+def _exchange_bytes(link: Link, frame_pool: FramePool, content: bytes, timeout_s: float) -> bytes:
+    """Send `content` over a link, and return the bytes that the other end sends at the same time."""
     frame = frame_pool.acquire(_BYTES)
     frame.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
-    received = link.start_exchange(frame, _BYTES, False)(timeout_s)
+    finish = link.start_exchange(frame, _BYTES, False)
+    received = finish(timeout_s)
     assert received is not None
     answer = received.numpy().tobytes()
     link.release(received)

@@ -11,7 +11,7 @@ _SOCKETS: WeakSet[socket.socket] = WeakSet()
 
 
 def close_in_forks(connection: socket.socket) -> socket.socket:
-    """Return a socket, of which no forked process keeps a copy from now on."""
+    """Register a socket to be closed in every process that is forked from now on; return the socket."""
     _SOCKETS.add(connection)
     return connection
 

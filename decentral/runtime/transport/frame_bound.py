@@ -1,4 +1,4 @@
-"""The size of receives that are posted before their frame is known."""
+"""The size of the receives that a gloo or MPI link posts ahead, before it knows the size of the next frame."""
 
 from dataclasses import dataclass
 
@@ -7,11 +7,12 @@ from dataclasses import dataclass
 class FrameBound:
     """Upper bound on the frames of exchanges in one direction of a link.
 
-    Both ends see the same sizes in the same order, so they raise the bound at the same frame. From then on frames have
-    another tag, and never meet a receive that was posted for the former bound.
+    Both ends see the same sizes in the same order, so they raise the bound at the same frame. The tag of a frame
+    depends on `growths`, so a larger frame never meets a receive that was posted for an earlier bound.
 
     Args:
         nbytes: the bound; 0 if receives are not posted ahead.
+        growths: how often the bound has been raised.
     """
 
     nbytes: int

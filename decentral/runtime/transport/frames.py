@@ -1,8 +1,8 @@
 """Frames of messages: a fixed header, then the payload's bytes.
 
-gloo and NCCL check neither length nor dtype nor which round a message belongs to, and a message longer than the posted
-buffer ends the receiving process. So sizes come from the receiver's own payload, never from the wire, and the header
-states what the sender has sent; both must agree.
+gloo and NCCL do not check a message's length, dtype or round, and a message that is longer than the posted buffer ends
+the receiving process. So a receiver takes all sizes from its own payload, never from what arrives. The header states
+what the sender has sent, and the receiver compares it with the header that it expects.
 """
 
 from ctypes import memmove, string_at
@@ -25,18 +25,18 @@ _ALIGNMENT = 8
 SLOWEST_BYTES_PER_S = 10_000_000
 """Rate of a 100 Mbit/s network, less its overhead."""
 
-_FIELDS = Struct("<QIIQQIQ")
-_HEAD = Struct("<4sHxxI")
+_FIELDS = Struct("<QIIQQIQ")  # those of `Header`
+_HEAD = Struct("<4sHxxI")  # magic, version, checksum of the fields
 _HEADER = Struct(f"{_HEAD.format}{HEADER_BYTES - _HEAD.size}s")  # pads the fields with zeros
 
 
 class FrameError(Exception):
-    """A frame other than the expected one; the message names the field, and its found and expected value."""
+    """A received frame is not the expected one; the message names the field, its value and the expected value."""
 
 
 @dataclass(frozen=True)
 class RunInfo:
-    """One node in one run of a job.
+    """What one node knows about its run: which run and node it is, and how long it waits for neighbors.
 
     Args:
         digest: 64 bits of the experiment; all nodes must have the same.
@@ -54,22 +54,22 @@ class RunInfo:
 
     @property
     def id(self) -> tuple[int, int]:
-        """What the headers of all nodes in this run begin with."""
+        """The digest and the epoch, with which all headers of this run begin."""
         return self.digest, self.epoch
 
     def allowed_s(self, nbytes: int) -> float:
-        """Return how long to wait for a transfer: `timeout_s`, and the time that its bytes take on a slow network."""
+        """Return the seconds to wait for a transfer: `timeout_s` plus the time of `nbytes` on a slow network."""
         return self.timeout_s + nbytes / SLOWEST_BYTES_PER_S
 
 
 class Header(NamedTuple):
-    """What both ends of a link must agree on for one message."""
+    """The fields at the start of a frame, on which sender and receiver must agree."""
 
     run: int  # 64-bit digest of the experiment
     epoch: int  # number of the run in its job
     sender: int
     round: int
-    sequence: int  # how many exchanges the sender began in this round before
+    sequence: int  # exchanges that the sender began earlier in this round; of a single message, its number on the link
     signature: int  # CRC of the payload's shapes and dtypes
     payload_bytes: int
 
@@ -114,7 +114,7 @@ def read_header(header: bytes) -> Header:
 
 
 def check_fields(found: Header, expected: Header) -> None:
-    """Raise FrameError for the first field that differs."""
+    """Raise FrameError for the first field in which two headers differ."""
     if found == expected:
         return
     for name, value, wanted in zip(Header._fields, found, expected, strict=True):
@@ -128,12 +128,12 @@ def signature(payload: Payload) -> int:
 
 
 @lru_cache(maxsize=1 << 8)
-def _sign(*kinds: tuple[torch.Size, torch.dtype]) -> int:
-    return crc32(repr([(tuple(shape), str(dtype)) for shape, dtype in kinds]).encode())
+def _sign(*layout: tuple[torch.Size, torch.dtype]) -> int:
+    return crc32(repr([(tuple(shape), str(dtype)) for shape, dtype in layout]).encode())
 
 
 def padded_size(nbytes: int) -> int:
-    """Return the bytes that a tensor takes in a frame."""
+    """Return the bytes that a tensor of `nbytes` takes in a frame: the next multiple of 8."""
     return -(-nbytes // _ALIGNMENT) * _ALIGNMENT
 
 
@@ -159,7 +159,7 @@ def write_frame(frame: Tensor, header: Header, payload: Payload) -> None:
 
 
 def write_frame_directly(frame: Tensor, header: Header, payload: Payload) -> None:
-    """Do as `write_frame` in main memory, without torch's operations, which are slow in a thread just woken."""
+    """Write a frame in main memory as `write_frame` does, but by memmove: torch is slow in a thread just woken."""
     start = frame.data_ptr() + HEADER_BYTES
     memmove(start - HEADER_BYTES, header.pack(), HEADER_BYTES)
     for tensor in payload:
@@ -170,7 +170,11 @@ def write_frame_directly(frame: Tensor, header: Header, payload: Payload) -> Non
 
 
 def claim_own_frame(header: Header, payload: Payload) -> Tensor | None:
-    """Return the frame in whose end the payload's last tensor lies already, if there is one; see `lend_frame`."""
+    """Return a frame around the payload's last tensor, so that this tensor is sent without a copy.
+
+    That works if `lend_frame` has left room before the tensor for the header and the other tensors. Otherwise the
+    result is None.
+    """
     memory = claim_frame(payload[-1]) if payload else None
     if memory is None:
         return None
@@ -184,7 +188,7 @@ def read_header_bytes(frame: Tensor) -> bytes:
 
 
 def copy_payload(views: Payload, payload: Payload) -> None:
-    """Copy a payload to its views in a frame, unless it lies there."""
+    """Copy each tensor of a payload to its view in a frame, unless the tensor already lies there."""
     for view, tensor in zip(views, payload, strict=True):
         if view.data_ptr() != tensor.data_ptr():
             view.copy_(tensor)

@@ -1,7 +1,8 @@
 """Links carry frames between two neighbors. Each edge of the graph has its own link, so a fault affects only one edge.
 
-A frame's memory belongs to the transport: an outgoing frame is taken from the node's frame pool, and a received one
-belongs to its link until it is released.
+A frame is a header and a payload in one tensor of bytes (see `frames.py`). An outgoing frame comes from the node's
+`FramePool`. A received frame belongs to its link, and the node gives it back by `Link.release`. The subclasses of
+`Link` are in `media/`.
 """
 
 from abc import ABC, abstractmethod
@@ -21,12 +22,13 @@ FOR_EVER_S = 30 * 86_400.0
 """A timeout for calls that must have one, and are to wait without end."""
 
 
-POSTED_BYTES, FEWEST_POSTED = 1 << 25, 4
-"""The receives that a link posts ahead take this much memory at most, unless they would be fewer than this."""
+POSTED_BYTES = 1 << 25
+"""Most memory for the receives that a link posts ahead, unless that would allow fewer than FEWEST_POSTED of them."""
+FEWEST_POSTED = 4
 
 
 def count_posted(size: int, depth: int) -> int:
-    """Return how many receives of `size` bytes to post ahead for `depth` messages; later ones wait at their sender."""
+    """Return how many receives of `size` bytes to post ahead for `depth` messages; the others wait at their sender."""
     return min(depth, max(POSTED_BYTES // size, FEWEST_POSTED))
 
 
@@ -35,47 +37,54 @@ class BrokenLinkError(Exception):
 
 
 class WrongSizeError(BrokenLinkError):
-    """The neighbor has sent more or fewer bytes than were due."""
+    """The neighbor has sent more or fewer bytes than this node expected."""
 
     def __init__(self, found: int, due: int) -> None:
-        super().__init__(f"it sent {found} bytes; required: {f'{due} bytes' if due else 'nothing'}")
+        required = f"{due} bytes" if due else "nothing"
+        super().__init__(f"it sent {found} bytes; required: {required}")
 
 
 Finish = Callable[[float], Tensor | None]
-"""Waits up to this many seconds until an exchange is complete; returns the received frame, `(bytes,)` uint8, to be
-given back by `release`, or None if none is due. Raises BrokenLinkError: the neighbor is gone, or does not answer."""
+"""`finish(timeout_s)` waits until an exchange is complete. It returns the received frame, `(bytes,)` uint8, which the
+caller gives back by `Link.release`; or None if the exchange receives nothing. It raises BrokenLinkError if the neighbor
+is gone or does not answer in time."""
 
 
 Wait = Callable[[float], None]
-"""Waits up to this many seconds until a frame is sent. Raises BrokenLinkError as Finish does."""
+"""`wait(timeout_s)` waits until a frame is sent. It raises BrokenLinkError as `Finish` does."""
 
 
 class Link(ABC):
     """Carries frames to and from one neighbor, first in, first out.
 
-    Both ends know, for each exchange, whether the link is used in it, and in which directions. Instead of exchanges, a
-    run may send single messages, which arrive at any time: `send`, and `receive` or `poll`. All of these methods raise
-    BrokenLinkError if the neighbor is gone.
+    A run uses its links in one of two ways. In either, a method raises BrokenLinkError if the neighbor is gone.
+
+    - Exchanges, for methods with rounds. Both ends know in which exchanges the link is used, in which directions, and
+      with how many bytes. Every link implements `start_exchange`, `release` and `close`.
+    - Single messages, which arrive at any time, for token, asynchronous and streaming methods. A link implements
+      `deepen`, `send` and `receive`; if it `needs_polling`, also `poll`, `start_send` and `is_sent`. A link without
+      single messages sets `supports_messages = False`, and such methods are then refused.
     """
 
     name: str
+    """The transport's name in logs and error messages."""
     supports_messages: bool = True
     """Whether the link carries single messages."""
     needs_polling: bool = False
-    """Whether messages are polled for, since no thread can sleep until one arrives."""
+    """Whether messages must be fetched by `poll`, because no thread can sleep in `receive` until one arrives."""
     sends_any_memory: bool = False
-    """Whether `send` also takes frames that are not of the node's pool."""
+    """Whether `send` also takes frames that do not come from the node's frame pool."""
     last_transfer: Transfer | None = None
-    """That of the latest exchange, if the link performs exchanges on a stream."""
+    """The transfer of the latest exchange, if the link performs exchanges on a GPU's stream."""
 
     @property
     def supports_pushes(self) -> bool:
-        """Whether threads other than the node's own may send and receive messages."""
+        """Whether background threads may send and receive messages, as pushes and responses require."""
         return self.supports_messages
 
     @property
     def background_s(self) -> float:
-        """Seconds of a processor that the link's own threads have used, as far as it can tell."""
+        """Processor time that the link's own threads have used so far, in seconds; 0 if the link cannot tell."""
         return 0.0
 
     @abstractmethod
@@ -84,7 +93,7 @@ class Link(ABC):
 
         Args:
             outgoing: `(bytes,)` uint8, from the node's frame pool; None to send nothing.
-            incoming: bytes of the frame to receive, as many as of an outgoing one; 0 to receive nothing.
+            incoming: bytes of the frame to receive, or 0 for none. Frames in both directions have the same size.
             overlapped: whether the node computes before it waits.
 
         Returns:
@@ -92,7 +101,7 @@ class Link(ABC):
         """
 
     def check(self, frame: Tensor, expected: Header) -> None:
-        """Compare the header of a received frame with the expected one; some links do so later.
+        """Compare the header of a received frame with the expected header; links on a GPU's stream do so later.
 
         Raises:
             FrameError: this frame, or an earlier one, is not the expected one.
@@ -108,12 +117,12 @@ class Link(ABC):
         """Wait until all exchanges are complete and checked, if the link performs them in the background.
 
         Raises:
-            BrokenLinkError: they were not, within `timeout_s` seconds.
+            BrokenLinkError: the exchanges were not complete within `timeout_s` seconds.
             FrameError: a frame is not the expected one.
         """
 
     def deepen(self, size: int, depth: int) -> None:
-        """Let `depth` messages of at most `size` bytes travel at once, each way; both ends call it before the first.
+        """Let `depth` messages of at most `size` bytes travel at once, each way; both ends call this before sending.
 
         Raises:
             ConfigError: the link cannot take so many.
@@ -121,16 +130,22 @@ class Link(ABC):
         raise NotImplementedError(f"{self.name} links do not support messages")
 
     def send(self, frame: Tensor) -> Wait | None:
-        """Begin to send a message, a frame of the node's pool; return None if the frame may be released at once."""
+        """Begin to send a frame of the node's pool as a single message.
+
+        Returns:
+            The function that waits until the frame may be released; None if it may be released at once.
+        """
         raise NotImplementedError(f"{self.name} links do not support messages")
 
     def send_and_wait(self, frame: Tensor) -> None:
-        """Send a message, and return once its frame may be released; on a link that only one thread sends over."""
+        """Send a message, and return once its frame may be released. No other thread may send over this link."""
         if (wait := self.send(frame)) is not None:
             wait(FOR_EVER_S)
 
     def receive(self, size: int) -> Tensor:
-        """Sleep until a message arrives, in a thread of its own; return a frame as `Finish` does, or a longer one.
+        """Sleep until a message arrives, and return its frame, which may be longer than the message.
+
+        The link's reader thread calls this. The frame is given back by `release`.
 
         Args:
             size: bytes of the longest message of the run.
@@ -142,11 +157,11 @@ class Link(ABC):
         raise NotImplementedError(f"{self.name} links are not polled")
 
     def has_room(self) -> bool:
-        """Return True if the neighbor has released enough of this node's frames to be sent another."""
+        """Return whether the neighbor has taken enough of the earlier frames for this node to send another."""
         return True
 
     def window(self, size: int) -> Window | None:  # noqa: ARG002
-        """Return the window for pushes of this size, or None; with one, the link carries only the close frame."""
+        """Return the MPI window for pushes of `size` bytes, or None. With a window, `send` carries no pushes."""
         return None
 
     def start_send(self, frame: Tensor) -> None:
@@ -154,12 +169,12 @@ class Link(ABC):
         raise NotImplementedError(f"{self.name} links are not polled")
 
     def is_sent(self, frame: Tensor) -> bool:
-        """Return True if the neighbor is receiving the frame, or has received it."""
+        """Return whether the neighbor is receiving a frame of `start_send`, or has received it."""
         raise NotImplementedError(f"{self.name} links are not polled")
 
     @abstractmethod
     def release(self, frame: Tensor) -> None:
-        """Take back a received frame, which must not be read any more."""
+        """Take back a received frame, which the caller must not read any more."""
 
     @abstractmethod
     def close(self) -> None:
@@ -190,7 +205,7 @@ class FramePool:
         write_frame(frame, header, payload)
 
     def find_frame(self, x: Tensor) -> Tensor | None:  # noqa: ARG002
-        """Return the frame of this pool that has a vector as its only payload, or None."""
+        """Return the frame of this pool whose only payload is the vector `x`, without a copy; None if there is none."""
         return None
 
     def release(self, frame: Tensor) -> None:

@@ -1,4 +1,8 @@
-"""The neighbors of a node, and what follows if one fails: exchanges, messages and pushes all report to them."""
+"""A node's neighbors, and what happens if one of them fails.
+
+Exchanges, messages, pushes and responses all report broken links and wrong frames to `Neighbors`, which ends the run.
+Its subclass `SurvivingNeighbors` goes on instead, and fills in the methods that are empty here.
+"""
 
 from collections.abc import Mapping
 from time import monotonic
@@ -16,7 +20,7 @@ from decentral.runtime.transport.survival.notices import ExchangeId
 
 
 class Operation(NamedTuple):
-    """What a node does with a link, for error messages."""
+    """What a node was doing when a link failed, for the error message."""
 
     name: str  # of the effect
     began: float  # a time of `monotonic`
@@ -27,9 +31,9 @@ class Neighbors:
     """Neighbors of one node in a run that ends with the first failure; `SurvivingNeighbors` go on instead.
 
     Attributes:
-        links: by neighbor; that of a lost neighbor is closed.
+        links: by neighbor. The link to a lost neighbor stays here, closed.
         lost: neighbors that the node goes on without.
-        round: the current one; in an asynchronous run, the node's own step.
+        round: the current round; in an asynchronous run, the node's own step.
     """
 
     def __init__(self, run: RunInfo, links: Links) -> None:
@@ -79,10 +83,13 @@ class Neighbors:
         )
 
     def check_payload(self, payload: Payload, own: Payload) -> None:
-        """Raise FrameError if the node must not use the numbers that it has received; called by any thread."""
+        """Raise FrameError if a received payload has implausible numbers, compared with the node's `own` payload.
+
+        Any thread may call this.
+        """
 
     def announce(self, neighbor: int, link: Link, reason: str) -> None:
-        """Tell the other nodes of a broken link before the node itself handles it; called by any thread."""
+        """Tell the other nodes of a broken link at once, before the node's own thread calls `lose`; from any thread."""
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Prepare for an exchange, before anything of it is sent."""
