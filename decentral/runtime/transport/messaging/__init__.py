@@ -1,4 +1,9 @@
-"""What a node sends over its links: exchanges in rounds, and messages, pushes and responses at any time.
+"""What a node sends over its links. `RankDriver` passes each effect to one of four classes; a run uses only one.
 
-Begin with `exchanges.py`; the other three kinds share the `Channel` of `channel.py`.
+    exchanges.py    in rounds: both ends know what travels, and when
+    messages.py     at any time: every message is queued until the node asks for it; a sender may wait
+    pushes.py       at any time: only the newest value is kept, at both ends; a sender never waits
+    responses.py    at any time: every message is answered in the background; a sender never waits
+
+Begin with `exchanges.py`. The other three share `channel.py`, which reads and checks frames, and ends links.
 """

@@ -1,11 +1,11 @@
-"""Frames that arrive at any time over all links of one node; messages and pushes differ only in how they queue them.
+"""Reads and checks the frames that arrive at any time over a node's links, for messages, pushes and responses.
 
-Each link has a reader, a thread that sleeps in the link until a frame arrives, and checks it. So a waiting node takes
-no CPU time, and two nodes that send to each other at once both find a reader at the other end. Links that can only be
-polled (MPI moves messages only during its calls) have none.
+Each link has a reader, a thread that sleeps in the link until a frame arrives, checks the frame, and gives it to the
+channel's `Receiver`. So a waiting node takes no CPU time, and two nodes that send to each other at once both find a
+reader at the other end. A link that must be polled has no reader: MPI moves messages only during its calls.
 
-A node that leaves sends a close frame on each link, which ends the reading at the other end. It contains the round that
-the node would begin next, or 0 after an error. A link that breaks without one means that the neighbor has failed.
+A node that leaves sends a close frame on each link, which ends the reading at the other end. The close frame holds the
+round that the node would begin next, or 0 after an error. If a link breaks without one, the neighbor has failed.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,6 +18,7 @@ from zlib import crc32
 
 from torch import Tensor
 
+from decentral.errors import MissingEnvironmentError
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.frames import (
     HEADER_BYTES,
@@ -29,7 +30,7 @@ from decentral.runtime.transport.frames import (
     read_header,
     read_header_bytes,
 )
-from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link, WrongSizeError
+from decentral.runtime.transport.links import CLOSED, BrokenLinkError, FramePool, Link, WrongSizeError
 from decentral.runtime.transport.neighbors import Neighbors, Operation
 
 CLOSE_SIGNATURE = crc32(b"farewell")
@@ -45,17 +46,17 @@ POLL_INTERVALS_S = 1e-4, 1e-3
 
 @dataclass(slots=True, eq=False)
 class Connection:
-    """One link of a channel. A neighbor that comes back has a new one, so nothing of its last incarnation is used."""
+    """The state of one link in a channel. A neighbor that comes back gets a new connection, with new counts."""
 
     neighbor: int
     link: Link
     frame_pool: FramePool
     sent_count: int = 0  # frames that are sent, or about to be
-    read_count: int = 0
-    next_sequence: int = 0  # of the neighbor's next frame
-    closed_from_round: float = inf  # as the neighbor's close frame says
+    read_count: int = 0  # frames that the receiver has taken; both counts serve to detect the end of a run
+    next_sequence: int = 0  # the number that the neighbor's next frame must have
+    closed_from_round: float = inf  # the round in the neighbor's close frame; inf until that arrives
     fault: BrokenLinkError | FrameError | None = None
-    views: dict[tuple[int, int], Payload] = field(default_factory=dict)  # by a frame's address and its kind
+    views: dict[tuple[int, int], Payload] = field(default_factory=dict)  # cached by a frame's address and signature
 
     @property
     def is_open(self) -> bool:
@@ -64,7 +65,7 @@ class Connection:
 
 
 class Delivery(NamedTuple):
-    """A frame that has arrived and is checked."""
+    """A frame that has arrived and has passed the checks."""
 
     connection: Connection
     header: Header
@@ -73,23 +74,23 @@ class Delivery(NamedTuple):
 
 
 class Receiver(NamedTuple):
-    """What a channel accepts, and the functions that it calls in the thread that reads a link."""
+    """What a channel accepts, and where it passes frames. The thread that reads a link calls both functions."""
 
-    name: str  # of the threads
-    kinds: Mapping[int, Payload]  # examples of all payloads, by the signature in their headers
-    allows_gaps: bool  # whether senders may replace frames that they have not sent yet
-    deliver: Callable[[Delivery], None]
-    end: Callable[[Connection], None]  # after its close frame or its fault
-    depth: int = 0  # frames that a link must take before the first is read; 0 if senders wait for each
+    name: str  # with which the names of the channel's threads begin
+    kinds: Mapping[int, Payload]  # an example of each payload that may arrive, by the signature in its header
+    deliver: Callable[[Delivery], None]  # called for each frame
+    end: Callable[[Connection], None]  # called after a connection's close frame or fault
+    allows_gaps: bool = False  # whether frames may be missing, because senders replace those not sent yet
+    depth: int = 0  # frames that a link must take before the first is read; 0 if senders wait for each frame
 
 
 class Channel:
-    """All links of one node.
+    """All links of one node, as they carry single frames. Nothing is read until `open` is called.
 
     Attributes:
         connections: by neighbor.
         size: bytes of the longest frame.
-        is_asynchronous: whether nodes have no rounds in common.
+        is_asynchronous: whether the nodes have no rounds in common.
     """
 
     def __init__(self, neighbors: Neighbors) -> None:
@@ -103,7 +104,7 @@ class Channel:
         self.update()
 
     def update(self) -> None:
-        """Connect the links that are new, and end those that the node has dropped."""
+        """Follow the membership: make a connection for each new link, and end those of dropped links."""
         for neighbor, connection in self.connections.items():
             if neighbor in self.neighbors.lost or connection.link is not self.neighbors.links[neighbor]:
                 connection.fault = connection.fault or BrokenLinkError("dropped")
@@ -118,8 +119,17 @@ class Channel:
         """Whether the node still uses what arrives over a connection."""
         return self.connections[connection.neighbor] is connection and connection.neighbor not in self.neighbors.lost
 
+    def require_links(self, is_capable: Callable[[Link], bool], complaint: str) -> None:
+        """Raise MissingEnvironmentError unless all links are capable; `complaint` says what a link lacks."""
+        for neighbor, link in self.neighbors.links.items():
+            if not is_capable(link):
+                node = self.neighbors.run.node
+                raise MissingEnvironmentError(
+                    f"nodes {node} and {neighbor} are linked by {link.name}, which {complaint}"
+                )
+
     def open(self, receiver: Receiver) -> None:
-        """Begin to read."""
+        """Start the readers, which pass all frames to the receiver from now on."""
         self._receiver = receiver
         self.size = HEADER_BYTES + max(map(payload_bytes, receiver.kinds.values()))
         for connection in self.connections.values():
@@ -146,44 +156,51 @@ class Channel:
             self.start_thread(f"from-{connection.neighbor}", read)
 
     def poll(self) -> bool:
-        """Read the links that have no reader; return whether anything has arrived."""
-        return any([self._take_frame(connection, connection.link.poll) for connection in self.polled])  # noqa: C419  all
+        """Poll each link that has no reader once; return whether a frame has arrived or a link has broken."""
+        outcomes = [self._take_frame(connection, connection.link.poll) for connection in self.polled]
+        return any(outcomes)
 
     @property
     def polled(self) -> list[Connection]:
         """Open connections that have no reader."""
-        return [each for each in self.connections.values() if each.link.needs_polling and each.is_open]
+        connections = self.connections.values()
+        return [connection for connection in connections if connection.link.needs_polling and connection.is_open]
 
     def _take_frame(self, connection: Connection, receive: Callable[[int], Tensor | None]) -> bool:
+        """Receive one frame and deliver it; return False if `receive` has found none."""
         assert self._receiver is not None
         try:
             frame = receive(self.size)
         except BrokenLinkError as error:
             self.fail(connection, error)
             return True
-        if frame is not None and (delivery := self.check_frame(connection, frame)) is not None:
+        if frame is None:
+            return False
+        if (delivery := self.check_frame(connection, frame)) is not None:
             self._receiver.deliver(delivery)
-        return frame is not None
+        return True
 
     def check_frame(self, connection: Connection, frame: Tensor) -> Delivery | None:
-        """Check a frame that has arrived; return None if it is wrong, or the close frame."""
+        """Check a frame that has arrived. A wrong frame or the close frame ends the connection, and gives None."""
         assert self._receiver is not None
         kinds = self._receiver.kinds
         sequence = connection.next_sequence
         try:
             header = read_header(read_header_bytes(frame))
-            kind = header.signature if header.signature in (CLOSE_SIGNATURE, *kinds) else next(iter(kinds))
-            sequence = max(header.sequence, sequence) if self._receiver.allows_gaps else sequence
+            is_known = header.signature == CLOSE_SIGNATURE or header.signature in kinds
+            kind = header.signature if is_known else next(iter(kinds))  # so that `check_fields` names the mismatch
+            if self._receiver.allows_gaps:
+                sequence = max(header.sequence, sequence)
             like = kinds.get(kind, ())
-            check_fields(
-                header, self.build_header(header.round, sequence, kind, like)._replace(sender=connection.neighbor)
-            )
+            expected = self.build_header(header.round, sequence, kind, like)._replace(sender=connection.neighbor)
+            check_fields(header, expected)
             if frame.numel() < header.frame_bytes:
                 raise FrameError(f"it is cut off after {frame.numel()} of {header.frame_bytes} bytes")
             payload = connection.views.get((frame.data_ptr(), kind)) or payload_views(frame, like)
-            if self._receiver.depth:  # many small frames, in few buffers
+            if self._receiver.depth:  # many small frames arrive in few buffers, so the views are worth keeping
                 connection.views[frame.data_ptr(), kind] = payload
-            if self.is_asynchronous and kind != CLOSE_SIGNATURE:  # tokens carry counts and stamps of any size
+            # Not in rounds, where messages are tokens, whose counts and stamps may have any size.
+            if self.is_asynchronous and kind != CLOSE_SIGNATURE:
                 self.neighbors.check_payload(payload, like)
         except FrameError as error:
             self.fail(connection, error)
@@ -196,7 +213,7 @@ class Channel:
         return Delivery(connection, header, frame, payload)
 
     def build_header(self, round: int, sequence: int, kind: int, payload: Payload) -> Header:
-        """Return the header of a frame of this node; `kind` is its signature."""
+        """Return the header for a payload that this node sends; `kind` is the signature to put into it."""
         run = self.neighbors.run
         return Header(*run.id, run.node, round, sequence, kind, payload_bytes(payload))
 
@@ -205,7 +222,7 @@ class Channel:
         return self.build_header(self.neighbors.round + 1 if graceful else 0, sequence, CLOSE_SIGNATURE, ())
 
     def fail(self, connection: Connection, fault: BrokenLinkError | FrameError) -> None:
-        """End a connection, from any thread; the node's own then calls `handle_fault`."""
+        """Record a connection's fault, in any thread. The node's own thread later calls `handle_fault`."""
         assert self._receiver is not None
         if not connection.is_open:
             return
@@ -213,6 +230,19 @@ class Channel:
         if not isinstance(fault, FrameError | WrongSizeError) and not self._is_closing.is_set():
             self.neighbors.announce(connection.neighbor, connection.link, str(fault))
         self._receiver.end(connection)
+
+    def handle_end(self, connection: Connection, operation: Operation) -> None:
+        """Act on a connection that has ended; called by the node's own thread.
+
+        Nothing happens if the neighbor has finished normally, or if its fault is handled already.
+
+        Raises:
+            LostNeighborError: the neighbor has left after an error, or has failed and the run cannot go on.
+        """
+        if connection.closed_from_round == 0:
+            raise self.neighbors.build_error(connection.neighbor, CLOSED, operation)
+        if connection.fault is not None and self.is_current(connection):
+            self.handle_fault(connection, operation)
 
     def handle_fault(self, connection: Connection, operation: Operation) -> None:
         """Go on without the neighbor of a connection that has a fault, or raise LostNeighborError."""
@@ -222,14 +252,15 @@ class Channel:
             self.neighbors.lose(connection.neighbor, str(connection.fault), operation)
 
     def count_frames(self) -> tuple[int, int]:
-        """Return the frames sent and read, over the connections without a fault."""
-        whole = [connection for connection in self.connections.values() if connection.fault is None]
+        """Return the numbers of frames sent and of frames read, over the connections without a fault."""
+        intact = [connection for connection in self.connections.values() if connection.fault is None]
         # Reads first. In the other order, a frame that is read in between would count but the answer to it would not.
-        read = sum(connection.read_count for connection in whole)
-        return sum(connection.sent_count for connection in whole), read
+        read = sum(connection.read_count for connection in intact)
+        sent = sum(connection.sent_count for connection in intact)
+        return sent, read
 
     def begin_close(self, graceful: bool) -> float:
-        """Return the time of `monotonic` until which to wait for the neighbors' close frames."""
+        """Stop announcing broken links; return the time of `monotonic` until which to wait for close frames."""
         self._is_closing.set()
         return monotonic() + (self.neighbors.run.timeout_s if graceful else FAILED_CLOSE_TIMEOUT_S)
 

@@ -1,4 +1,8 @@
-"""Exchanges of one node in one real process, over the links to its neighbors."""
+"""Exchanges of one node in a real process: the effects Exchange, Post, Collect and Mix.
+
+In an exchange, the node sends payloads to some neighbors and receives from some, and all ends know this beforehand.
+`post` starts it on each link, and `collect` waits for it. Everything here runs in the node's own thread.
+"""
 
 from collections import deque
 from collections.abc import Mapping
@@ -23,28 +27,30 @@ from decentral.runtime.transport.payload_checks import check_alike, check_untouc
 from decentral.topology.mixing import Row
 
 MAX_SMALL_MIXES = 64
-"""Prepared gossip steps that a node keeps: one for each vector and each turn of a schedule."""
+"""The most `SmallVectorMix` objects that a node keeps; it needs one for each vector and each turn of a schedule."""
 
 
 class _Outgoing(NamedTuple):
-    """A frame that some links send, and its payload."""
+    """A frame that one or more links send, and the payload that was written into it."""
 
     frame_pool: FramePool
     frame: Tensor
     payload: Payload
-    versions: tuple[int, ...]
+    versions: tuple[int, ...]  # of the payload's tensors when it was written
 
 
 @dataclass(slots=True)
 class _Posted:
+    """An exchange that has begun and is not collected yet."""
+
     messages: ExchangeMessages
-    stamp: Header
+    header: Header  # of this node's frames; those of neighbors differ only in the sender
     sends_in_place: bool  # as in `Exchanges.post`
     is_in_main_memory: bool
     outgoing: list[_Outgoing] = field(default_factory=list)  # one for each payload and each frame pool
-    unsent: tuple[tuple[int, ...], Payload] | None = None  # if there are no receivers: versions, and copies of views
+    unsent: tuple[tuple[int, ...], Payload] | None = None  # without receivers: versions and copy for `check_untouched`
     finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor
-    links: dict[int, Link] = field(default_factory=dict)  # of those; an exchange does not outlive its link
+    links: dict[int, Link] = field(default_factory=dict)  # by neighbor; a link that is replaced since is not waited for
 
 
 class Exchanges:
@@ -53,7 +59,8 @@ class Exchanges:
     If the run survives failures, exchanges go on without the neighbors that have failed.
 
     Args:
-        bytes_sent: the driver's count, by node.
+        bytes_sent: the driver's count of bytes by node, to which this class adds.
+        watch: keeps the deadlines of transfers on a GPU.
     """
 
     def __init__(self, neighbors: Neighbors, bytes_sent: dict[int, int], watch: TransferWatch) -> None:
@@ -81,6 +88,7 @@ class Exchanges:
         self._release_frames(0, 0)
 
     def _release_frames(self, first_received: int, first_sent: int) -> None:
+        """Release the round's received and sent frames from these indices on."""
         for link, frame in self._received_frames[first_received:]:
             link.release(frame)
         for sent in self._sent[first_sent:]:
@@ -88,17 +96,17 @@ class Exchanges:
         del self._received_frames[first_received:], self._sent[first_sent:]
 
     def post(self, messages: ExchangeMessages, overlapped: bool, sends_in_place: bool = False) -> Ticket:
-        """Begin an exchange.
+        """Begin an exchange, and return the ticket for `collect`.
 
         Args:
             messages: payloads by receiver, and the nodes to receive from.
             overlapped: whether the node computes before it collects.
-            sends_in_place: the payload is one vector, which gets other memory before it changes, so it may be sent in
-                place.
+            sends_in_place: whether the payload is one vector that gets new memory before it changes. If that vector
+                lies in a frame already, it is sent without a copy.
 
         Raises:
             LostNeighborError: a neighbor is gone.
-            RuntimeError: the payloads differ in shape or dtype, or the node has no link to another one.
+            RuntimeError: the payloads differ in shape or dtype, or the node has no link to a receiver or source.
         """
         ticket = Ticket()
         self.is_used = True
@@ -109,23 +117,24 @@ class Exchanges:
         self._posted[ticket] = posted
         if not messages.to:
             posted.unsent = versions(messages.like), copy_views(messages.like)
-        self._neighbors.begin_exchange((posted.stamp.round, posted.stamp.sequence))
+        self._neighbors.begin_exchange((posted.header.round, posted.header.sequence))
         for link_group in self._neighbors.link_groups:
             self._begin(link_group, posted, overlapped)
-        if unlinked := {*messages.to, *messages.sources} - posted.finishers.keys() - self._lost:
+        unlinked = {*messages.to, *messages.sources} - posted.finishers.keys() - self._lost
+        if unlinked:
             raise RuntimeError(
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
             )
-        self._bytes_sent[self._node] += len(messages.to) * posted.stamp.frame_bytes
+        self._bytes_sent[self._node] += len(messages.to) * posted.header.frame_bytes
         self._sequence += 1
         return ticket
 
     def _begin(self, link_group: LinkGroup, posted: _Posted, overlapped: bool) -> None:
-        """Begin an exchange on a group of links, in their order, on which some of them depend."""
+        """Begin an exchange on a group of links. Keep their order: links on a GPU's stream would deadlock otherwise."""
         to = posted.messages.to
         sources = {*posted.messages.sources}
-        size = posted.stamp.frame_bytes
-        frames: dict[int, Tensor] = {}  # by payload
+        size = posted.header.frame_bytes
+        frames: dict[int, Tensor] = {}  # by the id of a payload, which is written once for all its receivers
         for neighbor, link in link_group.links.items():
             payload = to.get(neighbor)
             if (payload is None and neighbor not in sources) or neighbor in self._lost:
@@ -140,16 +149,16 @@ class Exchanges:
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
             if link.last_transfer is not None:
-                self._watch.add(link.last_transfer, f"node {neighbor}", posted.stamp.round, "Post", size, link.name)
+                self._watch.add(link.last_transfer, f"node {neighbor}", posted.header.round, "Post", size, link.name)
 
     def _write_frame(self, payload: Payload, frame_pool: FramePool, posted: _Posted) -> Tensor:
         frame = frame_pool.find_frame(payload[0]) if posted.sends_in_place else None
         if frame is None:
-            frame = frame_pool.acquire(posted.stamp.frame_bytes)
+            frame = frame_pool.acquire(posted.header.frame_bytes)
         posted.outgoing.append(_Outgoing(frame_pool, frame, payload, versions(payload)))
         if not posted.is_in_main_memory:
             self._pinned_memory.pin(frame, payload)
-        frame_pool.write_frame(frame, posted.stamp, payload)
+        frame_pool.write_frame(frame, posted.header, payload)
         return frame
 
     def collect(self, ticket: Ticket, kind: str) -> Mapping[int, Payload]:
@@ -166,57 +175,64 @@ class Exchanges:
         if ticket.received is not None:
             return ticket.received
         posted = self._posted[ticket]  # kept if a neighbor is lost: other frames may still be in flight
-        like = posted.messages.like
         began = monotonic()
-        deadline = began + self._run.allowed_s(posted.stamp.frame_bytes * len(posted.finishers))
+        deadline = began + self._run.allowed_s(posted.header.frame_bytes * len(posted.finishers))
         received = {}
         refused = {}
-        for neighbor in sorted(j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]):
+        awaited = [j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]]
+        for neighbor in sorted(awaited):
             try:
-                if (payload := self._wait_for_payload(neighbor, posted, (began, deadline))) is not None:
+                payload = self._wait_for_payload(neighbor, posted, (began, deadline))
+                if payload is not None:
                     received[neighbor] = payload
             except (FrameError, WrongSizeError) as error:
                 refused[neighbor] = str(error)
                 if not self._run.survive:
                     break
             except BrokenLinkError as error:
-                self._neighbors.lose(neighbor, str(error), Operation(kind, began, posted.stamp.frame_bytes))
+                self._neighbors.lose(neighbor, str(error), Operation(kind, began, posted.header.frame_bytes))
         if refused:
             self._neighbors.refuse(refused, others=len(received))
-        if posted.unsent is not None:
-            before, copy = posted.unsent
-            check_untouched(like, before, self._node, copy)
-        for outgoing in posted.outgoing:
-            if versions(outgoing.payload) != outgoing.versions:
-                sent = payload_views(outgoing.frame, outgoing.payload)
-                check_untouched(outgoing.payload, outgoing.versions, self._node, sent)
+        self._check_untouched(posted)
         del self._posted[ticket]
         self._sent += posted.outgoing
         return received
 
+    def _check_untouched(self, posted: _Posted) -> None:
+        """Raise RuntimeError if the node has changed a payload since it posted it."""
+        if posted.unsent is not None:
+            posted_versions, copy = posted.unsent
+            check_untouched(posted.messages.like, posted_versions, self._node, copy)
+        for outgoing in posted.outgoing:
+            if versions(outgoing.payload) != outgoing.versions:
+                sent = payload_views(outgoing.frame, outgoing.payload)
+                check_untouched(outgoing.payload, outgoing.versions, self._node, sent)
+
     def finish(self) -> None:
-        """Collect all exchanges under way, and keep copies of the answers in their tickets; between rounds."""
+        """Collect all exchanges under way, and keep copies of the answers in their tickets. Call it between rounds."""
         for ticket in [*self._posted]:
             received = self.collect(ticket, "Collect")
             ticket.received = {j: tuple(tensor.clone() for tensor in payload) for j, payload in received.items()}
         self.end_round()
 
     def mix(self, effect: Mix) -> None:
-        """Exchange a vector and replace it by the weighted sum; raises what `post` and `collect` raise."""
+        """Exchange a vector and replace it by the weighted sum with the neighbors'; raises as `post` and `collect`."""
         x = effect.x
         row = effect.row
         if x.nbytes > pieces.LARGE_BYTES and x.dim() == 1:
             self._mix_pieces(x, row)
             return
-        if not self._posted and (small := self._find_small_mix(x, row)) is not None:
-            small.run(self._sequence)
-            self._bytes_sent[self._node] += small.bytes_sent
-            self.is_used, self._sequence = True, self._sequence + 1
+        small_mix = None if self._posted else self._find_small_mix(x, row)
+        if small_mix is not None:
+            small_mix.run(self._sequence)
+            self._bytes_sent[self._node] += small_mix.bytes_sent
+            self.is_used = True
+            self._sequence += 1
             return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
         is_sent = bool(self._posted[ticket].outgoing)
-        stamp = self._posted[ticket].stamp
+        header = self._posted[ticket].header
         received = self.collect(ticket, "Mix")
         row = row.without(self._lost) if self._lost else row
         if not is_sent and not received and row.weights[self._node] == 1:
@@ -224,38 +240,44 @@ class Exchanges:
         vectors = first_tensors(self._node, x, received)
         weights = row.weights
         # Neighbors may still read x in its shared frame, so the sum goes to another frame, which becomes x's memory.
-        out = self._allocate_shared(x, stamp) if is_sent else None
+        out = self._allocate_shared(x, header) if is_sent else None
         if out is None:
             weighted_sum(weights, vectors, out=x)
         else:
             x.set_(weighted_sum(weights, vectors, out=out))  # type: ignore[call-overload]
 
     def _mix_pieces(self, x: Tensor, row: Row) -> None:
-        """Mix a few pieces at a time, and release their frames at once."""
-        left = deque(x[piece].data for piece in pieces.split_large(x))
-        posted = deque[tuple[Tensor, Ticket]]()
-        kept = len(self._received_frames), len(self._sent)
-        while left or posted:
-            while left and len(posted) < pieces.PIECES_IN_FLIGHT:
-                messages = ExchangeMessages.broadcast((left[0],), row.to, row.sources)
-                posted.append((left.popleft(), self.post(messages, overlapped=False)))
-            piece, ticket = posted.popleft()
+        """Mix a large vector a few pieces at a time, so that only those pieces need frames."""
+        unsent = deque(x[piece].data for piece in pieces.split_large(x))
+        in_flight = deque[tuple[Tensor, Ticket]]()
+        first_received = len(self._received_frames)
+        first_sent = len(self._sent)
+        while unsent or in_flight:
+            while unsent and len(in_flight) < pieces.PIECES_IN_FLIGHT:
+                piece = unsent.popleft()
+                messages = ExchangeMessages.broadcast((piece,), row.to, row.sources)
+                in_flight.append((piece, self.post(messages, overlapped=False)))
+            piece, ticket = in_flight.popleft()
             received = self.collect(ticket, "Mix")
             weights = (row.without(self._lost) if self._lost else row).weights
             weighted_sum(weights, first_tensors(self._node, piece, received), out=piece)
-            self._release_frames(*kept)
+            self._release_frames(first_received, first_sent)
         increment_version(x)  # each piece has a version of its own, so that none counts as changed while it travels
 
     def _find_small_mix(self, x: Tensor, row: Row) -> SmallVectorMix | None:
-        # A prepared step keeps its tensor, whose id thus names no other one.
+        """Return the cached fast path for this vector and row, or build it; None if it does not apply."""
+        # A `SmallVectorMix` keeps its tensor alive, so no other tensor can get the same id.
         key = id(x), x.data_ptr(), row.to, *row.weights.items()
-        if (small := self._small_mixes.get(key)) is None and (small := SmallVectorMix.build(x, row, self._neighbors)):
+        if (cached := self._small_mixes.get(key)) is not None:
+            return cached
+        small_mix = SmallVectorMix.build(x, row, self._neighbors)
+        if small_mix is not None:
             if len(self._small_mixes) == MAX_SMALL_MIXES:
                 self._small_mixes.clear()
-            self._small_mixes[key] = small
-        return small
+            self._small_mixes[key] = small_mix
+        return small_mix
 
-    def _allocate_shared(self, x: Tensor, stamp: Header) -> Tensor | None:
+    def _allocate_shared(self, x: Tensor, header: Header) -> Tensor | None:
         """Return memory for a vector like `x: (d,)` that all neighbors can read in place; None if they cannot."""
         # A view must keep its memory, which is a part of another vector.
         if len(self._neighbors.link_groups) != 1 or not x.is_cpu or x._is_view():
@@ -263,18 +285,19 @@ class Exchanges:
         (link_group,) = self._neighbors.link_groups
         if not isinstance(link_group.frame_pool, SharedFramePool):
             return None
-        return link_group.frame_pool.acquire_payload(stamp, (x,))[0]
+        return link_group.frame_pool.acquire_payload(header, (x,))[0]
 
     def _wait_for_payload(self, neighbor: int, posted: _Posted, period: tuple[float, float]) -> Payload | None:
         """Wait until a neighbor's part of an exchange is complete; return what it has sent, if anything."""
         link = self.links[neighbor]
-        stamp = posted.stamp
+        header = posted.header
         like = posted.messages.like
-        frame = self._neighbors.wait(neighbor, posted.finishers[neighbor], (stamp.round, stamp.sequence), period)
+        frame = self._neighbors.wait(neighbor, posted.finishers[neighbor], (header.round, header.sequence), period)
         if frame is None:
             return None
         self._received_frames.append((link, frame))
-        payload = link.read(frame, Header(stamp.run, stamp.epoch, neighbor, *stamp[3:]), like)
+        expected = Header(header.run, header.epoch, neighbor, *header[3:])  # faster than `_replace(sender=neighbor)`
+        payload = link.read(frame, expected, like)
         self._neighbors.check_payload(payload, like)
         if posted.is_in_main_memory and frame.is_cpu:
             return payload

@@ -17,40 +17,50 @@ from decentral.runtime.transport.messaging.slot import Slot
 
 
 class ReceivedPush(NamedTuple):
-    """A push of a neighbor, in memory that `release` gives back."""
+    """A push that has arrived from a neighbor."""
 
     connection: Connection
     payload: Payload
-    step: int
-    at_s: float
-    release: Callable[[], None]
+    step: int  # the sender's
+    at_s: float  # when it arrived, by this node's clock
+    release: Callable[[], None]  # gives back the payload's memory
 
 
 class LatestValueInbox:
-    """Slots of one node, one for each neighbor; only pushes of a connection that `is_current` are taken."""
+    """The unread pushes of one node, at most one from each neighbor.
+
+    Args:
+        is_current: tells whether the node still uses a connection; `take` drops the pushes of other connections.
+    """
 
     def __init__(self, is_current: Callable[[Connection], bool]) -> None:
         self._slots: dict[int, Slot[ReceivedPush]] = {}
         self._is_current = is_current
-        self._bell: Queue[None] = Queue()
-        self._in_use: dict[int, ReceivedPush] = {}
-        self._sums: dict[int, list[Payload]] = {}  # free buffers
+        self._wakeups: Queue[None] = Queue()
+        self._in_use: dict[int, ReceivedPush] = {}  # by neighbor, the last push taken, which the node may still read
+        self._free_sum_buffers: dict[int, list[Payload]] = {}  # by neighbor
 
     def put(self, push: ReceivedPush, adds: bool) -> None:
-        """Store a push, or add it to an unread one; called only by the thread that reads the neighbor's link."""
+        """Store a push in place of the neighbor's unread push, or if `adds`, store the sum of both.
+
+        Only the thread that reads the neighbor's link calls this.
+        """
         neighbor = push.connection.neighbor
         slot = self._slots.get(neighbor) or self._slots.setdefault(neighbor, Slot())
         if adds:
             earlier = slot.swap(None)
-            slot.swap(self._sum(neighbor, earlier, push) if earlier and earlier.connection is push.connection else push)
+            if earlier is not None and earlier.connection is push.connection:
+                push = self._add_pushes(earlier, push)
+            slot.swap(push)
+            self.wake()
         elif (earlier := slot.swap(push)) is not None:
             earlier.release()
-        if adds or earlier is None:
+        else:
             self.wake()
 
-    def _sum(self, neighbor: int, earlier: ReceivedPush, push: ReceivedPush) -> ReceivedPush:
-        """Return the sum of two pushes in memory of its own: a frame may be the neighbor's memory."""
-        free = self._sums.setdefault(neighbor, [])
+    def _add_pushes(self, earlier: ReceivedPush, push: ReceivedPush) -> ReceivedPush:
+        """Return the sum of two pushes, and release both. It gets a buffer: a frame may be the neighbor's memory."""
+        free = self._free_sum_buffers.setdefault(push.connection.neighbor, [])
         out = free.pop() if free else tuple(torch.empty_like(tensor) for tensor in push.payload)
         for total, a, b in zip(out, earlier.payload, push.payload, strict=True):
             torch.add(a, b, out=total)
@@ -59,29 +69,33 @@ class LatestValueInbox:
         return push._replace(payload=out, release=lambda: free.append(out))
 
     def _list_slots(self) -> list[tuple[int, Slot[ReceivedPush]]]:
-        return sorted(self._slots.copy().items())  # of a copy, since the reader of a new link adds its own
+        return sorted(self._slots.copy().items())  # a copy, since the reader of a new link may add a slot meanwhile
 
     def wake(self) -> None:
         """Wake the node if it waits for a push."""
-        self._bell.put(None)
+        self._wakeups.put(None)
 
     def wait(self, seconds: float) -> None:
         """Wait until `wake` is called, or the time is over."""
         with suppress(Empty):
-            self._bell.get(timeout=seconds)
+            self._wakeups.get(timeout=seconds)
 
     def is_empty(self) -> bool:
         """Return True if no push is unread."""
         return all(slot.is_empty() for _, slot in self._list_slots())
 
     def take(self, like: Payload) -> Mapping[int, Arrival]:
-        """Return all unread pushes, in ascending order of neighbors, and release the previous push of each of these."""
+        """Return all unread pushes, in ascending order of neighbors, on the devices of `like`.
+
+        A push stays valid until the next push of the same neighbor is taken.
+        """
         with suppress(Empty):
             while True:
-                self._bell.get_nowait()
+                self._wakeups.get_nowait()
         taken = {}
         for neighbor, slot in self._list_slots():
-            if (push := slot.swap(None)) is None or not self._is_current(push.connection):
+            push = slot.swap(None)
+            if push is None or not self._is_current(push.connection):
                 continue
             if neighbor in self._in_use:
                 self._in_use[neighbor].release()
@@ -91,7 +105,7 @@ class LatestValueInbox:
         return taken
 
     def discard_all(self) -> None:
-        """Release all unread pushes; those taken before stay valid."""
+        """Release all unread pushes; pushes that were taken before stay valid."""
         for _, slot in self._list_slots():
             if (push := slot.swap(None)) is not None:
                 push.release()

@@ -16,11 +16,16 @@ from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError, FrameP
 from decentral.runtime.transport.messaging.channel import CLOSE_SIGNATURE, POLL_INTERVALS_S, Channel, Connection
 from decentral.runtime.transport.messaging.slot import Slot
 
-_NAP_S = 1e-3
+_NAP_S = 1e-3  # between two checks whether a link has room
 
 
 class RefCountedFrame:
-    """Outgoing frame of a number of links, returned to its frame pool once all of them have released it."""
+    """An outgoing frame that several links send; it returns to its frame pool once all of them have released it.
+
+    Attributes:
+        memory: the frame's bytes.
+        is_last: whether this is a close frame.
+    """
 
     def __init__(self, frame_pool: FramePool, header: Header, payload: Payload, links: int = 1) -> None:
         self.memory = frame_pool.acquire(header.frame_bytes)
@@ -34,15 +39,16 @@ class RefCountedFrame:
         """Release the frame for one link."""
         with self._lock:
             self._links -= 1
-            last = not self._links
-        if last:
+            is_unused = self._links == 0
+        if is_unused:
             self._frame_pool.release(self.memory)
 
 
 class LatestValueOutbox:
-    """The sending end of one connection.
+    """The sending end of one connection, which holds at most one unsent push.
 
     Attributes:
+        sent_bytes: of the pushes that were sent; replaced pushes do not count.
         is_done: whether the close frame is sent, or the link is broken.
     """
 
@@ -59,7 +65,7 @@ class LatestValueOutbox:
             channel.start_thread(f"to-{connection.neighbor}", self._send_all)
 
     def replace(self, frame: RefCountedFrame) -> None:
-        """Put a frame into the slot, in place of one that is not sent yet."""
+        """Put a frame into the slot to be sent; an unsent frame that is still there is dropped."""
         if (old := self._slot.swap(frame)) is not None:
             old.release()
         else:
@@ -67,14 +73,15 @@ class LatestValueOutbox:
         self._wakeups.put(None)
 
     def add(self, header: Header, payload: Payload) -> bool:
-        """Add a payload to the one that is not sent yet; return False if there is none."""
+        """Add a payload to the unsent push in the slot; return False, and do nothing, if the slot is empty."""
         if (earlier := self._slot.swap(None)) is None:
             return False
         frame = RefCountedFrame(self.connection.frame_pool, header, payload)
-        for total, other in zip(*(payload_views(each.memory, payload) for each in (frame, earlier)), strict=True):
-            total.add_(other)
+        totals = payload_views(frame.memory, payload)
+        for total, addend in zip(totals, payload_views(earlier.memory, payload), strict=True):
+            total.add_(addend)
         earlier.release()
-        self.connection.sent_count -= 1
+        self.connection.sent_count -= 1  # `replace` finds the slot empty, and counts the push again
         self.replace(frame)
         return True
 
@@ -117,7 +124,7 @@ class LatestValueOutbox:
             wait(max(deadline - monotonic(), 1e-3))
 
     def advance(self) -> bool:
-        """Begin or finish a send over a link that is polled; return False if there is nothing to do."""
+        """Begin or finish a send over a link that is polled; return whether there was progress."""
         link = self.connection.link
         try:
             if (frame := self._in_flight) is not None:
@@ -157,16 +164,16 @@ class PollingThread:
         self._outboxes = list(outboxes)
         self._max_pause_s = max_pause_s
         self._is_over = Event()
-        self._thread = Thread(target=self._move, name=f"pushes-{channel.neighbors.run.node}", daemon=True)
+        self._thread = Thread(target=self._poll_links, name=f"pushes-{channel.neighbors.run.node}", daemon=True)
         self._thread.start()
 
-    def _move(self) -> None:
+    def _poll_links(self) -> None:
         pause_s = POLL_INTERVALS_S[0]
         sending = self._outboxes
         while (sending or self._channel.polled) and not self._is_over.is_set():
-            moved = [self._channel.poll(), *(outbox.advance() for outbox in sending)]
+            progress = [self._channel.poll(), *(outbox.advance() for outbox in sending)]
             sending = [outbox for outbox in sending if not outbox.is_done]
-            pause_s = POLL_INTERVALS_S[0] if any(moved) else min(2 * pause_s, self._max_pause_s)
+            pause_s = POLL_INTERVALS_S[0] if any(progress) else min(2 * pause_s, self._max_pause_s)
             sleep(pause_s)
 
     def join(self, deadline: float) -> None:

@@ -1,8 +1,8 @@
-"""Messages of one node over its channel: sent one by one, and received from any neighbor in order of arrival.
+"""The effects Send and Receive: messages are sent one by one, and received from any neighbor in order of arrival.
 
-Each message contains its sender's round; one of a round that this node has not begun is kept until then. A node that
-waits in a round in which a neighbor has left raises an error. If the run survives failures, the node receives one
-message about each failed neighbor, after that one's last, and messages to it are dropped.
+The channel's readers only queue what arrives; everything else runs in the node's own thread. A message of a round that
+this node has not begun is kept until then. Waiting in a round that a neighbor has left is an error. If the run survives
+failures, the node receives a SENDER_DIED message after a failed neighbor's last message, and sends it no more.
 """
 
 from collections import deque
@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from decentral.errors import LostNeighborError, MissingEnvironmentError
+from decentral.errors import LostNeighborError
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Receive, Send
-from decentral.runtime.transport.frames import Header, signature
+from decentral.runtime.transport.frames import Header
 from decentral.runtime.transport.links import CLOSED, BrokenLinkError, Wait
 from decentral.runtime.transport.messaging.channel import (
     POLL_INTERVALS_S,
@@ -27,6 +27,7 @@ from decentral.runtime.transport.messaging.channel import (
     Delivery,
     Receiver,
 )
+from decentral.runtime.transport.messaging.message_kinds import MessageKinds
 from decentral.runtime.transport.neighbors import Operation
 
 MAX_IN_FLIGHT = 2
@@ -38,17 +39,17 @@ class _PendingMessage(NamedTuple):
 
     connection: Connection
     round: int
-    delivery: Delivery | None  # None for the connection's fault
+    delivery: Delivery | None  # None stands for the connection's fault
 
 
 class NodeMessages:
     """All messages of one node.
 
     Args:
-        bytes_sent: the driver's count, by node.
+        bytes_sent: the driver's count of bytes by node, to which this class adds.
 
     Attributes:
-        is_waiting: for a message, with none there.
+        is_waiting: whether the node is idle until a message arrives; read to detect the end of an asynchronous run.
     """
 
     def __init__(self, channel: Channel, bytes_sent: dict[int, int]) -> None:
@@ -59,22 +60,22 @@ class NodeMessages:
         self._timeout_s = channel.neighbors.run.timeout_s
         # Deliveries, ended connections and wake-ups. A SimpleQueue may wait forever if a short timeout passes in `get`.
         self._arrived: Queue[Delivery | Connection | None] = Queue()
-        self._kept: deque[_PendingMessage] = deque()
-        self._left: list[Connection] = []  # whose close frames the node has come to
+        self._kept: deque[_PendingMessage] = deque()  # taken from `_arrived`, until they are due
+        self._closed: list[Connection] = []  # whose close frames were taken from `_arrived`
         self._in_flight: dict[Connection, deque[tuple[Wait, Tensor]]] = {}
-        self._current: Delivery | None = None
-        self._kinds: tuple[Payload, ...] = ()
-        self._signatures: list[int] = []  # of the kinds
-        self.is_waiting = self._has_timed_out = False
+        self._current: Delivery | None = None  # the last message received, which the node may still read
+        self._kinds = MessageKinds(())
+        self._has_timed_out = False  # whether a wait until a given time has ended since the last message
+        self.is_waiting = False
 
     @property
     def is_used(self) -> bool:
         """Whether the node has sent or awaited a message."""
-        return bool(self._kinds)
+        return bool(self._kinds.examples)
 
     def discard_all(self) -> None:
         """Discard all messages that have arrived."""
-        while self.is_used and self.receive(Receive(self._kinds, wait=False)) is not None:
+        while self.is_used and self.receive(Receive(self._kinds.examples, wait=False)) is not None:
             pass
 
     def wake(self) -> None:
@@ -97,8 +98,7 @@ class NodeMessages:
             RuntimeError: the payload is of none of the kinds, or the node has no link to the receiver.
         """
         self._ensure_open(effect.kinds)
-        # A longer message than those of the kinds would end the receiving process.
-        if (kind := signature(effect.payload)) not in self._signatures:
+        if (kind := self._kinds.find_signature(effect.payload)) is None:
             raise RuntimeError(f"node {self._node} sent a message of another kind than its first one listed in `kinds`")
         if effect.to in self._neighbors.lost:
             return
@@ -110,7 +110,7 @@ class NodeMessages:
             self._send_frame(connection, header, effect.payload, self._timeout_s)
         except BrokenLinkError as error:
             if self._neighbors.run.survive:
-                return  # its reader finds the fault, too, after the neighbor's last message
+                return  # the link's reader finds the fault too, after the neighbor's last message
             raise self._neighbors.build_error(effect.to, str(error), Operation("Send", began)) from error
         self._bytes_sent[self._node] += header.frame_bytes
 
@@ -128,9 +128,9 @@ class NodeMessages:
             else:
                 self._in_flight.setdefault(connection, deque()).append((wait, frame))
 
-    def _wait_until_sent(self, connection: Connection, left: int, timeout_s: float) -> None:
-        """Wait until only `left` messages of a connection are in flight; raises BrokenLinkError."""
-        while len(self._in_flight.get(connection, ())) > left:
+    def _wait_until_sent(self, connection: Connection, max_in_flight: int, timeout_s: float) -> None:
+        """Wait until a connection has at most `max_in_flight` messages in flight; raises BrokenLinkError."""
+        while len(self._in_flight.get(connection, ())) > max_in_flight:
             wait, frame = self._in_flight[connection].popleft()
             wait(timeout_s)
             connection.frame_pool.release(frame)
@@ -144,12 +144,12 @@ class NodeMessages:
     ) -> Message | None:
         """Return the next message of this round or an earlier one; None if none has come.
 
-        It may be about a neighbor's failure. The previous message must not be read any more.
+        The message may be SENDER_DIED. The previous message must not be read any more.
 
         Args:
             is_over: returns True once a waiting node should stop waiting.
-            timeout_s: seconds to wait for a message that must come.
-            patience_s: seconds to wait for a message that may come.
+            timeout_s: seconds after which a wait with infinite patience is an error; by default the run's timeout.
+            patience_s: seconds after which a wait ends with None.
 
         Raises:
             LostNeighborError: a neighbor is gone or sent something else, or no message came in time.
@@ -158,16 +158,19 @@ class NodeMessages:
         self._ensure_open(effect.kinds)
         self.end_round()
         operation = Operation("Receive", monotonic())
-        until = operation.began + (patience_s if effect.wait else 0.0)
-        deadline = operation.began + (self._timeout_s if timeout_s is None else timeout_s) if until == inf else inf
+        until = operation.began + (patience_s if effect.wait else 0.0)  # when to return None
+        max_wait_s = self._timeout_s if timeout_s is None else timeout_s
+        deadline = operation.began + max_wait_s if until == inf else inf  # when to raise
         while (pending := self._pop_due()) is None:
-            # A node that waits until a time has yet to act on what it has read, unless it has had such a time since.
+            # A node that waits until a given time may then act on its last message. It is idle only after that.
             self.is_waiting = effect.wait and (until == inf or self._has_timed_out)
             self._check_none_left(operation)
-            if self._keep_next(min(deadline, until, monotonic() + RECHECK_INTERVAL_S)) or not self._arrived.empty():
+            recheck_at = min(deadline, until, monotonic() + RECHECK_INTERVAL_S)
+            if self._keep_next(recheck_at) or not self._arrived.empty():
                 continue
             if monotonic() >= until or is_over():
-                self._has_timed_out |= effect.wait and until < inf
+                if effect.wait and until < inf:
+                    self._has_timed_out = True
                 return None
             if monotonic() >= deadline:
                 raise LostNeighborError(
@@ -175,38 +178,46 @@ class NodeMessages:
                     f"round {self._neighbors.round} (Receive, {self._neighbors.describe_links()}); raise "
                     "transport.timeout_s if a round takes longer"
                 )
-        self.is_waiting = self._has_timed_out = False
+        self.is_waiting = False
+        self._has_timed_out = False
         return self._build_message(pending, effect.kinds, operation)
 
     def _build_message(self, pending: _PendingMessage, kinds: tuple[Payload, ...], operation: Operation) -> Message:
-        connection, _, self._current = pending
+        connection = pending.connection
+        self._current = pending.delivery
         if self._current is None:
             self._channel.handle_fault(connection, operation)
             for _, frame in self._in_flight.pop(connection, ()):
                 connection.frame_pool.release(frame)
             return Message(connection.neighbor, SENDER_DIED, ())
         connection.read_count += 1
-        kind = self._signatures.index(self._current.header.signature)
-        payload = tuple(view.to(like.device) for view, like in zip(self._current.payload, kinds[kind], strict=True))
-        return Message(connection.neighbor, kind, payload)
+        return self._kinds.build_message(self._current, kinds)
 
     def _check_none_left(self, operation: Operation) -> None:
+        """Raise LostNeighborError if a neighbor has left after an error, or before the current round."""
         round = 0 if self._channel.is_asynchronous else self._neighbors.round
-        for connection in self._left:
+        for connection in self._closed:
             if connection.closed_from_round <= round:
                 raise self._neighbors.build_error(connection.neighbor, CLOSED, operation)
 
     def _keep_next(self, deadline: float) -> bool:
-        """Keep what arrives next until it is due; return False at the deadline, or after `wake`."""
+        """Wait for the next frame or ended connection, and keep it; return False at the deadline, or after `wake`."""
         arrived = self._wait_for_next(deadline)
+        if arrived is None:
+            return False
         if isinstance(arrived, Delivery):
             self._kept.append(_PendingMessage(arrived.connection, arrived.header.round, arrived))
-        elif arrived is not None and arrived.fault is not None:
-            earlier = (each.round for each in self._kept if each.connection is arrived and self._neighbors.run.survive)
-            self._kept.append(_PendingMessage(arrived, max(earlier, default=0), None))
-        elif arrived is not None:
-            self._left.append(arrived)
-        return arrived is not None
+        elif arrived.fault is not None:
+            self._kept.append(_PendingMessage(arrived, self._find_fault_round(arrived), None))
+        else:
+            self._closed.append(arrived)
+        return True
+
+    def _find_fault_round(self, connection: Connection) -> int:
+        """Return the round in which a fault is due: at once, or with `survive` after the neighbor's kept messages."""
+        if not self._neighbors.run.survive:
+            return 0
+        return max((pending.round for pending in self._kept if pending.connection is connection), default=0)
 
     def _wait_for_next(self, deadline: float) -> Delivery | Connection | None:
         pause_s = POLL_INTERVALS_S[0] if self._channel.polled else inf
@@ -220,6 +231,7 @@ class NodeMessages:
             pause_s = min(2 * pause_s, POLL_INTERVALS_S[1])
 
     def _pop_due(self) -> _PendingMessage | None:
+        """Remove and return the oldest kept message that is due; drop those of connections that are given up."""
         index = 0
         while index < len(self._kept):
             pending = self._kept[index]
@@ -233,18 +245,17 @@ class NodeMessages:
         return None
 
     def _ensure_open(self, kinds: tuple[Payload, ...]) -> None:
+        """Open the channel, at the first Send or Receive."""
         if self.is_used:
             return
-        for neighbor, link in self._neighbors.links.items():
-            if not link.supports_messages:
-                raise MissingEnvironmentError(
-                    f"nodes {self._node} and {neighbor} are linked by {link.name}, which supports no messages of "
-                    "a token method; use transport: gloo, or a method that needs none: route: seeded in `algorithm:`"
-                )
-        self._kinds = kinds
-        self._signatures = [signature(kind) for kind in kinds]
-        by_signature = dict(zip(self._signatures, kinds, strict=True))
-        self._channel.open(Receiver("messages", by_signature, False, self._arrived.put, self._arrived.put))
+        self._channel.require_links(
+            lambda link: link.supports_messages,
+            "supports no messages of a token method; use transport: gloo, or a method that needs none: route: seeded "
+            "in `algorithm:`",
+        )
+        self._kinds = MessageKinds(kinds)
+        receiver = Receiver("messages", self._kinds.by_signature, deliver=self._arrived.put, end=self._arrived.put)
+        self._channel.open(receiver)
 
     def close(self, graceful: bool) -> None:
         """Send a close frame to all neighbors, and read on until theirs have arrived."""

@@ -1,11 +1,11 @@
-"""Keeps the time that a node's messages take from its training within a share of all time.
+"""Limits the share of the time that answering messages takes from a node's training; `Responses` pauses accordingly.
 
-They take time in two ways. Python's part of the work holds its lock while the node's own thread would run. And any part
-occupies a core for which a thread of the training may wait. So arithmetic and sockets count only as far as the training
-has lately waited for cores: on a host with idle cores they are free.
+Answering takes time from training in two ways. Python code holds the interpreter's lock while the node's own thread
+would run. And any work occupies a core for which a training thread may wait. So arithmetic and sockets are charged only
+as far as the training has lately waited for cores: on a host with idle cores they are free.
 
-The arithmetic of the node's own thread does not count. It is for the responder to keep that below an optimizer's step.
-Nor does compiling a kernel, which happens once, in a thread of its own.
+Arithmetic in the node's own thread is not charged: the responder must keep that below the cost of an optimizer's step.
+Nor is compiling a kernel, which happens once, in a thread of its own.
 """
 
 import ctypes
@@ -22,65 +22,71 @@ from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.messaging.thread_times import read_training_times
 
 BURST_S = 0.25
-"""Seconds for which an unused share is kept."""
+"""An unused share is saved for at most this many seconds."""
 LEAST_PAUSE_S = 0.05
 """Shortest pause: a message that follows another one finds the caches warm, and takes a fraction of the time."""
 LONGEST_PAUSE_S = 1.0
 """Longest pause, so that with a tiny share a node still answers."""
 START_S = 0.3
-"""Seconds that are free at first. The first messages take memory and load code; a pause then would look late."""
-PYTHON_S, STEP_PYTHON_S = 0.5e-3, 2e-3
-"""So much of the time for a message, and for the end of a step, is taken to be Python's."""
+"""Seconds of work that are free at first. The first messages allocate memory and load code, and a pause for that would
+make the node look late to its neighbors."""
+PYTHON_S = 0.5e-3
+"""Up to this much of the time for a message is assumed to be spent in Python."""
+STEP_PYTHON_S = 2e-3
+"""Up to this much of the time for `Respond` at the end of a step is assumed to be spent in Python."""
 PERIOD_S = 0.5
-"""Least time between two looks at the training's threads."""
+"""Shortest time between two measurements of the training's threads."""
 MOST_THREADS = 8
-"""For one pass over memory; more get no more of its bandwidth."""
+"""The most threads for one pass over a vector; more threads get no more of the memory's bandwidth."""
 
 
 class ProcessorBudget:
-    """The account of one node; one thread at a time calls it.
+    """A token bucket for the time that one node spends on messages. Only one thread at a time may call it.
 
-    What the kernel does in interrupts belongs to no thread, and is not counted.
+    Work of t seconds at a share s is paid off after t / s seconds, and messages wait while too much is unpaid. What the
+    kernel does in interrupts belongs to no thread, and is not counted.
 
     Args:
-        processor: is told the responder's load, and how many threads that may use.
-        read_link_s: returns the seconds of a processor that the threads of the node's links have used so far.
+        processor: the budget records in it the responder's load, and how many threads the responder may use.
+        read_link_s: returns the processor time that the threads of the node's links have used so far, in seconds.
 
     Attributes:
-        paused_until_s: the `monotonic()` until which messages must wait.
+        paused_until_s: the time of `monotonic` until which messages must wait.
     """
 
     def __init__(self, processor: Processor, read_link_s: Callable[[], float] = float) -> None:
         self._processor = processor
         self.paused_until_s = 0.0
-        self._paid_s = time.monotonic() - BURST_S  # when the share will have paid for all that was charged
+        self._paid_s = time.monotonic() - BURST_S  # the time at which all work so far is paid off
         self._free_s = START_S
         self._read_link_s = read_link_s
         self._link_s = read_link_s()
-        self._thread = local()
+        self._thread = local()  # holds `charged_s`, each thread's processor time at its last charge
         self._training = read_training_times()
         self._period_began_s = time.monotonic()
-        self._used_s = 0.0  # of a processor, by other threads than the node's own, in this period
-        self._worked_s = 0.0  # by the clock, likewise
-        self._contention = 1.0  # share of the used time for which the training has waited, in the last periods
+        self._used_s = 0.0  # processor time of the background threads in this period
+        self._worked_s = 0.0  # wall-clock time for which the responder worked in them, in this period
+        self._contention = 1.0  # the training's wait for cores divided by `_used_s`, smoothed over periods; at most 1
         self._training_load = 1.0  # share of the last period in which the node's own thread ran
 
     @property
     def is_limit(self) -> bool:
-        """Whether the budget is nearly used up, or the responder has hardly been idle."""
+        """Whether the processor limits the messages: the budget is nearly used up, or the responder is hardly idle."""
         return self._paid_s - time.monotonic() > -BURST_S / 2 or self._processor.is_saturated
 
     def charge_step(self, taken_s: float, share: float) -> None:
-        """Count seconds of the node's own thread, which calls this."""
+        """Charge the processor time that `Respond` has taken in the node's own thread, which calls this."""
         self._charge(min(taken_s, STEP_PYTHON_S), share)
-        if (elapsed_s := time.monotonic() - self._period_began_s) >= PERIOD_S:
+        elapsed_s = time.monotonic() - self._period_began_s
+        if elapsed_s >= PERIOD_S:
             self._end_period(elapsed_s)
 
     def charge_work(self, worked_s: float, share: float) -> None:
-        """Count what the calling thread and the links have done since they were last charged.
+        """Charge the processor time that the calling thread and the links have used since they were last charged.
 
         Args:
-            worked_s: that the responder has just taken, by the clock.
+            worked_s: wall-clock seconds that the responder has just worked, for its load.
+            share: the share of the time that messages may take from training.
         """
         before_s = getattr(self._thread, "charged_s", 0.0)
         self._thread.charged_s = time.thread_time()
@@ -89,17 +95,21 @@ class ProcessorBudget:
         self._link_s = link_s
         self._used_s += used_s
         self._worked_s += worked_s
-        self._charge(max(used_s * self._contention, min(used_s, PYTHON_S) * self._training_load), share)
+        core_s = used_s * self._contention  # for which the training has waited for a core
+        python_s = min(used_s, PYTHON_S) * self._training_load  # for which it has waited for the interpreter's lock
+        self._charge(max(core_s, python_s), share)
 
     def _charge(self, taken_s: float, share: float) -> None:
         now_s = time.monotonic()
         owed_s = max(taken_s - self._free_s, 0.0)
         self._free_s = max(self._free_s - taken_s, 0.0)
-        self._paid_s = min(max(self._paid_s, now_s - BURST_S) + owed_s / share, now_s + LONGEST_PAUSE_S)
+        paid_s = max(self._paid_s, now_s - BURST_S) + owed_s / share
+        self._paid_s = min(paid_s, now_s + LONGEST_PAUSE_S)
         if self._paid_s > now_s + LEAST_PAUSE_S:
             self.paused_until_s = self._paid_s
 
     def _end_period(self, elapsed_s: float) -> None:
+        """Measure how much the training has run and waited for cores in this period, and begin the next period."""
         before = self._training
         now = read_training_times()
         if before is not None and now is not None and self._used_s > 0:
@@ -110,7 +120,8 @@ class ProcessorBudget:
         self._processor.threads = _count_threads() if self._contention < 0.1 else 1  # several only on idle cores
         self._training = now
         self._period_began_s = time.monotonic()
-        self._used_s = self._worked_s = 0.0
+        self._used_s = 0.0
+        self._worked_s = 0.0
 
 
 def _count_threads() -> int:
@@ -122,7 +133,10 @@ _prepared = local()
 
 
 def prepare_thread() -> None:
-    """Keep the calling thread from disturbing the training, by torch's own threads or by a call to CUDA."""
+    """Keep the calling background thread from disturbing the training.
+
+    Its torch operations then use no further threads, and its CUDA calls do not break the capture of a CUDA graph.
+    """
     if torch.get_num_threads() > 1:
         with suppress(AttributeError, OSError, TypeError):  # no OpenMP
             ctypes.CDLL(None).omp_set_num_threads(1)  # torch.set_num_threads would also hold for all later threads

@@ -1,9 +1,9 @@
-"""Pushes of one node over its channel: the newest value, sent and received without waiting for any neighbor.
+"""The effects Push and Poll: a node sends and receives only the newest value, and waits for no neighbor to do so.
 
-A push copies its payload into a free frame and puts that into a slot for each neighbor, from which a thread sends it.
-At the other end, the channel's readers put pushes into slots of their own, which the node polls (`latest_value_outbox`,
-`latest_value_inbox`). If a link has a window (`mpi_windows`), the slot is there, and the threads carry only the close
-frame. A frame contains its sender's step.
+`push` copies the payload into a frame, and puts the frame into each receiver's outbox, from which a thread sends it. At
+the other end, the channel's readers put it into the inbox, which `poll` empties. Over MPI, a link may have a window
+(`media/mpi_windows.py`), memory that both ends access directly; it replaces the outbox for all but the close frame.
+In place of a round, a push's header holds the sender's step plus one.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,7 +12,7 @@ from math import inf
 from time import monotonic
 from zlib import crc32
 
-from decentral.errors import LostNeighborError, MissingEnvironmentError
+from decentral.errors import LostNeighborError
 from decentral.interface.peer import Arrival, Payload, Poll, Push
 from decentral.runtime.transport.frames import Header, signature
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER
@@ -29,13 +29,14 @@ from decentral.runtime.transport.messaging.latest_value_outbox import LatestValu
 from decentral.runtime.transport.neighbors import Operation
 
 _ADDS = crc32(b"adds")
+"""XORed into the signature of a push that is added to an unread push, and does not replace it."""
 
 
 class Pushes:
     """All pushes that one node sends and receives.
 
     Args:
-        bytes_sent: the driver's count, by node.
+        bytes_sent: the driver's count of bytes by node, to which this class adds.
         clock: returns the seconds since the run began.
 
     Attributes:
@@ -48,20 +49,20 @@ class Pushes:
         self._node = channel.neighbors.run.node
         self._timeout_s = channel.neighbors.run.timeout_s
         self._bytes_sent = bytes_sent
-        self._counted = 0
+        self._counted_bytes = 0  # the part of the outboxes' and windows' bytes that is in `bytes_sent`
         self._clock = clock
         self._inbox = LatestValueInbox(channel.is_current)
         self._outboxes: dict[int, LatestValueOutbox] = {}
         self._polling_thread: PollingThread | None = None
         self.windows: dict[int, Window] = {}  # by neighbor
         self.is_used = False
-        self._signature = 0
-        self._number = 0  # of pushes
+        self._signature = 0  # of the payload, which is the same in all pushes
+        self._push_count = 0
         self._waits = False
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the node waits for a push, with none there."""
+        """Whether the node is idle until a push arrives; read to detect the end of an asynchronous run."""
         return self._inbox.is_empty() and not self.count_unread_windows() and self._waits
 
     def count_unread_windows(self) -> int:
@@ -74,16 +75,18 @@ class Pushes:
         Raises:
             LostNeighborError: a neighbor is gone, or accepts nothing.
             MissingEnvironmentError: a link does not support pushes.
-            RuntimeError: the payload is not like the first one, or the node has no link to a receiver.
+            RuntimeError: the payload differs from the first in shape or dtype, or the node has no link to a receiver.
         """
         self._ensure_open(effect.like)
         self.check_neighbors("Push")
-        self._number += 1
+        self._push_count += 1
         kind = self._signature ^ (_ADDS if effect.adds else 0)
-        header = self._channel.build_header(effect.step + 1, self._number, kind, effect.like)
+        header = self._channel.build_header(effect.step + 1, self._push_count, kind, effect.like)
+        # Outboxes with the same payload and frame pool share one frame.
         groups: dict[tuple[int, int], list[LatestValueOutbox]] = {}
         for receiver, payload in effect.to.items():
-            if (outbox := self._find_outbox(receiver, payload)) and not self._merge(outbox, header, payload, effect):
+            outbox = self._find_outbox(receiver, payload)
+            if outbox is not None and not self._merge(outbox, header, payload, effect):
                 groups.setdefault((id(payload), id(outbox.connection.frame_pool)), []).append(outbox)
         for outboxes in groups.values():
             first = outboxes[0].connection
@@ -92,7 +95,7 @@ class Pushes:
                 outbox.replace(frame)
 
     def _find_outbox(self, receiver: int, payload: Payload) -> LatestValueOutbox | None:
-        """Return the outbox for a payload; None if its receiver has left."""
+        """Check a payload, and return its receiver's outbox; None if the receiver has left."""
         if receiver in self._neighbors.lost:
             return None
         if (outbox := self._outboxes.get(receiver)) is None:
@@ -102,12 +105,14 @@ class Pushes:
         return outbox if outbox.connection.is_open else None
 
     def _merge(self, outbox: LatestValueOutbox, header: Header, payload: Payload, effect: Push) -> bool:
-        """Write a payload into a window, or add it to one that is not sent yet; return False if it needs a frame."""
+        """Write a payload into a window, or add it to an unsent push; return False if it needs a frame of its own."""
         connection = outbox.connection
         if (window := self.windows.get(connection.neighbor)) is None:
             return effect.adds and outbox.add(header, payload)
         connection.sent_count += 1  # first, so that no count finds the push read before it is sent
-        connection.sent_count -= window.write(header, payload, effect.adds)
+        has_merged = window.write(header, payload, effect.adds)
+        if has_merged:  # with an unread push, which is counted already
+            connection.sent_count -= 1
         return True
 
     def poll(
@@ -127,16 +132,16 @@ class Pushes:
         # A push through a window does not wake the node, which therefore polls windows often.
         pause_s, max_pause_s = POLL_INTERVALS_S if self.windows else (RECHECK_INTERVAL_S, RECHECK_INTERVAL_S)
         began = monotonic()
-        lost = len(self._neighbors.lost)
+        lost_before = len(self._neighbors.lost)
         max_wait_s = self._timeout_s if timeout_s is None else timeout_s
         while True:
-            # Before reading, so that their last pushes are read.
+            # Looked up before reading, so that the neighbors' last pushes are read before the error below.
             all_left = not any(connection.is_open for connection in self._channel.connections.values())
             self.check_neighbors("Poll")
             self._waits = False
             self._read_windows()
             taken = self._inbox.take(effect.like)
-            if taken or not effect.wait or len(self._neighbors.lost) > lost:
+            if taken or not effect.wait or len(self._neighbors.lost) > lost_before:
                 return taken
             self._waits = True
             if is_over():
@@ -154,10 +159,11 @@ class Pushes:
     def _read_windows(self) -> None:
         """Put pushes that have arrived through windows into the inbox."""
         for neighbor, window in self.windows.items():
-            if (found := window.take()) is None:
+            if (unread := window.take()) is None:
                 continue
-            if (delivery := self._channel.check_frame(self._channel.connections[neighbor], found.frame)) is not None:
-                self._deliver(delivery, found.age_s, needs_release=False)
+            delivery = self._channel.check_frame(self._channel.connections[neighbor], unread.frame)
+            if delivery is not None:
+                self._deliver(delivery, unread.age_s, needs_release=False)
 
     def _deliver(self, delivery: Delivery, age_s: float = 0.0, needs_release: bool = True) -> None:
         connection, header, frame, payload = delivery
@@ -180,53 +186,55 @@ class Pushes:
     def check_neighbors(self, kind: str) -> None:
         """Count the bytes sent, and handle the neighbors that have failed or come back.
 
+        Args:
+            kind: name of the effect, for error messages.
+
         Raises:
             LostNeighborError: a neighbor is gone, accepts nothing, or sent something else.
         """
         if not self.is_used:
             return
         self._update_outboxes()
-        for neighbor, connection in self._channel.connections.items():
-            if connection.closed_from_round == 0:
-                raise self._neighbors.build_error(neighbor, CLOSED, Operation(kind, monotonic()))
-            if connection.fault is not None and self._channel.is_current(connection):
+        for connection in self._channel.connections.values():
+            if not connection.is_open:
+                # A sender thread reports NO_ANSWER after it has waited for the whole timeout.
                 waited_s = self._timeout_s if str(connection.fault) == NO_ANSWER else 0.0
-                self._channel.handle_fault(connection, Operation(kind, monotonic() - waited_s))
+                self._channel.handle_end(connection, Operation(kind, monotonic() - waited_s))
 
     def _update_outboxes(self) -> None:
         """Give each new connection an outbox, and add the bytes that the threads have sent to the driver's count."""
         for neighbor, connection in self._channel.connections.items():
-            if (old := self._outboxes.get(neighbor)) is not None and old.connection is connection:
+            old = self._outboxes.get(neighbor)
+            if old is not None and old.connection is connection:
                 continue
             if old is not None:
                 old.release_all()
-                self._counted -= old.sent_bytes
+                self._counted_bytes -= old.sent_bytes
             self._outboxes[neighbor] = LatestValueOutbox(self._channel, connection)
         sent_bytes = sum(window.sent_bytes for window in self.windows.values())
         sent_bytes += sum(outbox.sent_bytes for outbox in self._outboxes.values())
-        self._bytes_sent[self._node] += sent_bytes - self._counted
-        self._counted = sent_bytes
+        self._bytes_sent[self._node] += sent_bytes - self._counted_bytes
+        self._counted_bytes = sent_bytes
 
     def _ensure_open(self, like: Payload) -> None:
-        """Start the threads, at the first push or poll."""
+        """Open the channel and start the sending threads, at the first Push or Poll."""
         if self.is_used:
             return
         channel = self._channel
         links = self._neighbors.links
-        for neighbor, link in links.items():
-            if not link.supports_pushes:
-                raise MissingEnvironmentError(
-                    f"nodes {self._node} and {neighbor} are linked by {link.name}, which does not support "
-                    "pushes; use transport: gloo"
-                )
+        channel.require_links(lambda link: link.supports_pushes, "does not support pushes; use transport: gloo")
         self.is_used = True
         self._signature = signature(like)
         kinds = {self._signature: like, self._signature ^ _ADDS: like}
-        channel.open(Receiver("pushes", kinds, True, self._deliver, lambda _: self._inbox.wake()))
-        self.windows = {j: window for j, link in links.items() if (window := link.window(channel.size)) is not None}
+        channel.open(Receiver("pushes", kinds, self._deliver, end=lambda _: self._inbox.wake(), allows_gaps=True))
+        windows = {neighbor: link.window(channel.size) for neighbor, link in links.items()}
+        self.windows = {neighbor: window for neighbor, window in windows.items() if window is not None}
         self._update_outboxes()
-        if polled := {j: self._outboxes[j] for j, link in links.items() if link.needs_polling}:
-            max_pause_s = POLL_INTERVALS_S[1] if polled.keys() - self.windows.keys() else RECHECK_INTERVAL_S
+        polled = {neighbor: self._outboxes[neighbor] for neighbor, link in links.items() if link.needs_polling}
+        if polled:
+            # A link with a window carries only the close frame, so it is polled rarely.
+            all_have_windows = polled.keys() <= self.windows.keys()
+            max_pause_s = RECHECK_INTERVAL_S if all_have_windows else POLL_INTERVALS_S[1]
             self._polling_thread = PollingThread(channel, polled.values(), max_pause_s)
 
     def close(self, graceful: bool) -> None:
@@ -234,7 +242,7 @@ class Pushes:
         deadline = self._channel.begin_close(graceful)
         self._update_outboxes()
         for outbox in self._outboxes.values():
-            outbox.close(self._channel.build_close_header(self._number + 1, graceful))
+            outbox.close(self._channel.build_close_header(self._push_count + 1, graceful))
         self._channel.join(deadline)
         if self._polling_thread is not None:
             self._polling_thread.join(deadline)

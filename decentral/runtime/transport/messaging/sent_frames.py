@@ -1,7 +1,7 @@
-"""The frames of a responder that a link may still read from.
+"""Keeps the frames that a responder has sent, for as long as a link may still read from them.
 
-Nobody waits for them. A frame's memory is taken back once the neighbor has said that it has read it: in place of a
-round, a header holds the number of frames that its sender has read.
+`Responses` must not wait for a send. So a frame is released only once the neighbor has confirmed that it has read the
+frame: in place of a round, each header holds the number of frames that its sender has read.
 """
 
 from collections import deque
@@ -18,43 +18,57 @@ from decentral.runtime.transport.messaging.channel import Connection
 
 class _Sent(NamedTuple):
     frame: Tensor
-    is_of_pool: bool  # or else it is the payload's own memory
+    is_of_pool: bool  # whether the frame goes back to the pool; otherwise it is the payload's own memory
     wait: Wait | None  # None on a link that is polled
 
 
 class SentFrames:
-    """Those of one connection."""
+    """The unconfirmed frames of one connection, oldest first."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self._frames: deque[_Sent] = deque()
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether all frames are released."""
+        return not self._frames
+
     def send(self, header: Header, payload: Payload) -> None:
-        """Begin to send a frame. If the link is broken, its reader finds that, after the neighbor's last message."""
+        """Begin to send a frame. A broken link is no error here: its reader reports it, after the last message."""
         link = self.connection.link
         own_frame = claim_own_frame(header, payload) if link.sends_any_memory else None
         frame = self.connection.frame_pool.acquire(header.frame_bytes) if own_frame is None else own_frame
         write_frame_directly(frame, header, payload)
         self.connection.sent_count += 1
-        sent = _Sent(frame, own_frame is None, None)
+        is_of_pool = own_frame is None
         with suppress(BrokenLinkError):
-            wait = link.start_send(frame) if link.needs_polling else link.send(frame)  # type: ignore[func-returns-value]
-            if link.needs_polling or wait is not None:
-                self._frames.append(sent._replace(wait=wait))
+            if link.needs_polling:
+                link.start_send(frame)
+                self._frames.append(_Sent(frame, is_of_pool, None))
                 return
-        self._release(sent)
+            if (wait := link.send(frame)) is not None:
+                self._frames.append(_Sent(frame, is_of_pool, wait))
+                return
+        self._release(_Sent(frame, is_of_pool, None))
 
-    def take_back(self, read_count: int, timeout_s: float = 0.0) -> bool:
-        """Release the frames among the first `read_count`, or wait until they are sent; return True if none is left."""
-        while len(self._frames) > max(self.connection.sent_count - read_count, 0):
-            frame, _, wait = self._frames[0]
+    def release_read(self, read_count: int, timeout_s: float = 0.0) -> None:
+        """Release the first `read_count` frames that were ever sent, as far as they are still kept.
+
+        On a polled link, this stops at a frame that is not sent yet.
+
+        Args:
+            timeout_s: seconds to wait until each frame is sent; for closing, when no confirmation will come.
+        """
+        unread_count = max(self.connection.sent_count - read_count, 0)
+        while len(self._frames) > unread_count:
+            oldest = self._frames[0]
             with suppress(BrokenLinkError):
-                if wait is None and not self.connection.link.is_sent(frame):
+                if oldest.wait is None and not self.connection.link.is_sent(oldest.frame):
                     break
-                if wait is not None and timeout_s:
-                    wait(timeout_s)
+                if oldest.wait is not None and timeout_s:
+                    oldest.wait(timeout_s)
             self._release(self._frames.popleft())
-        return not self._frames
 
     def abandon(self) -> None:
         """Release all frames of a link that is lost."""

@@ -1,11 +1,13 @@
-"""The gossip step of a small vector on one host, with everything prepared that is the same in each round.
+"""A fast path of `Exchanges.mix`, for a small vector whose neighbors are all linked by shared memory.
 
-For a few thousand numbers, the bookkeeping of `Exchanges` takes ten times as long as copying and summing them. The
-frames and notifications are those of any exchange, so neighbors need not take the same way.
+For a few thousand numbers, the bookkeeping of `Exchanges` takes ten times as long as copying and summing them. So all
+that is the same in each round is prepared once. Frames and notifications are those of any exchange, so a neighbor need
+not take the fast path too.
 """
 
 from collections.abc import Mapping
 from time import monotonic
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -22,37 +24,48 @@ SMALL_BYTES = 1 << 19
 """Up to this size, a copy of the vector costs less than moving the model to another frame."""
 
 
+class _Edge(NamedTuple):
+    neighbor: int
+    link: SharedLink
+    sends: bool  # whether the node sends to this neighbor
+    term: int | None  # the index of the neighbor's vector in the sum; None if the node receives nothing from it
+
+
 class SmallVectorMix:
-    """The gossip step of one vector `x: (d,)` with one row, in a run that ends with the first failure."""
+    """The gossip step of one vector `x: (d,)` with one row of the mixing matrix; not for runs with `survive`."""
 
     def __init__(self, x: Tensor, row: Row, neighbors: Neighbors, links: Mapping[int, SharedLink]) -> None:
         self._neighbors = neighbors
         self._run = neighbors.run
         self._pool = next(iter(links.values())).frame_pool
         self._payload = x.numpy().data.cast("B")
-        self._kind = (signature((x,)), payload_bytes((x,)))
-        self._size = HEADER_BYTES + self._kind[1]
+        self._signature = signature((x,))
+        self._payload_bytes = payload_bytes((x,))
+        self._size = HEADER_BYTES + self._payload_bytes
         self.bytes_sent = len(row.to) * self._size
         self._allowed_s = self._run.allowed_s(len(links) * self._size)
         nodes, weights = order_terms(*row.weights.items())
         self._sum = prepare_sum(x, weights)
-        self._addresses = np.zeros(len(nodes), np.uintp)
+        self._addresses = np.zeros(len(nodes), np.uintp)  # of the vectors to sum, filled in each round
         self._own_term = nodes.index(row.node)
-        # By neighbor: its link, whether the node sends to it, and the place of its term in the sum, if it has one.
-        self._edges = [(j, links[j], j in row.to, nodes.index(j) if j in nodes else None) for j in sorted(links)]
+        self._edges = [_Edge(j, links[j], j in row.to, nodes.index(j) if j in nodes else None) for j in sorted(links)]
 
     @staticmethod
     def build(x: Tensor, row: Row, neighbors: Neighbors) -> "SmallVectorMix | None":
-        """Prepare the step; return None if it needs more than this class does."""
-        others = {*row.to, *row.sources}
-        links = {j: link for j in others if isinstance(link := neighbors.links.get(j), SharedLink)}
+        """Prepare the step; return None if the fast path does not apply to this vector, these links or this run."""
+        links: dict[int, SharedLink] = {}
+        for neighbor in {*row.to, *row.sources}:
+            link = neighbors.links.get(neighbor)
+            if not isinstance(link, SharedLink):
+                return None
+            links[neighbor] = link
         is_small = x.dim() == 1 and 0 < x.nbytes <= SMALL_BYTES and is_fusible([x])
-        if not is_small or not links or len(links) < len(others) or neighbors.run.survive:
+        if not is_small or not links or neighbors.run.survive:
             return None
         return SmallVectorMix(x, row, neighbors, links)
 
     def run(self, sequence: int) -> None:
-        """Exchange the vector as the round's exchange of this number, and replace it by the weighted sum.
+        """Exchange the vector and replace it by the weighted sum; `sequence` is the exchange's number in the round.
 
         Raises:
             LostNeighborError: a neighbor is gone, did not answer in time, or sent another message.
@@ -61,18 +74,20 @@ class SmallVectorMix:
         size = self._size
         addresses = self._addresses
         began = monotonic()
-        fields = self._neighbors.round, sequence, *self._kind
-        own = self._pool.take_slot(size)
+        fields = self._neighbors.round, sequence, self._signature, self._payload_bytes  # the same in all headers
+        outgoing = self._pool.take_slot(size)
         received = []
-        own.write(Header(run.digest, run.epoch, run.node, *fields), self._payload)
-        addresses[self._own_term] = own.address + HEADER_BYTES
+        outgoing.write(Header(run.digest, run.epoch, run.node, *fields), self._payload)
+        addresses[self._own_term] = outgoing.address + HEADER_BYTES
         try:
             for neighbor, link, sends, _ in self._edges:  # noqa: B007  it is named in errors
-                link.announce(own if sends else None)
+                link.announce(outgoing if sends else None)
             for neighbor, link, _, term in self._edges:
                 slot, reader = link.receive_slot(began + self._allowed_s)
-                if (found := 0 if slot is None else slot.size) != (due := 0 if term is None else size):
-                    raise WrongSizeError(found, due)
+                received_bytes = 0 if slot is None else slot.size
+                expected_bytes = 0 if term is None else size
+                if received_bytes != expected_bytes:
+                    raise WrongSizeError(received_bytes, expected_bytes)
                 if slot is not None:
                     check_header(slot.read_header(), Header(run.digest, run.epoch, neighbor, *fields))
                     addresses[term] = slot.address + HEADER_BYTES
@@ -83,5 +98,5 @@ class SmallVectorMix:
             self._neighbors.lose(neighbor, str(error), Operation("Mix", began, size))
         self._sum(addresses)
         for slot, reader in received:
-            slot.flags[reader] = 1
-        own.taken = False
+            slot.flags[reader] = 1  # tells the neighbor that this node has read its slot
+        outgoing.taken = False

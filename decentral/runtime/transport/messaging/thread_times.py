@@ -1,4 +1,4 @@
-"""What Linux tells of the threads of this process: how long they have run, and waited for a core."""
+"""Reads from Linux's /proc how long the training's threads have waited for a core, for `ProcessorBudget`."""
 
 import os
 import threading
@@ -11,16 +11,17 @@ _THREADS = "/proc/self/task"
 
 
 class TrainingTimes(NamedTuple):
-    """Seconds of the threads that train, since they began."""
+    """Times of the threads that train, in seconds since each thread began."""
 
-    running_s: float  # of the node's own thread
-    waiting_s: dict[int, float]  # for a core, by thread
+    running_s: float  # processor time of the node's own thread
+    waiting_s: dict[int, float]  # time spent waiting for a core, by thread id
 
 
 def read_training_times() -> TrainingTimes | None:
-    """Return the times of the calling thread and of those that torch has started; None if the system does not tell."""
-    others = {thread.native_id for thread in threading.enumerate()} - {threading.get_native_id()}
-    training = [thread for thread in _list_threads() if thread not in others and not _is_of_gloo(thread)]
+    """Return the times of the calling thread and of torch's worker threads; None if the system does not report them."""
+    # Torch's workers are the threads that neither Python nor gloo has started.
+    python_threads = {thread.native_id for thread in threading.enumerate()} - {threading.get_native_id()}
+    training = [thread for thread in _list_threads() if thread not in python_threads and not _is_of_gloo(thread)]
     counters = {thread: _read(thread, "schedstat").split() for thread in training}
     waiting_s = {thread: int(numbers[1]) / 1e9 for thread, numbers in counters.items() if numbers}
     return TrainingTimes(time.thread_time(), waiting_s) if any(waiting_s.values()) else None
@@ -36,7 +37,7 @@ def _is_of_gloo(thread: int) -> bool:
 
 
 def _read(thread: int, name: str) -> bytes:
-    """Return a file about a thread; empty if it has ended, or the system has no such file."""
+    """Return a thread's file in /proc; empty if the thread has ended, or the system has no such file."""
     with suppress(OSError), open(f"{_THREADS}/{thread}/{name}", "rb", buffering=0) as file:
         return file.read(256)
     return b""
