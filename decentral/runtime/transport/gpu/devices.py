@@ -1,4 +1,4 @@
-"""Devices that processes compute on. What differs between accelerators is here, except for NCCL and streams."""
+"""Selects the device on which a process computes, and hides what differs between kinds of accelerators."""
 
 import ctypes
 from contextlib import suppress
@@ -10,9 +10,9 @@ from decentral.errors import MissingEnvironmentError
 
 CPU = torch.device("cpu")
 NCCL_LINK_BYTES = 400_000_000
-"""GPU memory that NCCL takes for a link, about."""
+"""The approximate GPU memory that NCCL takes for one link."""
 MAX_NCCL_LINKS = 32
-"""Most links of a node: with more, they would take the memory that the model needs."""
+"""The most NCCL links of a node; more would take the memory that the model needs."""
 _SELECTED_BY_AUTO = ("cuda", "xpu")
 _RELAXED_CAPTURE = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
@@ -54,8 +54,8 @@ def describe_unused_accelerator(requested: str) -> str | None:
     """Return a notice if `auto` computes on the CPU though torch has an accelerator here, else None."""
     if requested != "auto" or resolve_device(requested) != CPU or not torch.accelerator.is_available():
         return None
-    found = torch.accelerator.current_accelerator()
-    return f"device: auto computes on the CPU and leaves this machine's {found} unused; set device: {found} to use it"
+    kind = torch.accelerator.current_accelerator()
+    return f"device: auto computes on the CPU and leaves this machine's {kind} unused; set device: {kind} to use it"
 
 
 def select_device(device: torch.device) -> None:
@@ -85,11 +85,14 @@ def seed_generators(device: torch.device, seed: int) -> None:
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
         module = torch.get_device_module(device)
-        (getattr(module, "manual_seed_all", None) or module.manual_seed)(seed)  # mps has one device, and only this
+        if hasattr(module, "manual_seed_all"):
+            module.manual_seed_all(seed)
+        else:  # mps, which has only one device
+            module.manual_seed(seed)
 
 
 def needs_alignment(device: torch.device) -> bool:
-    """Return whether products with a matrix are slower where its memory begins at no multiple of 16 bytes."""
+    """Return whether matrix products on a device are slower if a matrix's address is not a multiple of 16 bytes."""
     return device.type not in ("cpu", "meta")
 
 
@@ -99,7 +102,7 @@ def allocate_frame(size: int, pinned: bool) -> Tensor:
 
 
 def clear_error(device: torch.device) -> None:
-    """Take note of a failed call to the CUDA runtime, which torch would report again from its next kernel."""
+    """Consume the error of a failed call to the CUDA runtime, which torch would otherwise raise at its next kernel."""
     with suppress(RuntimeError):
         torch.ones(1, device=device)
 
@@ -112,8 +115,9 @@ def is_capturing_graph() -> bool:
 def allow_calls_during_capture() -> None:
     """Let this thread query events while another one captures a CUDA graph, which would otherwise fail."""
     if torch.cuda.is_initialized() and torch.version.cuda is not None:  # type: ignore[no-untyped-call]
-        with suppress(OSError):  # no driver of NVIDIA's
-            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED_CAPTURE)))
+        mode = ctypes.c_int(_RELAXED_CAPTURE)
+        with suppress(OSError):  # NVIDIA's driver is not installed
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
 
 
 def _describe_absence(kind: str) -> str:

@@ -10,7 +10,7 @@ from decentral.runtime.transport.gpu.devices import clear_error
 
 
 class PinnedMemory:
-    """Copies received payloads to the node's device, from page-locked memory if possible.
+    """Page-locks the frames through which a node's payloads pass between its GPU and its links.
 
     A GPU reads and writes page-locked host memory directly, at the full rate of its bus. Frames are reused, so each is
     locked once.
@@ -21,7 +21,7 @@ class PinnedMemory:
 
     def __init__(self, cuda: Any = None) -> None:
         self._cuda = cuda
-        self._seen: dict[int, bool] = {}  # by a frame's address, whether it is locked
+        self._seen: dict[int, bool] = {}  # by a frame's address: whether this object has locked it, and must unlock it
 
     def pin(self, frame: Tensor, payload: Payload) -> None:
         """Lock a host frame if a payload on a GPU will be copied into or out of it."""
@@ -31,7 +31,7 @@ class PinnedMemory:
         address = frame.data_ptr()
         if address not in self._seen:
             if frame.is_pinned():
-                self._seen[address] = False  # by torch, which unlocks it too
+                self._seen[address] = False  # torch has locked it, and will unlock it
                 return
             self._cuda = self._cuda or torch.cuda.cudart()  # type: ignore[no-untyped-call]
             # Memory that cannot be locked (system limit, or locked already) is used all the same: copies are slower.
@@ -42,7 +42,7 @@ class PinnedMemory:
     @staticmethod
     def move_to_devices(received: Payload, like: Payload) -> Payload:
         """Return a received payload on the devices of `like`; tensors that are there already are not copied."""
-        return tuple(tensor.to(own.device) for tensor, own in zip(received, like, strict=True))
+        return tuple(tensor.to(example.device) for tensor, example in zip(received, like, strict=True))
 
     def close(self) -> None:
         """Unlock all frames; called before their memory is freed."""

@@ -1,4 +1,4 @@
-"""Streams for transfers that overlap with the computation."""
+"""The CUDA stream on which NCCL's transfers overlap with the computation, and a stand-in for it without a GPU."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -13,7 +13,7 @@ class StreamEvent(Protocol):
     """A point in the order of a stream's work."""
 
     def query(self) -> bool:
-        """Return True if all work before it is done."""
+        """Return True if all work before this point is done."""
 
 
 class CommStream:
@@ -54,7 +54,7 @@ class CommStream:
         return torch.zeros(size, dtype=torch.uint8, device=self._gpu)
 
     def allocate_host(self, size: int) -> Tensor:
-        """Return `(size,)` uint8 in host memory for asynchronous copies. Torch reuses it after these have ended."""
+        """Return `(size,)` uint8 in page-locked host memory, which torch reuses only after its copies have ended."""
         return torch.zeros(size, dtype=torch.uint8, pin_memory=True)
 
 

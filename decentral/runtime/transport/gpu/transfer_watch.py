@@ -1,13 +1,12 @@
-"""Keeps the deadlines of transfers that a GPU performs after the host has gone on.
+"""Detects a neighbor that is lost during a transfer on the GPU, for which the host does not wait.
 
-A thread that waits for the GPU, as in `loss.item()`, also waits for the transfers before it, and cannot be interrupted.
-So another thread looks at the oldest unfinished transfer. Aborting that one would let the training thread go on with
-numbers that never arrived; the process ends instead.
+A thread that waits for the GPU, as in `loss.item()`, also waits for all earlier transfers, and cannot be interrupted.
+So a watching thread checks the deadline of the oldest unfinished transfer. Aborting an overdue transfer would let the
+training thread go on with numbers that never arrived, so the process ends instead.
 """
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from threading import Event, Thread
 from time import monotonic, sleep
@@ -21,7 +20,7 @@ from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.gpu.streams import CommStream, StreamEvent
 
 LOOK_S = 0.1
-"""Seconds between two looks."""
+"""Seconds between two checks of the deadline."""
 GRACE_S = 1.0
 """Seconds beyond a deadline in which the training thread may begin to wait for the transfer itself."""
 CLOSING_S = 10.0
@@ -29,8 +28,9 @@ CLOSING_S = 10.0
 _NAP_S = 1e-4
 
 Explain = Callable[[LostNeighborError], LostNeighborError]
-"""Returns the error with what other ranks have stored of its cause."""
+"""Adds to an error what other ranks have stored about its cause."""
 EndProcess = Callable[[LostNeighborError, Explain], None]
+"""Reports the error of an overdue transfer, and ends the process."""
 
 
 @dataclass(slots=True)
@@ -38,8 +38,8 @@ class Transfer:
     """A transfer on a stream.
 
     Attributes:
-        done: the event behind it.
-        handled_until: the `monotonic()` until which the training thread keeps the deadline itself.
+        done: the event that the stream reaches when the transfer is complete.
+        handled_until: a time of `monotonic` until which the watch leaves the deadline to the training thread.
     """
 
     done: StreamEvent
@@ -58,6 +58,8 @@ class Transfer:
 
 
 class _Watched(NamedTuple):
+    """A transfer, and what an error message says about it."""
+
     transfer: Transfer
     began: float
     whom: str
@@ -71,12 +73,13 @@ class TransferWatch:
     """The unfinished transfers of one node in one run, in the order of their stream.
 
     Args:
-        stream: on which they run; None if the node has none.
+        stream: the stream on which the transfers run; None if the node has none.
         end_process: called by the watching thread if a transfer is overdue.
 
     Attributes:
-        waits_since: `monotonic()` since when the oldest unfinished transfer has been the oldest; None without one.
-        explain: is given to `end_process`.
+        waits_since: the time of `monotonic` at which the oldest unfinished transfer became the oldest; None if all
+            transfers are finished.
+        explain: the function that `end_process` is given.
     """
 
     def __init__(self, run: RunInfo, stream: CommStream | None = None, end_process: EndProcess | None = None) -> None:
@@ -98,18 +101,21 @@ class TransferWatch:
             self._thread.start()
 
     def add_computation(self, round: int, kind: str, nbytes: int, transport: str) -> None:
-        """Watch all that the computation has begun, for the collectives of torch that it waits for."""
+        """Watch all work that is queued on the GPU so far, which includes torch's own collectives, such as DDP's."""
         if self._stream is not None:
             with self._stream.activate():
                 self.add(Transfer(self._stream.record_event()), "all nodes", round, kind, nbytes, transport)
 
     def _watch(self) -> None:
         allow_calls_during_capture()
-        with suppress(RuntimeError):  # the GPU has failed, which the training thread learns from its next call
-            while not self._is_closed.wait(LOOK_S):
-                if (error := self._look()) is not None and self._end_process is not None:
-                    self._end_process(error, self.explain)
-                    return
+        while not self._is_closed.wait(LOOK_S):
+            try:
+                error = self._look()
+            except RuntimeError:  # the GPU has failed, which the training thread learns from its next call
+                return
+            if error is not None and self._end_process is not None:
+                self._end_process(error, self.explain)
+                return
 
     def _look(self) -> LostNeighborError | None:
         """Forget finished transfers; return an error if the oldest of the others is overdue."""
@@ -121,7 +127,8 @@ class TransferWatch:
             return None
         oldest = self._watched[0]
         now = monotonic()
-        self.waits_since = since = max(oldest.began, self._last_done)
+        since = max(oldest.began, self._last_done)
+        self.waits_since = since
         handled_until = max(watched.transfer.handled_until for watched in self._watched.copy())
         if now < max(since + self._run.allowed_s(oldest.nbytes) + GRACE_S, handled_until):
             return None

@@ -1,7 +1,7 @@
 """A short wait for another process of the host, without sleeping.
 
 Waking a process that sleeps takes as long as a step of a small model, above all in a virtual machine, whose idle cores
-halt. A process that offers its core to others stays awake, and still lets ranks that share the core compute.
+halt. A process that only yields its core stays awake, and still lets other ranks on that core compute.
 """
 
 import os
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from time import monotonic
 
 ACTIVE_S = 2e-3
-"""After this time, the cost of waking is small beside that of the wait."""
+"""Longest active wait. In a longer wait, the cost of waking is small by comparison."""
 
 
 def wait_actively(is_ready: Callable[[], object]) -> bool:

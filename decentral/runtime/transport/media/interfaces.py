@@ -20,7 +20,7 @@ _DEVICES = Path("/sys/class/net")
 
 
 class Route(NamedTuple):
-    """Addresses of both ends of a way to another host."""
+    """This host's address and the other host's address, as a packet between them would carry them."""
 
     own: str
     other: str
@@ -32,19 +32,19 @@ class Route(NamedTuple):
 
 
 def find_route(host: str) -> Route | None:
-    """Return the addresses with which this host would send to another; None if it has no route. Nothing is sent."""
+    """Return the addresses with which this host would send to `host`; None if it has no route. Nothing is sent."""
     try:
-        found = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)
+        candidates = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)
     except OSError:
         return None
-    for family, kind, protocol, _, address in found:
+    for family, kind, protocol, _, address in candidates:
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.connect(address)
                 route = Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))
         except OSError:
             continue
-        # Linux sends to a secondary address of its own from the primary one.
+        # If the target is a secondary address of this host, Linux reports the primary address as the source.
         return route if find_interface(route.other) is None else Route(route.other, route.other)
     return None
 
@@ -59,16 +59,16 @@ def resolve_host(host: str) -> list[str]:
 
 
 def list_addresses() -> list[tuple[str, str]]:
-    """Return the interface and the address of each address of this host; an empty list where Linux is not the system.
+    """Return `(interface, address)` for each address of this host, except loopback and link-local addresses.
 
-    Loopback addresses are left out, and addresses that hold on one link only.
+    The list is empty on systems other than Linux.
     """
     try:
-        found = [*_list_ipv4_addresses(), *_list_ipv6_addresses()]
+        entries = [*_list_ipv4_addresses(), *_list_ipv6_addresses()]
     except OSError:
         return []
-    kept = ((name, ip_address(address)) for name, address in found)
-    return [(name, str(address)) for name, address in kept if not (address.is_loopback or address.is_link_local)]
+    parsed = ((name, ip_address(address)) for name, address in entries)
+    return [(name, str(address)) for name, address in parsed if not (address.is_loopback or address.is_link_local)]
 
 
 def _list_ipv4_addresses() -> Iterable[tuple[str, str]]:
@@ -78,11 +78,13 @@ def _list_ipv4_addresses() -> Iterable[tuple[str, str]]:
         (size,) = struct.unpack_from("i", fcntl.ioctl(probe.fileno(), _GET_ADDRESSES, request))
     for start in range(0, size, _ENTRY_BYTES):
         entry = buffer[start : start + _ENTRY_BYTES].tobytes()
-        yield entry[:16].split(b"\0", 1)[0].decode().partition(":")[0], socket.inet_ntoa(entry[20:24])
+        label = entry[:16].split(b"\0", 1)[0].decode()  # such as `eth0`, or `eth0:1` for a secondary address
+        yield label.partition(":")[0], socket.inet_ntoa(entry[20:24])
 
 
 def _list_ipv6_addresses() -> Iterable[tuple[str, str]]:
-    if not (table := Path("/proc/net/if_inet6")).exists():
+    table = Path("/proc/net/if_inet6")
+    if not table.exists():
         return
     for line in table.read_text(encoding="ascii").splitlines():
         digits, *_, name = line.split()
@@ -90,15 +92,15 @@ def _list_ipv6_addresses() -> Iterable[tuple[str, str]]:
 
 
 def check_interface(interface: str) -> None:
-    """Raise MissingEnvironmentError if this host has no interface of a name."""
+    """Raise MissingEnvironmentError if this host has no network interface of this name."""
     known = [name for _, name in socket.if_nameindex()]
     if interface not in known:
         raise MissingEnvironmentError(f"no network interface {interface!r}; this machine has {', '.join(known)}")
 
 
 def find_interface(address: str) -> str | None:
-    """Return the interface that has an address, or None."""
-    return next((name for name, own in list_addresses() if own == address), None)
+    """Return the name of this host's interface that has the address; None if no interface has it."""
+    return next((name for name, candidate in list_addresses() if candidate == address), None)
 
 
 def list_interface_addresses(interface: str | None) -> list[str]:
@@ -109,7 +111,7 @@ def list_interface_addresses(interface: str | None) -> list[str]:
 def list_local_bridges() -> list[str]:
     """Return the bridges that join only containers and virtual machines of this host, such as docker0.
 
-    They often have the same address on every host, so other hosts must not be offered it.
+    Such a bridge often has the same address on every host, so its address must not be offered to other hosts.
     """
     bridges = [folder.parent for folder in _DEVICES.glob("*/bridge")]
     return sorted(bridge.name for bridge in bridges if not any(map(_leaves_host, bridge.glob("brif/*"))))
@@ -122,13 +124,15 @@ def _leaves_host(port: Path) -> bool:
 
 
 def find_reachable(hosts: Sequence[str], port: int, timeout_s: float) -> str:
-    """Return the first of another host's addresses that accepts a connection at a port; the first one if none does."""
-    own = {address for _, address in list_addresses()}
-    others = [host for host in hosts if host not in own] or [*hosts]  # an address of both hosts leads nowhere
-    for host in others if len(others) > 1 else ():
-        with suppress(OSError), socket.create_connection((host, port), timeout_s / len(others)):
-            return host
-    return others[0]
+    """Return the first of another host's addresses that accepts a connection at `port`, or else its first address."""
+    our_addresses = {address for _, address in list_addresses()}
+    # An address that both hosts have would lead back to this host.
+    candidates = [host for host in hosts if host not in our_addresses] or [*hosts]
+    if len(candidates) > 1:
+        for host in candidates:
+            with suppress(OSError), socket.create_connection((host, port), timeout_s / len(candidates)):
+                return host
+    return candidates[0]
 
 
 def list_outward_addresses() -> list[tuple[str, str]]:

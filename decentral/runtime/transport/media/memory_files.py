@@ -37,8 +37,9 @@ def create_shared_file(name: str, size: int) -> int:
 
 
 def has_fixed_size(file: int, size: int) -> bool:
-    """Return whether a memory file has a size, which no process can change."""
-    return fcntl.fcntl(file, _F_GET_SEALS) & _SEALS == _SEALS and os.fstat(file).st_size == size
+    """Return whether a memory file has `size` bytes, and is sealed so that no process can change its size."""
+    is_sealed = fcntl.fcntl(file, _F_GET_SEALS) & _SEALS == _SEALS
+    return is_sealed and os.fstat(file).st_size == size
 
 
 def find_sharing_obstacle() -> str | None:

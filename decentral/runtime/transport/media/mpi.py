@@ -1,4 +1,8 @@
-"""Links and collectives by MPI: persistent requests over NumPy views of the frames' memory, which are reused."""
+"""Links and collectives over MPI, for ranks that mpirun has started.
+
+Frames are reused, so each buffer gets one persistent MPI request, which is started again for every transfer. Buffers
+are identified by their address. MPI moves messages only during its calls, so these links are polled.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -16,12 +20,14 @@ from decentral.runtime.transport.media.mpi_context import MOST_COUNT, MPIContext
 from decentral.runtime.transport.media.mpi_windows import Window
 
 _UNSENT: list["MPILink"] = []
-"""Closed links whose memory must be kept."""
+"""Closed links with unfinished sends. They are kept for ever, since MPI may still read their frames."""
 _TAG_STRIDE = 1 << 12
-"""Distance between the tags of one run, which has one for each size of its receives."""
+"""Distance between the tags of one run. A run has one tag for each size of its receives."""
 
 
 class _Receive(NamedTuple):
+    """A buffer, and the persistent request that receives into it."""
+
     buffer: Tensor
     request: Any
     tag: int
@@ -30,32 +36,33 @@ class _Receive(NamedTuple):
 class _CloseNotices:
     """Tells each end of a link when the other has closed it, and after which exchange.
 
-    MPI has no connection that closes, and a rank that has ended waits in MPI_Finalize for all others. Messages and
-    pushes have close frames of their own.
+    MPI has no connection that closes, and a rank that has ended waits in MPI_Finalize for all others. Only exchanges
+    need these notices: messages and pushes have close frames.
     """
 
     def __init__(self, comm: Any, neighbor: int, tag: int) -> None:
         # Never freed: the neighbor's notice may arrive in MPI_Finalize, when Python's memory is gone.
-        self._own, self._neighbors = (memoryview(load_mpi().Alloc_mem(8)).cast("q") for _ in range(2))
-        self._send = partial(comm.Isend, self._own, neighbor, tag)
-        self._arrival = comm.Irecv(self._neighbors, neighbor, tag)
+        self._our_last = memoryview(load_mpi().Alloc_mem(8)).cast("q")  # the last exchange that this end finished
+        self._their_last = memoryview(load_mpi().Alloc_mem(8)).cast("q")
+        self._send = partial(comm.Isend, self._our_last, neighbor, tag)
+        self._arrival = comm.Irecv(self._their_last, neighbor, tag)
         self._is_closed = False
 
     def is_dropped(self, exchange: int) -> bool:
-        """Return True if an end has closed the link, and the neighbor has not finished this exchange or a later one."""
-        return self._is_closed or (bool(self._arrival.Test()) and self._neighbors[0] < exchange)
+        """Return whether an exchange will never finish: this end is closed, or the neighbor closed before it."""
+        return self._is_closed or (bool(self._arrival.Test()) and self._their_last[0] < exchange)
 
     def close(self, last_finished: int) -> None:
         """Send this end's notice, once."""
         if not self._is_closed:
             self._is_closed = True
-            self._own[0] = last_finished
+            self._our_last[0] = last_finished
             for request in filter(None, (self._send(), self._arrival)):
                 request.Free()  # MPI completes it all the same
 
 
 class MPILink(Link):
-    """One edge by MPI's point-to-point messages.
+    """A link over MPI's point-to-point messages.
 
     Args:
         neighbor: number of the neighbor, which is its rank.
@@ -77,23 +84,25 @@ class MPILink(Link):
         self._incoming = FrameBound(largest)
         self._outgoing = FrameBound(largest)
         self._is_bounded = largest > 0
-        self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1  # odd, since frames are aligned
-        self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
-        self._puts: dict[int, Any] = {}  # by the frame's address
+        # How many tags frames choose from by their size. It is odd, since all sizes are multiples of 8.
+        self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1
+        self._sends: dict[tuple[int, int], Any] = {}  # persistent requests, by the frame's address and tag
+        self._polled_sends: dict[int, Any] = {}  # persistent requests of `start_send`, by the frame's address
         self._receives: dict[int, _Receive] = {}  # by the buffer's address
         self._free: dict[tuple[int, int], list[int]] = {}  # by size and tag, buffers that nothing is received into
         self._ahead: deque[int] = deque()  # buffers posted before their exchange began
         self._active: set[int] = set()  # buffers that MPI may write to
-        self._posted: deque[int] = deque()  # buffers that wait for messages
-        self._depth = 1  # how many of them
-        self._last_started = self._last_finished = 0  # exchanges, counted from 1
+        self._posted: deque[int] = deque()  # buffers that wait for single messages
+        self._depth = 1  # how many buffers `poll` keeps posted
+        self._last_started = 0  # exchanges are counted from 1
+        self._last_finished = 0
         self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         requests = []
         address = None
         if self._incoming.fit(incoming):
-            self._ahead.clear()  # they stay active until the link is closed
+            self._ahead.clear()  # these receives are too small now; they stay active until the link is closed
         with self._context.translate_errors():
             if incoming:
                 address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
@@ -129,17 +138,18 @@ class MPILink(Link):
     def start_send(self, frame: Tensor) -> None:
         address = frame.data_ptr()
         with self._context.translate_errors():
-            if address not in self._puts:
+            if address not in self._polled_sends:
                 # Synchronous, so that frames for a neighbor that accepts none do not pile up in MPI's own memory.
-                self._puts[address] = self._context.comm.Ssend_init(describe_bytes(frame), self._neighbor, self._tag)
-            self._puts[address].Start()
+                request = self._context.comm.Ssend_init(describe_bytes(frame), self._neighbor, self._tag)
+                self._polled_sends[address] = request
+            self._polled_sends[address].Start()
 
     def is_sent(self, frame: Tensor) -> bool:
         with self._context.translate_errors():
-            return bool(self._puts[frame.data_ptr()].Test())
+            return bool(self._polled_sends[frame.data_ptr()].Test())
 
     def poll(self, size: int) -> Tensor | None:
-        self._incoming = FrameBound(0)  # messages are received one by one
+        self._incoming = FrameBound(0)  # so that `release` posts no receive for an exchange
         with self._context.translate_errors():
             while len(self._posted) < self._depth:
                 self._posted.append(self._receive(size, self._tag))
@@ -151,7 +161,8 @@ class MPILink(Link):
 
     def _choose_tag(self, bound: FrameBound, size: int) -> int:
         # Open MPI writes a long message beyond the end of a short buffer, so frames of other sizes have other tags.
-        return self._tag + (bound.growths if self._is_bounded else 1 + size % self._size_tags) * _TAG_STRIDE
+        size_class = bound.growths if self._is_bounded else 1 + size % self._size_tags
+        return self._tag + size_class * _TAG_STRIDE
 
     def _send(self, frame: Tensor, tag: int) -> Any:
         key = frame.data_ptr(), tag
@@ -161,9 +172,11 @@ class MPILink(Link):
         return self._sends[key]
 
     def _receive_frame(self, size: int) -> int:
+        """Post the receive for a frame of an exchange, and return its buffer's address."""
         return self._receive(max(size, self._incoming.nbytes), self._choose_tag(self._incoming, size))
 
     def _receive(self, size: int, tag: int) -> int:
+        """Post a receive into a free or new buffer of `size` bytes, and return the buffer's address."""
         free = self._free.setdefault((size, tag), [])
         if not free:
             buffer = torch.zeros(size, dtype=torch.uint8)
@@ -200,7 +213,7 @@ class MPILink(Link):
                 request = self._receives[address].request
                 request.Cancel()
                 request.Wait()
-            if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):
+            if not all(request.Test() for request in (*self._sends.values(), *self._polled_sends.values())):
                 _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
             self._notices.close(self._last_finished)
         self._receives.clear()
@@ -208,7 +221,7 @@ class MPILink(Link):
 
 
 class MPIGroup(WorldGroup):
-    """All ranks, or some, by MPI's nonblocking collectives.
+    """A process group of all ranks, or of some, over MPI's nonblocking collectives.
 
     Args:
         ranks: ascending ranks, all of which create this group at about the same time; None for all.
@@ -218,11 +231,12 @@ class MPIGroup(WorldGroup):
 
     def __init__(self, mpi_context: MPIContext, ranks: Sequence[int] | None = None) -> None:
         self._context = mpi_context
-        self._own = None if ranks is None else mpi_context.create_communicator(ranks)
-        self._comm = self._own or mpi_context.comm
+        self._created_comm = None if ranks is None else mpi_context.create_communicator(ranks)
+        self._comm = self._created_comm or mpi_context.comm
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        for part in torch.split(x.view(-1), MOST_COUNT) if x.numel() > MOST_COUNT else (x,):
+        parts = torch.split(x.view(-1), MOST_COUNT) if x.numel() > MOST_COUNT else (x,)
+        for part in parts:
             self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, part.numpy()), timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
@@ -239,8 +253,8 @@ class MPIGroup(WorldGroup):
         self._context.wait([request], timeout_s)
 
     def close(self) -> None:
-        """Free the communicator, if the group has its own."""
-        if self._own is not None:
+        """Free the communicator, if the group has created one."""
+        if self._created_comm is not None:
             with suppress(BrokenLinkError), self._context.translate_errors():
-                self._own.Free()
-            self._own = None
+                self._created_comm.Free()
+            self._created_comm = None

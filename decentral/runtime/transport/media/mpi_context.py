@@ -23,7 +23,7 @@ from decentral.runtime.transport.media.interfaces import list_local_bridges
 from decentral.runtime.transport.media.mpi_windows import HostGroup
 
 MOST_COUNT = 1 << 30
-"""Items that one call takes; before version 4, MPI counts in 32 bits."""
+"""The most items in one call; before version 4, MPI counts in 32 bits."""
 _YIELDS = 100
 """Number of polls that only yield the core, before polls that sleep."""
 _NAP_S = 5e-5
@@ -31,7 +31,7 @@ _PROGRESS_EVERY_S = 5e-4
 _TEXT_BYTES = 1024
 _INTERFACE_SETTINGS = ("OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_btl_tcp_if_exclude")
 _NEVER_USED = ("127.0.0.1/8", "sppp")
-"""Open MPI's own default."""
+"""The interfaces that Open MPI excludes by default."""
 _WITHOUT_MPI = "to do without MPI, set MASTER_ADDR and MASTER_PORT"
 
 
@@ -54,8 +54,14 @@ def load_mpi() -> Any:
 
 
 def describe_bytes(tensor: Tensor, rows: int = 1) -> Any:
-    """Return a contiguous tensor as a buffer for mpi4py; each of its `rows` counts as one item if it is too long."""
-    if (nbytes := tensor.nbytes // rows) <= MOST_COUNT:
+    """Return a contiguous tensor as a buffer for mpi4py.
+
+    Args:
+        rows: the number of ranks whose parts the tensor holds. A part of more than MOST_COUNT bytes is described as one
+            item of a derived type.
+    """
+    nbytes = tensor.nbytes // rows
+    if nbytes <= MOST_COUNT:
         return tensor.numpy()
     return [tensor.numpy(), 1, _build_long_type(nbytes, MOST_COUNT)]
 
@@ -67,9 +73,9 @@ def _build_long_type(nbytes: int, block: int) -> Any:
 
 
 def select_interfaces(interface: str | None) -> None:
-    """Make Open MPI use an interface, or all that lead to other hosts, unless the user has set some.
+    """Make Open MPI use the given interface, or else all but local bridges, unless the user has configured that.
 
-    It takes equal addresses on two hosts for the same one, as those of docker0, and then waits forever.
+    Open MPI takes two hosts with an equal address, such as that of docker0, for the same host, and then waits forever.
     """
     if any(name in os.environ for name in _INTERFACE_SETTINGS):
         return
@@ -106,7 +112,7 @@ class MPIContext:
         self.comm = world.Dup()
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job
         self.close_comm = self.comm.Dup()  # for the notices of links that close, since frames use all tags
-        self._overlapping = 0
+        self._overlapping = 0  # transfers under way while the node computes; negative to end the progress thread
         self._changed = Condition()
         self._thread: Thread | None = None
 
@@ -130,7 +136,7 @@ class MPIContext:
         """Wait until all requests are complete.
 
         Args:
-            is_dropped: returns True if the other rank will never complete them.
+            is_dropped: returns True if the other rank will never complete the requests.
 
         Raises:
             BrokenLinkError: another rank is gone, or the time is over.
@@ -152,14 +158,14 @@ class MPIContext:
 
     @contextmanager
     def translate_errors(self, statuses: Sequence[Any] = ()) -> Iterator[None]:
-        """Raise MPI's errors within the context as those of a link; `statuses` are of its requests, if several."""
+        """Raise MPI's errors within the context as BrokenLinkError; `statuses` hold the errors of single requests."""
         try:
             yield
         except self._mpi.Exception as error:
             gone = {self._mpi.ERR_PROC_FAILED, self._mpi.ERR_PROC_FAILED_PENDING, self._mpi.ERR_REVOKED}
             codes = error.Get_error_code(), *(status.error for status in statuses)
-            found = {self._mpi.Get_error_class(code) for code in codes}
-            raise BrokenLinkError(CLOSED if found & gone else str(error)) from error
+            classes = {self._mpi.Get_error_class(code) for code in codes}
+            raise BrokenLinkError(CLOSED if classes & gone else str(error)) from error
 
     def create_communicator(self, ranks: Sequence[int]) -> Any:
         """Create a communicator of some ranks; only these ranks call this."""
@@ -167,11 +173,11 @@ class MPIContext:
 
     @cached_property
     def host_group(self) -> HostGroup:
-        """Ranks of this host. All ranks access it together for the first time."""
+        """The ranks of this host. The first access is a collective: all ranks must make it together."""
         return HostGroup(self._mpi, self.comm, self.create_communicator)
 
     def overlap(self, change: int) -> None:
-        """Add 1 or -1 to the number of exchanges that overlap with computation."""
+        """Add 1 or -1 to the count of transfers that overlap with computation; a thread calls MPI while any does."""
         with self._changed:
             self._overlapping += change
             if self._overlapping and self._thread is None and self.is_thread_safe():

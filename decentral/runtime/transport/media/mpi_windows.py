@@ -1,12 +1,12 @@
 """Pushes over MPI between two ranks of one host: the sender writes into memory of the receiver's, which both share.
 
-MPI moves a message only while both ends call it, which takes time of the receiver's threads. Here only the sender
-works: a push has arrived when its call returns, whatever the receiver does
-(`tests.transport.media.mpi_windows_seconds`).
+MPI moves a message only while both ends call it, which takes time of the receiver's threads. With a window only the
+sender works: a push has arrived when `write` returns, whatever the receiver does. The module
+`tests.transport.media.mpi_windows_seconds` measures the difference.
 
-Each end of an edge has three slots and a word. One slot is the sender's, to write; one is the receiver's, to read; the
-word contains the number of the third, and a flag that is set while its content is unread. An end that is done with its
-slot swaps it for the third one atomically (MPI_Compare_and_swap), so no half-written frame is read and no end waits.
+Each direction of an edge is a triple buffer: three slots and a word. The sender owns one slot, to write; the receiver
+owns one, to read. The word holds the number of the third slot, and a flag that is set while that slot is unread. An end
+that is done with its slot swaps it for the third atomically, so no half-written frame is read and no end waits.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,10 +31,12 @@ _PREFIX_BYTES = 64
 """Bytes of a slot before the frame, which contain the time of writing, by the host's clock."""
 _FRESH = 4
 """Flag in the word, beside a slot's number: the slot's content is unread."""
+_SLOT_NUMBER = 3
+"""Mask of the slot's number in the word."""
 
 
 class WindowFrame(NamedTuple):
-    """A received frame, valid until the next one is taken, and its age."""
+    """A frame received through a window, valid until the next `take`, and the seconds since it was written."""
 
     frame: Tensor  # (bytes,) uint8, as long as frames can be
     age_s: float
@@ -48,6 +50,7 @@ class _End(NamedTuple):
 
 
 def _slot_bytes(largest: int) -> int:
+    """Return the bytes of a slot for frames of up to `largest` bytes, in whole pages."""
     return -(-(_PREFIX_BYTES + largest) // _PAGE_BYTES) * _PAGE_BYTES
 
 
@@ -65,10 +68,10 @@ class Window:
         self._slot_bytes = _slot_bytes(largest)
         self._window = mpi.Win.Allocate_shared(_PAGE_BYTES + 3 * self._slot_bytes, 1, comm=pair)
         self._window.Lock_all(mpi.MODE_NOCHECK)
-        self._ends = [self._end(rank) for rank in (0, 1)]
-        self._old, self._new, self._was = np.zeros((3, 1), dtype=np.int64)
+        self._ends = [self._map_end(rank) for rank in (0, 1)]
+        self._old, self._new, self._was = np.zeros((3, 1), dtype=np.int64)  # the buffers of `_compare_and_swap`
 
-    def _end(self, rank: int) -> _End:
+    def _map_end(self, rank: int) -> _End:
         memory = np.frombuffer(self._window.Shared_query(rank)[0], dtype=np.uint8)
         slots = torch.from_numpy(memory[_PAGE_BYTES:][: 3 * self._slot_bytes]).view(3, self._slot_bytes)
         return _End(memory[:8].view(np.int64), slots)
@@ -76,18 +79,18 @@ class Window:
     def reset(self) -> None:
         """Discard the pushes of an earlier run. Both ranks call this together, before the first push."""
         self._ends[self._rank].word[0] = 0
-        self._writes = 1
-        self._reads = 2
+        self._write_slot = 1  # in the other rank's memory
+        self._read_slot = 2  # in this rank's memory
         self.sent_bytes = 0
         self.on_sent: Callable[[int], None] = lambda _: None
         self._window.Sync()
         self._pair.Barrier()  # neither rank pushes before both have reset their words
 
     def write(self, header: Header, payload: Payload, adds: bool) -> bool:
-        """Push a payload; return True if it replaced an unread one, or was added to it."""
+        """Push a payload; return True if it has replaced an unread push, or if `adds`, was added to one."""
         end = self._ends[1 - self._rank]
         took_back = adds and self._take_back(end)
-        slot = end.slots[self._writes]
+        slot = end.slots[self._write_slot]
         frame = slot[_PREFIX_BYTES : _PREFIX_BYTES + header.frame_bytes]
         views = payload_views(frame, payload)
         if took_back:
@@ -96,9 +99,10 @@ class Window:
         write_frame(frame, header, views if took_back else payload)
         slot[:8].view(torch.int64)[0] = perf_counter_ns()
         self._window.Sync()
-        while not self._compare_and_swap(1 - self._rank, old := int(end.word[0]), self._writes | _FRESH):
-            pass
-        self._writes = old & 3
+        old = int(end.word[0])
+        while not self._compare_and_swap(1 - self._rank, old, self._write_slot | _FRESH):
+            old = int(end.word[0])
+        self._write_slot = old & _SLOT_NUMBER
         self.sent_bytes += header.frame_bytes
         self.on_sent(header.frame_bytes)
         return took_back or bool(old & _FRESH)
@@ -106,9 +110,9 @@ class Window:
     def _take_back(self, end: _End) -> bool:
         """Take the slot with an unread push back from the receiver; return False if there is none."""
         old = int(end.word[0])
-        if not old & _FRESH or not self._compare_and_swap(1 - self._rank, old, self._writes):
+        if not old & _FRESH or not self._compare_and_swap(1 - self._rank, old, self._write_slot):
             return False
-        self._writes = old & 3
+        self._write_slot = old & _SLOT_NUMBER
         return True
 
     @property
@@ -119,17 +123,20 @@ class Window:
     def take(self) -> WindowFrame | None:
         """Return the unread push, or None."""
         end = self._ends[self._rank]
-        while (old := int(end.word[0])) & _FRESH:
-            if self._compare_and_swap(self._rank, old, self._reads):
-                self._reads = old & 3
-                self._window.Sync()
-                slot = end.slots[self._reads]
-                age_s = (perf_counter_ns() - int(slot[:8].view(torch.int64)[0])) / 1e9
-                return WindowFrame(slot[_PREFIX_BYTES : _PREFIX_BYTES + self.largest], max(age_s, 0.0))
-        return None
+        while True:
+            old = int(end.word[0])
+            if not old & _FRESH:
+                return None
+            if self._compare_and_swap(self._rank, old, self._read_slot):
+                break
+        self._read_slot = old & _SLOT_NUMBER
+        self._window.Sync()
+        slot = end.slots[self._read_slot]
+        age_s = (perf_counter_ns() - int(slot[:8].view(torch.int64)[0])) / 1e9
+        return WindowFrame(slot[_PREFIX_BYTES : _PREFIX_BYTES + self.largest], max(age_s, 0.0))
 
     def _compare_and_swap(self, rank: int, old: int, new: int) -> bool:
-        """Replace a word if it equals `old`; return True if it did."""
+        """Atomically set the word in a rank's memory to `new` if it equals `old`; return whether it did."""
         self._old[0] = old
         self._new[0] = new
         self._window.Compare_and_swap(self._new, self._old, self._was, rank, 0)
@@ -138,10 +145,10 @@ class Window:
 
 
 class HostGroup:
-    """Ranks of this host, and the windows to them. All ranks create it together.
+    """The ranks of this host, and this rank's windows to them. All ranks create their `HostGroup` together.
 
-    Windows are kept until the process ends: to free one takes both ranks, and one of them may be gone. There are none
-    if those of all pairs would not fit into the host's shared memory: a process that accesses missing memory is killed.
+    Windows are kept until the process ends: freeing one takes both ranks, and one of them may be gone. No window is
+    made unless all pairs could have one in the host's shared memory, since a process that runs out of it is killed.
 
     Args:
         comm: communicator of all ranks.
@@ -152,20 +159,19 @@ class HostGroup:
         host_comm = comm.Split_type(mpi.COMM_TYPE_SHARED)
         self._ranks = set(host_comm.group.Translate_ranks(None, comm.group))
         free_bytes = disk_usage(_MEMORY).free if _MEMORY.is_dir() else 0
-        self._room_bytes = host_comm.allreduce(free_bytes, mpi.MIN) // max(
-            len(self._ranks) * (len(self._ranks) - 1) // 2, 1
-        )
+        pairs = len(self._ranks) * (len(self._ranks) - 1) // 2
+        self._room_bytes = host_comm.allreduce(free_bytes, mpi.MIN) // max(pairs, 1)  # for one window
         host_comm.Free()
         self._mpi = mpi
         self._rank = comm.rank
-        self._among = create_communicator
+        self._create_communicator = create_communicator
         self._windows: dict[int, Window] = {}
 
     def open_window(self, neighbor: int, largest: int) -> Window | None:
-        """Return the window to another rank, reset, or None if there is none. Both ranks call this together.
+        """Return an empty window to another rank, or None if none is possible. Both ranks call this together.
 
         Raises:
-            MissingEnvironmentError: MPI cannot create it.
+            MissingEnvironmentError: MPI cannot create the window.
         """
         needed_bytes = 2 * (_PAGE_BYTES + 3 * _slot_bytes(largest))
         is_possible = neighbor in self._ranks and needed_bytes <= self._room_bytes
@@ -173,7 +179,8 @@ class HostGroup:
             return None
         if neighbor not in self._windows or self._windows[neighbor].largest < largest:
             try:
-                self._windows[neighbor] = Window(self._mpi, self._among(sorted((self._rank, neighbor))), largest)
+                pair = self._create_communicator(sorted((self._rank, neighbor)))
+                self._windows[neighbor] = Window(self._mpi, pair, largest)
             except self._mpi.Exception as error:
                 raise MissingEnvironmentError(
                     f"MPI creates no window of {decimal(needed_bytes)} for ranks {self._rank} and {neighbor} "

@@ -17,9 +17,9 @@ from decentral.runtime.transport.media.process_group_links import Backend
 
 NAME = "NCCL"
 WATCHDOG_FACTOR = 4
-"""Timeout of torch's own watchdog, as a multiple of ours."""
+"""Timeout of torch's own watchdog, as a multiple of `transport.timeout_s`."""
 MAX_BLOCKS = 8
-"""Thread blocks of one transfer, which take the GPU's processors from the computation while they wait."""
+"""The most thread blocks of one transfer. They take the GPU's processors from the computation, even while they wait."""
 
 
 def is_available(device: torch.device) -> bool:

@@ -3,8 +3,8 @@
 Several communicators on one GPU need an order that all ranks agree on. The edges are colored so that those of one color
 are a matching, and every rank performs its exchanges color by color, all transfers over an edge as one operation: one
 direction, or both. Then no rank waits forever: consider the first unfinished operation in the order (exchange, color).
-Both its ends know of it, from their rows of the mixing matrix, and have finished everything before it, so both perform
-it, and it completes. The edges of one color run at once.
+Both ends of its edge know of it from their rows of the mixing matrix, and have finished everything before it. So both
+perform it, and it completes. The edges of one color run at once.
 
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
 Headers are copied to the host after the transfer and checked when they have arrived, an exchange or two later, so a
@@ -34,24 +34,24 @@ from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError, Finish
 from decentral.runtime.transport.media.gloo import LinkErrors, describe_error
 
 MakeGroup = Callable[[Store, int, int, float], Any]
-"""Creates a process group outside torch's registry from its store, own rank, size, and seconds to connect."""
+"""`make_group(store, rank, size, connect_s)` creates a process group outside torch's global registry."""
 
 _AHEAD = 2
-"""Exchanges by which the host may be ahead of an edge."""
+"""The most exchanges of a link that may be unfinished on the GPU when the host begins another."""
 _CLOSING_S = 5.0
 
 
 class Backend(NamedTuple):
-    """Backend of process group links."""
+    """What creates the process groups of links between GPUs: NCCL, or gloo as its stand-in in tests."""
 
     name: str
     make_group: MakeGroup
     stream: CommStream  # on which this node's transfers run
-    memory_id: str | None = None  # of the memory that this node computes in, if the ends of an edge must not share it
+    memory_id: str | None = None  # the UUID of this node's GPU; the two ends of an edge must have different ones
 
 
 class StreamFramePool(FramePool):
-    """Outgoing frames in the memory that a stream's transfers read, written on that stream."""
+    """Outgoing frames in GPU memory, which are written on the stream that also sends them."""
 
     def __init__(self, stream: CommStream) -> None:
         super().__init__()
@@ -70,12 +70,14 @@ class StreamFramePool(FramePool):
 
 
 class _Unchecked(NamedTuple):
+    """A collected exchange whose transfer may be unfinished, so that its header is not checked yet."""
+
     transfer: Transfer
     header: tuple[Tensor, Header] | None  # received and expected header; None if no frame was received
 
 
 class ProcessGroupLink(Link):
-    """One edge, in an order of edges that all nodes share.
+    """A link over a process group of two ranks. All nodes must use such links in the same order of edges.
 
     Args:
         backend: backend of this node.
@@ -94,28 +96,30 @@ class ProcessGroupLink(Link):
         self._timeout_s = timeout_s
         self._group = backend.make_group(store, end, 2, connect_s)
         self._buffers = StreamFramePool(backend.stream)
-        self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # of received frames, by address
+        self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # by a received frame's address: its header on the host
         self._unchecked: deque[_Unchecked] = deque()
         self._broken = False
         self._shake_hands(connect_s)
 
     def _shake_hands(self, connect_s: float) -> None:
         """Create the communicator by its first operation now, in this edge's turn in the global order."""
-        self._wait_for(self._swap(self._stream.allocate(1), self._stream.allocate(1), connect_s), connect_s)
+        transfer = self._transfer(self._stream.allocate(1), self._stream.allocate(1), connect_s)
+        self._wait_for(transfer, connect_s)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
         self._limit_lead()
         if not incoming:
-            return partial(self._finish, self._swap(outgoing, None, self._timeout_s), None)
+            return partial(self._finish, self._transfer(outgoing, None, self._timeout_s), None)
         frame = self._buffers.acquire(incoming)
         header = self._stream.allocate_host(min(HEADER_BYTES, incoming))
-        transfer = self._swap(outgoing, frame, self._timeout_s, header)
+        transfer = self._transfer(outgoing, frame, self._timeout_s, header)
         self._headers[frame.data_ptr()] = transfer, header
         return partial(self._finish, transfer, frame)
 
-    def _swap(
+    def _transfer(
         self, outgoing: Tensor | None, incoming: Tensor | None, timeout_s: float, header: Tensor | None = None
     ) -> Transfer:
+        """Queue the send and the receive on the stream, and then a copy of the received header into `header`."""
         try:
             with self._stream.activate():
                 for work in _start_transfers(self._group, outgoing, incoming, self._other):
@@ -151,6 +155,7 @@ class ProcessGroupLink(Link):
                 raise FrameError(f"{error} (in the frame of round {expected.round})") from error
 
     def _limit_lead(self) -> None:
+        """Wait until the host is at most `_AHEAD` exchanges ahead of the GPU."""
         if len(self._unchecked) > _AHEAD:
             self._wait_for(self._unchecked[-1 - _AHEAD].transfer, self._timeout_s)
 
@@ -176,7 +181,7 @@ class ProcessGroupLink(Link):
 
 
 class StreamGroup(ProcessGroup):
-    """Process group that sums and gathers on the backend's stream; created by its first operation."""
+    """A process group that sums and gathers on the backend's stream; `make` creates torch's group at the first use."""
 
     def __init__(self, backend: Backend, make: Callable[[], Any]) -> None:
         self.name = backend.name
@@ -194,7 +199,7 @@ class StreamGroup(ProcessGroup):
         self._perform(AllreduceOptions(), timeout_s, lambda options: self._group.allreduce([x], options))
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor) -> None:
-        """Write the `(k,)` numbers of each of these ranks to `out: (ranks, k)`; both are in the stream's memory."""
+        """Write `own: (k,)` of every rank to `out: (ranks, k)`; both tensors are in the stream's memory."""
         self._perform(AllgatherOptions(), timeout_s, lambda options: self._group.allgather([[*out]], [own], options))
 
     def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any], Any]) -> None:
@@ -217,7 +222,8 @@ class StreamGroup(ProcessGroup):
 
     def close(self) -> None:
         close_group(self._group, self._broken)
-        self._group = self.last_transfer = None
+        self._group = None
+        self.last_transfer = None
 
 
 def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | None, other: int) -> list[Any]:
@@ -236,7 +242,7 @@ def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | Non
 def close_group(group: Any, broken: bool) -> None:
     """Close a process group; abort a broken one, which would never end by itself.
 
-    Aborting may wait for ever, for the same neighbor, so it gets a thread: the process can still say why it ends.
+    Aborting may wait for ever for the lost neighbor. It runs in a thread, so the process can still report that.
     """
     if group is None:
         return
@@ -247,4 +253,7 @@ def close_group(group: Any, broken: bool) -> None:
 
 def _end_group(group: Any, broken: bool) -> None:
     with suppress(RuntimeError, AttributeError):  # gloo groups end with their last reference
-        (group.abort if broken else group.shutdown)()
+        if broken:
+            group.abort()
+        else:
+            group.shutdown()

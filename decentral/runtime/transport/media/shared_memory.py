@@ -1,12 +1,14 @@
 """Links between neighbors on one host: a frame is written once, and every neighbor reads it in place.
 
-A node keeps its outgoing frames in slots, each an anonymous shared memory file of its own (memfd). Only a notification
-of a few bytes passes over an edge, on a Unix socket: it names the filled slot, and the first one for a slot brings its
-file descriptor. An end that sends no frame in an exchange sends an empty notification, so that neither gets more than
-one exchange ahead of the other, whose memory then stays bounded. The kernel wakes the waiting end, closes the socket of
-a process that ends, and frees memory that no process uses: nothing is left behind, even if a process is killed.
+A node keeps its outgoing frames in slots, each an anonymous memory file (see `shared_slots.py`). Only a notification of
+a few bytes passes over an edge, on a Unix socket. It names the filled slot; the first one for a slot also carries the
+slot's file descriptor. The reader sets its flag in the slot when it is done, and the owner then reuses the slot.
+
+An end without a frame in an exchange sends an empty notification, so that neither end gets more than one exchange ahead
+and memory stays bounded. The kernel frees sockets and memory of a process that ends, even if it is killed.
 """
 
+import errno
 import os
 import secrets
 import socket
@@ -40,24 +42,24 @@ from decentral.runtime.transport.media.shared_slots import REMOVED, MappedSlot, 
 
 _NOTIFICATION = Struct("<IIQ")  # slot, the reader's flag, bytes of the frame
 _EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
-_NOTIFICATION_SPACE = 1024  # of a socket's buffer, at most; a send waits if that is full
+_NOTIFICATION_SPACE = 1024  # the most that one notification takes of a socket's buffer; a send waits if that is full
 _FILE = Struct("i")
 _FILE_SPACE = socket.CMSG_LEN(_FILE.size)
 _NO_WAIT = int(socket.MSG_DONTWAIT)
 _LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
-_ACCEPT_SLICE_S = 0.1  # after which a listener asks whether it is still to wait
+_ACCEPT_SLICE_S = 0.1  # how often a listener checks whether to go on waiting
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _HELLO = Struct("<16sI")  # the secret, the caller's node
 _CREDENTIALS = Struct("iII")  # process, user, group
 NO_DOMAIN = "-"
-"""What a process that cannot share memory tells the others, in place of its domain and its listener's address."""
+"""What a process that cannot share memory publishes in place of its `memory_domain` and its listener's address."""
 
 
 def memory_domain() -> str | None:
-    """Return a text that two processes share exactly if they can be linked by shared memory; None if this one cannot.
+    """Return a text that is equal in two processes exactly if shared memory can link them; None if this one has none.
 
-    They need one kernel, one network namespace (for the sockets' names), and one user.
+    The two processes need the same kernel, network namespace (for the sockets' names) and user.
     """
     if find_sharing_obstacle() is not None:
         return None
@@ -73,13 +75,14 @@ class SharedFramePool(FramePool):
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._created, self._lock = 0, Lock()  # a returning neighbor is answered by another thread
-        self._readers: set[int] = set()
+        self._lock = Lock()  # another thread sends to a neighbor that comes back
+        self._created = 0  # slots so far, which gives the next slot's number
+        self._readers: set[int] = set()  # the indices of the open links' flags
         self._slots: list[OwnSlot] = []
         self._by_address: dict[int, OwnSlot] = {}
 
     def add_reader(self) -> int:
-        """Return the index of a new link's flag in the slots."""
+        """Register a new link, and return the index of its flag in every slot."""
         with self._lock:
             reader = next(index for index in range(REMOVED) if index not in self._readers)
             self._readers.add(reader)
@@ -93,7 +96,7 @@ class SharedFramePool(FramePool):
         return self.take_slot(header.frame_bytes).view_payload(header, like)
 
     def take_slot(self, size: int) -> OwnSlot:
-        """Return a slot for a frame of `size` bytes, which nobody reads any more."""
+        """Return a slot for a frame of `size` bytes: a slot that all readers have released, or else a new slot."""
         with self._lock:
             for slot in self._slots:
                 if slot.size == size and slot.is_free:
@@ -125,7 +128,7 @@ class SharedFramePool(FramePool):
                 self._remove(slot)
 
     def remove_reader(self, reader: int) -> None:
-        """Give up the frames that a closed link's neighbor has not released: it may be gone, or read them later."""
+        """Unregister a closed link. Slots that its neighbor has not released are never reused: it may yet read them."""
         with self._lock:
             self._readers.discard(reader)
             for slot in [*self._slots]:
@@ -135,6 +138,7 @@ class SharedFramePool(FramePool):
                         self._remove(slot)
 
     def _remove(self, slot: OwnSlot) -> None:
+        """Drop a slot from the pool, and set the flags by which neighbors know that they can unmap it."""
         for flag in (REMOVED, *(self._readers - {*slot.readers})):
             slot.flags[flag] = 1
         self._slots.remove(slot)
@@ -157,11 +161,11 @@ class SharedFramePool(FramePool):
 
 
 class SharedLink(Link):
-    """One edge within a host.
+    """A link to a neighbor on the same host.
 
     Args:
         connection: connected SEQPACKET Unix socket to the neighbor.
-        frame_pool: of this node.
+        frame_pool: this node's pool, whose frames the neighbor reads in place.
     """
 
     name = "shared memory"
@@ -171,8 +175,8 @@ class SharedLink(Link):
         self.frame_pool = frame_pool
         self._reader = frame_pool.add_reader()
         self._lock = Lock()  # a thread may send while another closes
-        self._known: set[int] = set()  # slots of this node whose descriptor the neighbor has
-        self._slots: dict[int, MappedSlot] = {}  # the neighbor's
+        self._shared_slots: set[int] = set()  # numbers of this node's slots whose file the neighbor has
+        self._slots: dict[int, MappedSlot] = {}  # the neighbor's slots, by number
         self._unreleased: dict[int, tuple[MappedSlot, int]] = {}  # by a frame's address: its slot, and this end's flag
         # A timeout of the socket's own would cost two more system calls for each frame, and one for each notification.
         connection.settimeout(None)
@@ -180,7 +184,8 @@ class SharedLink(Link):
         self._poll.register(connection, POLLIN)
         self._has_notification = partial(self._poll.poll, 0)
         self._arrived: dict[int, Tensor | None] = {}  # frames by exchange, not waited for yet
-        self._started, self._taken = 0, 0  # exchanges begun, and notifications received
+        self._started = 0  # exchanges begun
+        self._taken = 0  # notifications received
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers need no calls to progress
         self.announce(None if outgoing is None else self.frame_pool.slot_of(outgoing))
@@ -188,18 +193,18 @@ class SharedLink(Link):
         return partial(self._finish, self._started - 1, incoming)
 
     def announce(self, slot: OwnSlot | None, flags: int = _NO_WAIT) -> None:
-        """Tell the neighbor of the frame in a slot, or that the node sends none in this exchange."""
+        """Notify the neighbor of the frame in a slot, or with None, that the node sends no frame in this exchange."""
         try:
             if slot is None:
                 self._connection.send(_EMPTY_NOTIFICATION, flags)
                 return
             notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
             with self._lock:
-                if slot.number in self._known:
+                if slot.number in self._shared_slots:
                     self._connection.send(notification, flags)
                 else:
                     socket.send_fds(self._connection, [notification], [slot.file])
-                    self._known.add(slot.number)
+                    self._shared_slots.add(slot.number)
                 slot.readers.append(self._reader)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
@@ -209,7 +214,8 @@ class SharedLink(Link):
         needed = (depth + 1) * _NOTIFICATION_SPACE
         with suppress(OSError):  # the link is closed
             self._connection.setsockopt(*option, max(needed, self._connection.getsockopt(*option)))
-            if (space := self._connection.getsockopt(*option)) < needed:
+            space = self._connection.getsockopt(*option)
+            if space < needed:
                 raise ConfigError(
                     f"found up to {depth} messages at once on a link of shared memory, which takes "
                     f"{space // _NOTIFICATION_SPACE - 1}; use a smaller window, or transport: gloo"
@@ -233,8 +239,9 @@ class SharedLink(Link):
             self._arrived[self._taken] = self._receive_frame(deadline)
             self._taken += 1
         frame = self._arrived.pop(exchange)
-        if (found := 0 if frame is None else frame.numel()) != incoming:
-            raise WrongSizeError(found, incoming)
+        received_bytes = 0 if frame is None else frame.numel()
+        if received_bytes != incoming:
+            raise WrongSizeError(received_bytes, incoming)
         return frame
 
     def _receive_frame(self, deadline: float | None) -> Tensor | None:
@@ -245,13 +252,13 @@ class SharedLink(Link):
         return slot.frame
 
     def receive_slot(self, deadline: float | None) -> tuple[MappedSlot | None, int]:
-        """Wait for the next notification; return its slot, if it names one, and the flag that releases that.
+        """Wait for the next notification; return its slot, or None, and the index of the flag that releases the slot.
 
         Args:
             deadline: by `time.monotonic`; None to sleep as long as it takes.
         """
         try:
-            notification, extras = self._receive_notification(deadline)
+            notification, ancillary = self._receive_notification(deadline)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
         if len(notification) < _NOTIFICATION.size:
@@ -259,11 +266,13 @@ class SharedLink(Link):
         number, reader, size = _NOTIFICATION.unpack(notification)
         if not size:
             return None, reader
-        if extras:
+        if ancillary:  # a new slot; those that the neighbor has removed are unmapped now
             self._slots = {
                 key: slot for key, slot in self._slots.items() if not (slot.flags[REMOVED] and slot.flags[reader])
             }
-            self._slots[number] = MappedSlot.receive(_FILE.unpack_from(extras[0][2])[0], size)
+            _, _, packed_file = ancillary[0]
+            (file,) = _FILE.unpack_from(packed_file)
+            self._slots[number] = MappedSlot.receive(file, size)
         if (slot := self._slots.get(number)) is None:
             raise BrokenLinkError("it named memory that it has not shared")
         return slot, reader
@@ -271,21 +280,22 @@ class SharedLink(Link):
     def _receive_notification(self, deadline: float | None) -> tuple[bytes, list[tuple[int, int, bytes]]]:
         """Return the next notification, and the ancillary data with its file descriptor, if one came with it."""
         while True:
-            # The number of a closed socket is used again.
-            if deadline is not None and self._connection.fileno() >= 0 and not wait_actively(self._has_notification):
+            is_open = self._connection.fileno() >= 0  # a closed socket's descriptor may belong to another file by now
+            if deadline is not None and is_open and not wait_actively(self._has_notification):
                 left_s = min(max(deadline - monotonic(), 1e-3), _LONGEST_POLL_S)
                 if not self._poll.poll(1e3 * left_s):
                     raise TimeoutError
             try:
                 return self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)[:2]
             except ConnectionResetError:
-                continue  # raised once if the neighbor ended before it read all; its own frames are still there
+                continue  # raised once if the neighbor ended with unread notifications; those it sent are still there
 
     def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
         if (unreleased := self._unreleased.get(frame.data_ptr())) is None:  # the link is closed
             return super().read(frame, expected, like)
-        check_header(unreleased[0].read_header(), expected)
-        return unreleased[0].view_payload(expected, like)
+        slot, _ = unreleased
+        check_header(slot.read_header(), expected)
+        return slot.view_payload(expected, like)
 
     def release(self, frame: Tensor) -> None:
         if (unreleased := self._unreleased.pop(frame.data_ptr(), None)) is not None:  # unless the link is closed
@@ -308,7 +318,7 @@ def describe_socket_error(error: OSError) -> str:
     """Describe in a few words how a connection within a host failed."""
     if isinstance(error, TimeoutError | BlockingIOError):
         return NO_ANSWER
-    if isinstance(error, BrokenPipeError | ConnectionError) or error.errno == 9:  # EBADF
+    if isinstance(error, BrokenPipeError | ConnectionError) or error.errno == errno.EBADF:
         return CLOSED
     return error.strerror or str(error)
 
@@ -364,10 +374,11 @@ class LocalListener:
 
     def _identify(self, connection: socket.socket) -> int | None:
         """Return the number of the neighbor that calls, or None if it is another user or lacks the secret."""
-        _, user, _ = _CREDENTIALS.unpack(
-            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        )
-        hello = connection.recv(_HELLO.size) if user == os.geteuid() else b""  # others can read the store too
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        _, user, _ = _CREDENTIALS.unpack(credentials)
+        if user != os.geteuid():  # other users can read the secret in the store too
+            return None
+        hello = connection.recv(_HELLO.size)
         if len(hello) != _HELLO.size:
             return None
         secret, node = _HELLO.unpack(hello)
@@ -384,10 +395,10 @@ def connect_locally(
     listener: LocalListener,
     deadline: float,
 ) -> None:
-    """Add a connection to each node in `addresses`: of two nodes, the higher-numbered connects, the other accepts.
+    """Connect to each node in `addresses`, and add the sockets to `connections`. Of two nodes, the higher one calls.
 
     Raises:
-        OSError: one is missing from `connections`.
+        OSError: a node could not be connected; `connections` then shows which nodes were.
     """
     for other, address in addresses.items():
         if other < node:

@@ -15,19 +15,21 @@ from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.media.memory_files import create_shared_file, has_fixed_size
 
 FLAGS_BYTES = 1 << 12
-"""Start of a slot: one byte for each reader, 1 once it has read the frame. A page, so frames are aligned."""
+"""Bytes before a slot's frame: a flag for each reader, 1 once it has read the frame. One page, to align the frame."""
 REMOVED = FLAGS_BYTES - 1
 """The last flag: 1 once the slot is not used again, so that its readers unmap it."""
 
 
 def map_shared_file(file: int, size: int, flags: int = 0) -> Tensor:
-    """Return the memory of a file of this process, `(size,)` uint8."""
+    """Map a memory file, and return its content, `(size,)` uint8."""
     return torch.frombuffer(mmap.mmap(file, size, flags=mmap.MAP_SHARED | flags), dtype=torch.uint8)
 
 
 def map_received_file(file: int, size: int, flags: int = 0) -> Tensor:
-    """Map another process's file and close it, unless its owner could shrink it: reading past its end would end this
-    process.
+    """Map a memory file that another process has sent, and close its descriptor.
+
+    Raises:
+        BrokenLinkError: the file's owner could shrink it, and reading past its end would then kill this process.
     """
     try:
         if not has_fixed_size(file, size):
@@ -38,13 +40,13 @@ def map_received_file(file: int, size: int, flags: int = 0) -> Tensor:
 
 
 class MappedSlot:
-    """The flags and the frame in the memory of a slot, `(bytes,)` uint8."""
+    """A slot as one process has mapped it: the readers' `flags`, and the `frame` after them."""
 
     def __init__(self, memory: Tensor) -> None:
-        start = memory.numpy().data
-        self.flags = start[:FLAGS_BYTES]
-        self._header = start[FLAGS_BYTES : FLAGS_BYTES + HEADER_BYTES]
-        self._payload = start[FLAGS_BYTES + HEADER_BYTES :]
+        content = memory.numpy().data
+        self.flags = content[:FLAGS_BYTES]
+        self._header = content[FLAGS_BYTES : FLAGS_BYTES + HEADER_BYTES]
+        self._payload = content[FLAGS_BYTES + HEADER_BYTES :]
         self.frame = memory[FLAGS_BYTES:]
         self.size = self.frame.numel()
         self.address = self.frame.data_ptr()
@@ -62,33 +64,36 @@ class MappedSlot:
         self._header[:] = header.pack()
 
     def write(self, header: Header, payload: memoryview) -> None:
-        """Write a frame whose payload is these bytes."""
+        """Write a header, and the bytes of a payload after it."""
         self._header[:] = header.pack()
         self._payload[: len(payload)] = payload
 
     def view_payload(self, header: Header, like: Payload) -> Payload:
-        """Return the frame's payload as views like those of `like`, which the header describes."""
+        """Return the payload as views with the shapes and dtypes of `like`; cached by the header's signature."""
         if (views := self._payloads.get(header.signature)) is None:
-            views = self._payloads[header.signature] = payload_views(self.frame, like)
+            views = payload_views(self.frame, like)
+            self._payloads[header.signature] = views
         return views
 
 
 class OwnSlot(MappedSlot):
-    """The slot of an outgoing frame."""
+    """A slot that this node has created for its outgoing frames, and whose file it keeps."""
 
     def __init__(self, number: int, size: int, name: str) -> None:
         self.number = number
         self.file = create_shared_file(name, FLAGS_BYTES + size)
         super().__init__(map_shared_file(self.file, FLAGS_BYTES + size, mmap.MAP_POPULATE))
-        self.readers: list[int] = []  # flags of the frame's receivers
-        self.taken = True
-        self.is_abandoned = False  # by a reader that will not release it
+        self.readers: list[int] = []  # indices of the flags of the current frame's receivers
+        self.taken = True  # whether this node still uses the frame
+        self.is_abandoned = False  # whether a reader's link has closed before it released the frame
 
     @property
     def is_free(self) -> bool:
+        """Whether this node and all readers are done with the frame."""
         return not self.taken and all(map(self.flags.__getitem__, self.readers))
 
     def take(self) -> None:
+        """Reuse a free slot for a new frame."""
         for reader in self.readers:
             self.flags[reader] = 0
         self.readers.clear()

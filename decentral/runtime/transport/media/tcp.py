@@ -1,8 +1,8 @@
-"""Links over encrypted TCP, whose waits end with their connection. `transport/tcp/` makes the connections.
+"""Links over encrypted TCP. Closing such a link ends all waits on it, so runs with `survive` use them between hosts.
 
-A thread writes what was sent. Messages are read by the thread that asks for them. For exchanges a further thread reads,
-so that frames travel while the node computes. An end without a frame in an exchange sends an empty message; so neither
-end completes an exchange that the other has not begun.
+`transport/tcp/` makes the connections. A writer thread sends the frames. Single messages are read by the thread that
+asks for them; for exchanges a reader thread receives, so that frames travel while the node computes. An end without a
+frame in an exchange sends an empty message, so neither end completes an exchange that the other has not begun.
 """
 
 from collections import deque
@@ -21,20 +21,20 @@ from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEn
 _NO_FRAME = memoryview(bytearray())
 _BATCH_BYTES = 1 << 18
 _BATCH_SHARE = 4
-"""A batch has at most one in so many of the waiting messages. On a slow link, the first waits for all the others."""
-_IDLE_S = 2.0
-_RECORD_OVERHEAD = 1.1  # more than lengths and tags add to a frame
+"""A batch holds at most a quarter of the waiting messages: on a slow link, its first message waits for the others."""
+_IDLE_S = 2.0  # after which a queue's thread ends
+_RECORD_OVERHEAD = 1.1  # an upper bound on the factor by which encryption enlarges a frame
 
 
 class _TransferQueue:
-    """Transfers that one thread performs in order; it ends while there are none.
+    """A queue of sends, or of receives, that a thread performs in order. The thread runs only while there is work.
 
     Args:
-        perform: transfers some buffers; raises BrokenLinkError.
-        batch_bytes: up to which small transfers that have queued up are performed together.
+        perform: transfers the buffers that it is given; raises BrokenLinkError.
+        batch_bytes: small transfers that have queued up are performed in one call, up to this many bytes.
 
     Attributes:
-        used_s: of a processor so far.
+        used_s: processor time that the transfers have taken so far.
     """
 
     def __init__(self, name: str, perform: Callable[..., object], batch_bytes: int = 0) -> None:
@@ -75,15 +75,16 @@ class _TransferQueue:
             del batch  # so that no frame stays in memory while the thread is idle
 
     def _take_batch(self) -> list[tuple[memoryview, Future[None]]]:
+        """Wait for the next transfers, and remove them from the queue; none if the thread is to end."""
         with self._changed:
             self._changed.wait_for(lambda: self._queue or self._is_closed, _IDLE_S)
             if not self._queue:
                 self._has_thread = False
                 return []
-            most = len(self._queue) // _BATCH_SHARE
+            max_count = len(self._queue) // _BATCH_SHARE
             batch = [self._queue.popleft()]
             nbytes = len(batch[0][0])
-            while len(batch) < most and nbytes + len(self._queue[0][0]) < self._batch_bytes:
+            while len(batch) < max_count and nbytes + len(self._queue[0][0]) < self._batch_bytes:
                 batch.append(self._queue.popleft())
                 nbytes += len(batch[-1][0])
             return batch
@@ -107,7 +108,7 @@ def _view_bytes(tensor: Tensor) -> memoryview:
 
 
 class TcpLink(Link):
-    """One edge as a sealed stream.
+    """A link over a `SealedStream`, which is one or more encrypted TCP connections.
 
     Args:
         pinned: whether the node copies received frames to a GPU.
@@ -117,7 +118,8 @@ class TcpLink(Link):
     sends_any_memory = True
 
     def __init__(self, end: StreamEnd, pinned: bool = False) -> None:
-        self._stream = stream = SealedStream(end)
+        stream = SealedStream(end)
+        self._stream = stream
         self._sends = _TransferQueue("tcp writer", stream.send, _BATCH_BYTES)
         self._receives = _TransferQueue("tcp reader", lambda buffer: stream.receive_into(buffer, len(buffer)))
         self._buffers = FramePool(pinned)
@@ -157,10 +159,11 @@ class TcpLink(Link):
 
     def receive(self, size: int) -> Tensor:
         buffer = self._acquire(size)
-        return buffer[: self._stream.receive_into(_view_bytes(buffer), least_bytes=1)]
+        received_bytes = self._stream.receive_into(_view_bytes(buffer), least_bytes=1)
+        return buffer[:received_bytes]
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        """Begin to send `(k,)` numbers that are no frame; the neighbor calls `receive_aside` at the same place."""
+        """Begin to send `(k,)` numbers without a header; the neighbor calls `receive_aside` at the same position."""
         return self._sends.submit(_view_bytes(numbers))
 
     def receive_aside(self, numbers: Tensor) -> Wait:

@@ -1,10 +1,12 @@
 """Encrypted connections between hosts, through one port at each. Begin with `calls.py`, which is what a node uses.
 
-Two endpoints have one session, over TLS, which either of them may dial. To link two nodes, the session carries random
-tickets and keys. The endpoint that dialed the session then dials further connections, which carry sealed records.
+An endpoint is the listening port with which a process takes part in a job. Two endpoints share one session, a TLS
+connection that either of them may dial. To link two nodes, the session carries random keys, and tickets: one-time
+passwords for further connections. The endpoint that dialed the session dials these connections too. Together they form
+a sealed stream, whose records are encrypted with the keys, and which carries one `TcpLink`.
 
     calls.py            how a node calls another, and gets sealed streams to it
-    pairing.py          how nodes that start together get those to all their neighbors
+    pairing.py          how nodes that start together get streams to all their neighbors
     own_port.py         the port of a rank without a supervisor, which opens on demand
     endpoint.py         one process's port and sessions
     session.py          short messages over TLS

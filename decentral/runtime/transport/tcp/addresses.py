@@ -13,9 +13,9 @@ from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.media.interfaces import list_interface_addresses, list_outward_addresses
 
 PORT_VARIABLE = "DECENTRAL_PORT"
-"""Variable with the port at which this host listens; further ranks of the host take the following ones."""
+"""Variable with the port at which this host listens; further ranks of the host take the following ports."""
 ADDRESS_VARIABLE = "DECENTRAL_ADDRESS"
-"""Variable with `HOST` or `HOST:PORT`, which other hosts dial in place of this one's own addresses."""
+"""Variable with `HOST` or `HOST:PORT`, which other hosts dial in place of this host's own addresses."""
 LOOPBACK = "127.0.0.1"
 _MOST_ADDRESSES = 6
 _PORTS = range(1, 1 << 16)
@@ -50,7 +50,7 @@ def _parse_port(text: str) -> int | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a name or an address leads only to this host, by its spelling."""
+    """Return whether a host is a loopback address or `localhost`; no name is resolved."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -58,22 +58,22 @@ def is_loopback(host: str) -> bool:
 
 
 def read_host(socket_address: tuple[str, ...]) -> str:
-    """Return the host of a socket's address; that of IPv4, if a socket for both families has wrapped it."""
+    """Return the IP address in a socket's address; an IPv4 address that is mapped into IPv6 is returned as IPv4."""
     address = ip_address(socket_address[0])
     return str(address.ipv4_mapped or address) if isinstance(address, IPv6Address) else str(address)
 
 
 @dataclass(frozen=True)
 class Place:
-    """The settings of one endpoint.
+    """Where an endpoint listens, and how it is known to others.
 
     Args:
         loopback: the only address to listen at, if no other host is to connect; empty for all addresses.
-        port: to listen at; 0 for a free one.
-        needs_port: whether it is an error if that port is taken; otherwise a free one is used.
-        announced: the only address that others are told; with port 0, that at which the endpoint listens.
-        interface: the only one that links may use.
-        known_as: a name or address by which other hosts know this one.
+        port: the port to listen at; 0 for any free port.
+        needs_port: whether it is an error if `port` is taken; otherwise a free port is used.
+        announced: if given, the only address that others are told; its port 0 stands for the port listened at.
+        interface: if given, the only network interface that links may use.
+        known_as: a name or address by which other hosts know this host.
     """
 
     loopback: str = ""
@@ -87,10 +87,12 @@ class Place:
     def read(
         cls, loopback: str, interface: str = "", local_rank: int | None = None, port: int = 0, known_as: str = ""
     ) -> "Place":
-        """Return the place of a process, with what the environment says. Either variable opens it to other hosts.
+        """Return the place of this process, with the settings of DECENTRAL_PORT and DECENTRAL_ADDRESS.
 
         Args:
-            port: to take if it is free, unless the environment names one.
+            loopback: as in the class; ignored if a variable is set, or if `interface` has an address.
+            local_rank: this process's rank on its host, which is added to the variables' ports.
+            port: the port to take if it is free, unless DECENTRAL_PORT is set.
 
         Raises:
             ConfigError: a variable is invalid.
@@ -115,7 +117,7 @@ class Place:
         """Return a listening socket.
 
         Raises:
-            MissingEnvironmentError: the port is needed, and cannot be had.
+            MissingEnvironmentError: the required port is taken or forbidden.
         """
         try:
             return self._bind(self.port)
@@ -137,14 +139,14 @@ class Place:
         return close_in_forks(listener)
 
     def allows(self, own_host: str) -> bool:
-        """Whether links may use a connection that has this address at this end."""
+        """Return whether links may use a connection whose local address is `own_host`."""
         return not self.interface or is_loopback(own_host) or own_host in list_interface_addresses(self.interface)
 
     def list_addresses(self, port: int, learned: Iterable[Address]) -> list[Address]:
-        """Return what others are to dial, the most promising first.
+        """Return the addresses that other endpoints should dial, the most promising first.
 
         Args:
-            port: at which the endpoint listens.
+            port: the port at which the endpoint listens.
             learned: addresses of this endpoint in its latest sessions, as either end has seen them.
         """
         if self.announced is not None:
@@ -154,7 +156,9 @@ class Place:
         if self.interface:
             hosts = list_interface_addresses(self.interface)
         else:
-            hosts = [*filter(None, [self.known_as]), *(host for _, host in list_outward_addresses())]
-        found = [*learned, *(Address(host, port) for host in hosts)]
-        outward = [address for address in dict.fromkeys(found) if not is_loopback(address.host)]
+            hosts = [host for _, host in list_outward_addresses()]
+            if self.known_as:
+                hosts.insert(0, self.known_as)
+        candidates = [*learned, *(Address(host, port) for host in hosts)]
+        outward = [address for address in dict.fromkeys(candidates) if not is_loopback(address.host)]
         return outward[:_MOST_ADDRESSES] or [Address(LOOPBACK, port)]

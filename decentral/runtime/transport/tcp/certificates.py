@@ -24,7 +24,7 @@ _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 class TlsContexts(NamedTuple):
-    """The contexts for both sides of a handshake."""
+    """The TLS contexts for the end that dials and for the end that listens."""
 
     dialing: ssl.SSLContext
     listening: ssl.SSLContext
@@ -32,8 +32,12 @@ class TlsContexts(NamedTuple):
 
 @lru_cache(maxsize=4)
 def derive_contexts(secret: bytes | None) -> TlsContexts:
-    """Return the contexts of a secret. Without one, anybody can derive them, and they stop only those who listen in."""
-    key = Ed25519PrivateKey.from_private_bytes(Scrypt(_SALT, 32, n=1 << 14, r=8, p=1).derive(secret or b""))
+    """Return the TLS contexts of a job's secret.
+
+    Without a secret anybody can derive them, and they protect only against passive eavesdropping.
+    """
+    seed = Scrypt(_SALT, 32, n=1 << 14, r=8, p=1).derive(secret or b"")
+    key = Ed25519PrivateKey.from_private_bytes(seed)
     builder = x509.CertificateBuilder(_NAME, _NAME, key.public_key(), 1, _VALID_FROM, _VALID_UNTIL)
     certificate = builder.sign(key, None).public_bytes(Encoding.PEM)
     contexts = TlsContexts(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))

@@ -1,4 +1,8 @@
-"""One process's port, and its sessions with the other endpoints of its job."""
+"""An endpoint: one process's listening port, and its TLS sessions with the other endpoints of its job.
+
+`Calls` and the job's replicated store send their messages over these sessions. An endpoint works in the thread of
+`event_loop.py`.
+"""
 
 import asyncio
 import os
@@ -6,7 +10,6 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from secrets import token_hex
 from typing import Any, NamedTuple
 
@@ -19,45 +22,48 @@ from decentral.runtime.transport.tcp.listener import FOR_SESSION, HANDSHAKE_S, L
 from decentral.runtime.transport.tcp.session import Session
 
 TICK_S = 0.5
+"""Seconds between two checks of all sessions."""
 SILENT_S = 5.0
-"""Seconds without a message after which a session ends. No link depends on it, and a new one is dialed."""
-_BEAT_TICKS = 2
+"""Seconds without a message after which a session ends. Links go on; a new session is dialed if needed."""
+_BEAT_TICKS = 2  # without a sent message, after which a heartbeat is sent
 _SPARE_TICKS = 20  # after which a second session with the same peer is closed; no call that uses it takes so long
 _NEXT_ADDRESS_S = 0.25  # after which a further address is tried beside the earlier ones
 _LOOK_S = 0.02
 
 
 class WrongSecretError(RefusedError):
-    """The endpoint at an address has another secret; the message says what this process has."""
+    """The endpoint at an address has another secret; the message says what this process has, compared with the job."""
 
 
 class Hello(NamedTuple):
     """The first message of each end of a session."""
 
-    job: str  # empty if the sender belongs to none yet
-    sender: str
-    receiver: str  # the endpoint that the sender wants; empty for any
+    job: str  # the job's name; empty if the sender belongs to no job yet
+    sender: str  # the id of the sending endpoint
+    receiver: str  # the id of the endpoint that the sender wants; empty for any
     seen_as: list[Any]  # the receiver's host as the sender knows it, and its port, or 0
-    allows_links: bool
-    round_trip_s: float = 0.0
-    refusal: str = ""
+    allows_links: bool  # whether the session uses an interface on which the sender allows links
+    round_trip_s: float = 0.0  # as the end that dials has measured it
+    refusal: str = ""  # why the end that listens refuses the session
 
 
 class Endpoint:
-    """A port and its sessions. Methods are called in the loop, but for `start`, `close` and `list_addresses`.
+    """A listening port and its sessions.
+
+    Any thread may call `start`, `close` and `list_addresses`. All other methods must be called in the event loop.
 
     Args:
-        job: a random name that all endpoints of the job share; empty until this one has met another.
+        job: a random name that all endpoints of the job share; empty until this endpoint has met another.
 
     Attributes:
         id: a random name of this endpoint.
-        handlers: by the first word of a message, called with its session and its further words.
+        handlers: by a message's first word, the function that is called with the session and the other words.
         on_change: called after a session has begun or ended.
-        known_addresses: by endpoint, those that replace what callers say.
-        refusals: number of processes that have failed to prove the secret.
+        known_addresses: by endpoint, addresses that are dialed in place of those given to `reach`.
+        refusals: how many incoming connections have failed the TLS handshake, which proves the secret.
 
     Raises:
-        MissingEnvironmentError: the port cannot be had.
+        MissingEnvironmentError: the required port is taken or forbidden.
     """
 
     def __init__(self, place: Place, job: str = "") -> None:
@@ -78,8 +84,8 @@ class Endpoint:
         self.tasks = Tasks()
         self.is_closed = False
         self._process = os.getpid()
-        self._learned: deque[Address] = deque(maxlen=4)
-        self._dialing: dict[str, asyncio.Task[str]] = {}
+        self._learned: deque[Address] = deque(maxlen=4)  # this endpoint's addresses in its latest sessions
+        self._dialing: dict[str, asyncio.Task[str]] = {}  # by peer
 
     def start(self) -> None:
         """Begin to accept connections, once all handlers are set."""
@@ -91,23 +97,31 @@ class Endpoint:
 
     @property
     def is_open_here(self) -> bool:
-        """Whether the endpoint is open, and this process is not a fork of the one that has it."""
+        """Whether the endpoint is open, and belongs to this process and not to a parent that has forked it."""
         return not self.is_closed and self._process == os.getpid()
 
     def list_addresses(self) -> list[Address]:
-        """Return what other endpoints are to dial."""
+        """Return the addresses that other endpoints should dial."""
         return self.place.list_addresses(self.port, self._learned.copy())
 
     def find_session(self, peer: str) -> Session | None:
-        """Return the session over which to link with an endpoint; of several, both ends take the same."""
-        found = [session for session in self.sessions if session.peer == peer and session.carries_links]
-        return max(reversed(found), key=lambda session: (session.dialed is None) == (peer < self.id), default=None)
+        """Return the session over which to link with the endpoint `peer`; None if there is none.
+
+        If both endpoints have dialed, both choose the newest session that the endpoint with the lower id has dialed.
+        """
+
+        def is_dialed_by_lower_id(session: Session) -> bool:
+            has_peer_dialed = session.dialed is None
+            return has_peer_dialed == (peer < self.id)
+
+        sessions = [session for session in self.sessions if session.peer == peer and session.carries_links]
+        return max(reversed(sessions), key=is_dialed_by_lower_id, default=None)
 
     async def reach(self, peer: str, addresses: Sequence[Address]) -> Session:
-        """Return a session with an endpoint, which is dialed unless it has dialed this one.
+        """Return a session with the endpoint `peer`; dial its addresses if there is no session yet.
 
         Raises:
-            ConnectionError: there is none; the message names each address and what happened there.
+            ConnectionError: no session came about; the message names each address and what happened there.
         """
         dialing = None
         while (session := self.find_session(peer)) is None:
@@ -121,12 +135,13 @@ class Endpoint:
         return session
 
     def _start_dialing(self, peer: str, addresses: Sequence[Address]) -> "asyncio.Task[str]":
-        dialing = self._dialing[peer] = self.tasks.start(self._dial_any(peer, addresses))
+        dialing = self.tasks.start(self._dial_any(peer, addresses))
+        self._dialing[peer] = dialing
         dialing.add_done_callback(lambda _: self._dialing.pop(peer))
         return dialing
 
     async def _dial_any(self, peer: str, addresses: Sequence[Address]) -> str:
-        """Dial the addresses of an endpoint until one leads to it; return what has failed."""
+        """Dial the addresses of an endpoint until one leads to it; return a description of the failed attempts."""
         failures: list[str] = []
 
         async def attempt(address: Address) -> None:
@@ -144,10 +159,10 @@ class Endpoint:
         return "; ".join(failures)
 
     async def dial_session(self, address: Address, peer: str = "") -> Session:
-        """Open a session with the endpoint at an address; this one then belongs to its job, if it had none.
+        """Open a session with the endpoint at an address. If this endpoint has no job yet, it joins the other's job.
 
         Raises:
-            WrongSecretError: that one has another secret.
+            WrongSecretError: the other endpoint has another secret.
             OSError: nothing answers there, or not the wanted `peer`.
         """
         dialed = await dial(address, FOR_SESSION)
@@ -195,6 +210,7 @@ class Endpoint:
         return Hello(self.job, self.id, receiver, list(seen_as), allows_links, session.round_trip_s)
 
     def _find_refusal(self, hello: Hello) -> str:
+        """Return why an incoming session is refused; empty if it is accepted."""
         if not self.job or self.is_closed:
             return "no job runs there"
         if hello.job not in ("", self.job):
@@ -219,17 +235,20 @@ class Endpoint:
 
     async def _read_messages(self, session: Session) -> None:
         try:
-            with suppress(OSError):
-                while True:
-                    if words := await session.receive():
-                        self.handlers[words[0]](session, *words[1:])
+            while True:
+                try:
+                    words = await session.receive()
+                except OSError:  # the session has ended
+                    return
+                if words:  # a heartbeat has none
+                    self.handlers[words[0]](session, *words[1:])
         finally:
             session.abort()
             self.sessions.remove(session)
             self.on_change()
 
     async def _watch_sessions(self) -> None:
-        """Send signs of life, and end silent sessions. It counts ticks, since this process may have stood still."""
+        """Send heartbeats, and end silent sessions. Ticks count, not time: this process may have been paused."""
         while True:
             await asyncio.sleep(TICK_S)
             for session in self.sessions:
@@ -246,8 +265,8 @@ class Endpoint:
         """Free the port, and end the sessions once their messages have arrived. Streams stay open.
 
         Args:
-            wait: whether to return only then. A finalizer must not wait: the garbage collector runs it in any thread,
-                which may hold a lock that the loop needs.
+            wait: whether to return only when all is closed. A finalizer must not wait: the garbage collector runs it
+                in any thread, which may hold a lock that the loop needs.
         """
         if not self.is_open_here:
             return
@@ -272,7 +291,9 @@ def describe_failure(error: OSError) -> str:
         return "another secret"
     if isinstance(error, ssl.SSLError):
         return f"TLS failed, {error.reason}"
-    return os.strerror(error.errno).lower() if error.errno else str(error) or "connection closed"
+    if error.errno:
+        return os.strerror(error.errno).lower()
+    return str(error) or "connection closed"
 
 
 def _describe_secrets(has_own: bool, has_other: bool) -> str:

@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _STARTING = Lock()
-_LOOPS: dict[int, asyncio.AbstractEventLoop] = {}  # by process; a fork keeps its parent's, whose tasks must not run
+_LOOPS: dict[int, asyncio.AbstractEventLoop] = {}
+"""By process id. A fork keeps a reference to its parent's loop, whose tasks must not run or be finalized there."""
 
 
 def get_loop() -> asyncio.AbstractEventLoop:
@@ -30,10 +31,10 @@ def get_loop() -> asyncio.AbstractEventLoop:
 
 
 def run_in_loop(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in the loop, and wait for its result.
+    """Run a coroutine in the loop, and wait for its result; called from any other thread.
 
     Raises:
-        ConnectionAbortedError: it was cancelled, since its endpoint has closed.
+        ConnectionAbortedError: the coroutine was cancelled, since its endpoint has closed.
     """
     try:
         return asyncio.run_coroutine_threadsafe(coroutine, get_loop()).result()
@@ -48,7 +49,7 @@ def _print_error(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
 
 
 class Tasks:
-    """Tasks that end together. asyncio itself keeps no task alive."""
+    """A set of asyncio tasks that are cancelled together. It also keeps them alive, which asyncio does not."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()

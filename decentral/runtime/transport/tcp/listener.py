@@ -1,7 +1,8 @@
-"""The first bytes of each connection to an endpoint, and what limits those of strangers.
+"""The first bytes of each connection to an endpoint, at both ends, and the limits on connections of strangers.
 
-The end that dials sends a preface with a ticket. The empty ticket asks for a session, and TLS follows. Any other must
-be one that the listener expects; it is random, has travelled over a session, and holds for one connection.
+The end that dials sends a preface with a ticket, and the listener answers with a greeting. A ticket of zeros asks for a
+session, and TLS follows. Any other ticket must be expected by the listener: it is random, has travelled over a session,
+and is valid for one connection.
 """
 
 import asyncio
@@ -22,14 +23,15 @@ FOR_SESSION = bytes(TICKET_BYTES)
 CONNECT_S = 3.5
 """Seconds for TCP to connect, in which it sends its first packet three times."""
 HANDSHAKE_S = 15.0
-"""Seconds from then until a connection has proven what it is for."""
+"""Seconds in which a new connection must show an expected ticket, or prove the secret."""
 MOST_PENDING = 128
-"""Connections that have not proven it yet. A further one ends the oldest of the host that has the most."""
+"""The most connections that have not done so yet. A further one ends the oldest of the host that has the most."""
 MAGIC = b"decentral"
 VERSION = 1
 PREFACE = Struct(f"<{len(MAGIC)}sB{TICKET_BYTES}s")  # magic, version, ticket
 _GREETING = Struct(f"<{len(MAGIC)}sB?")  # magic, version, whether the listener has a secret
-_KEEPALIVE = {"TCP_KEEPIDLE": 25, "TCP_KEEPINTVL": 25, "TCP_KEEPCNT": 127}  # for routers; it is not to end a link
+# Keepalive packets are to keep the connection open in routers. The high count prevents them from ending a link.
+_KEEPALIVE = {"TCP_KEEPIDLE": 25, "TCP_KEEPINTVL": 25, "TCP_KEEPCNT": 127}
 _ACCEPT_PAUSE_S = 0.1
 
 
@@ -42,16 +44,16 @@ class Dialed(NamedTuple):
 
     connection: socket.socket
     round_trip_s: float
-    has_secret: bool
+    has_secret: bool  # whether the listener's job has one
 
 
 async def dial(address: Address, ticket: bytes) -> Dialed:
     """Connect to an endpoint; raises OSError if none accepts the ticket at any of the host's addresses."""
-    found = await _resolve(address)
-    for family, socket_address in found[:-1]:
-        with suppress(OSError):
+    *earlier, last = await _resolve(address)
+    for family, socket_address in earlier:
+        with suppress(OSError):  # only the last address's error is raised
             return await _dial(family, socket_address, ticket)
-    return await _dial(*found[-1], ticket)
+    return await _dial(*last, ticket)
 
 
 async def _resolve(address: Address) -> list[tuple[int, tuple[object, ...]]]:
@@ -59,7 +61,7 @@ async def _resolve(address: Address) -> list[tuple[int, tuple[object, ...]]]:
         entries = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except UnicodeError as error:  # such as two dots in a row
         raise socket.gaierror(str(error)) from None
-    except socket.gaierror:  # a name, which may take long
+    except socket.gaierror:  # a host name, whose lookup may take long and must not block the loop
         entries = await asyncio.get_running_loop().getaddrinfo(*address, type=socket.SOCK_STREAM)
     return [(family, socket_address) for family, *_, socket_address in entries]
 
@@ -78,10 +80,12 @@ async def _dial(family: int, socket_address: tuple[object, ...], ticket: bytes) 
     except BaseException:
         connection.close()
         raise
-    return Dialed(connection, min(connected - began, monotonic() - connected), has_secret)
+    round_trip_s = min(connected - began, monotonic() - connected)  # TCP's handshake and the greeting took one each
+    return Dialed(connection, round_trip_s, has_secret)
 
 
 async def _read_greeting(connection: socket.socket) -> bool:
+    """Check the listener's greeting, and return whether the listener has a secret."""
     try:
         async with asyncio.timeout(HANDSHAKE_S):
             magic, version, has_secret = _GREETING.unpack(await _read_exactly(connection, _GREETING.size))
@@ -114,10 +118,10 @@ def _prepare(connection: socket.socket) -> None:
 
 
 class Listener:
-    """Accepts the connections of one port; all methods are called in the loop.
+    """Accepts the connections of one port; all methods are called in the event loop.
 
     Args:
-        open_session: takes over a connection that asks for a session; returns once it is authenticated or closed.
+        open_session: takes over a connection that asks for a session; returns once that is authenticated or closed.
     """
 
     def __init__(
@@ -127,7 +131,7 @@ class Listener:
         self._greeting = _GREETING.pack(MAGIC, VERSION, has_secret)
         self._open_session = open_session
         self._expected: dict[bytes, asyncio.Future[socket.socket]] = {}
-        self._pending: dict[asyncio.Task[None], str] = {}  # the host of each, the oldest first
+        self._pending: dict[asyncio.Task[None], str] = {}  # the task and host of each unproven connection, oldest first
         self._tasks = Tasks()
 
     def start(self) -> None:
@@ -135,8 +139,9 @@ class Listener:
         self._tasks.start(self._accept())
 
     def expect(self, ticket: bytes) -> "asyncio.Future[socket.socket]":
-        """Return the future connection that brings a ticket; cancel it to withdraw the ticket."""
-        arrival = self._expected[ticket] = asyncio.get_running_loop().create_future()
+        """Return a future for the connection that will show this ticket; cancel the future to withdraw the ticket."""
+        arrival = asyncio.get_running_loop().create_future()
+        self._expected[ticket] = arrival
         arrival.add_done_callback(lambda _: self._expected.pop(ticket, None))
         return arrival
 
@@ -161,7 +166,8 @@ class Listener:
         oldest.cancel()
 
     async def _admit(self, connection: socket.socket) -> None:
-        with suppress(OSError):
+        """Pass a new connection to whoever expects its ticket, or open a session over it."""
+        with suppress(OSError):  # a stranger, or a connection that has failed or timed out
             async with asyncio.timeout(HANDSHAKE_S):
                 try:
                     ticket = await self._read_ticket(connection)

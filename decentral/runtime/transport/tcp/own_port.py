@@ -1,4 +1,4 @@
-"""The port of a rank that has no other: it opens when it is first used, since most jobs never need one."""
+"""The port of a rank that has no supervisor's port to use. It opens at its first use, since most jobs never need it."""
 
 from collections.abc import Callable, Sequence
 from secrets import token_hex
@@ -15,10 +15,10 @@ from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 
 
 class OwnPort:
-    """A `Port` that closes with its last reference.
+    """A `Port` with an endpoint of its own, which closes by `close` or when the port is garbage-collected.
 
     Args:
-        store: of the job, in which its ranks agree on the job's name.
+        store: the job's store, in which its ranks agree on the job's name.
     """
 
     def __init__(self, place: Place, store: Store) -> None:
@@ -31,7 +31,8 @@ class OwnPort:
     def _open(self) -> Calls:
         with self._lock:
             if self._calls is None:
-                endpoint = Endpoint(self._place, self._store.compare_set("job of ports", "", token_hex(16)).decode())
+                job = self._store.compare_set("job of ports", "", token_hex(16)).decode()  # the first rank's wins
+                endpoint = Endpoint(self._place, job)
                 self._calls = Calls(endpoint)
                 self._endpoint = endpoint
                 finalize(self, endpoint.close, wait=False)

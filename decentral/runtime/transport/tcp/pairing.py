@@ -1,4 +1,8 @@
-"""Gives nodes that start together a stream to each of their neighbors, whichever of two can dial the other."""
+"""Gives nodes that start together a stream to each neighbor, provided that either of the two can dial the other.
+
+`Connector` uses this for links over TCP. Each node publishes its `Contact` in the store, and connects to all neighbors
+at once, in a thread for each.
+"""
 
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -20,13 +24,15 @@ _RETRY_S = 0.3
 
 @dataclass(frozen=True)
 class Pairing:
-    """One node's part. Of two nodes, the lower calls; the higher dials too, in case it cannot be dialed.
+    """Connects one node to its neighbors.
+
+    Of two nodes, the lower-numbered one calls. The other opens a session to it meanwhile, in case it cannot be dialed.
 
     Args:
-        store: of this purpose alone, the same at all nodes.
-        timeout_s: how long to wait for a neighbor to come.
-        patience_s: how long to go on dialing one that has come.
-        is_bulk: whether the streams are to fill their links.
+        store: the same at all nodes, and used for this pairing only.
+        timeout_s: how long to wait for a neighbor to publish its contact.
+        patience_s: how long to go on dialing a neighbor that has published its contact but cannot be reached.
+        is_bulk: whether the streams should get enough connections to fill the network.
     """
 
     node: int
@@ -37,13 +43,21 @@ class Pairing:
     is_bulk: bool = True
 
     def connect(self, neighbors: Sequence[int]) -> dict[int, StreamEnd | ConnectionError | TimeoutError]:
-        """Return by neighbor its stream; or TimeoutError if it has not come, or ConnectionError with a whole line."""
+        """Return the outcome for each neighbor.
+
+        That is the stream; or a TimeoutError if the neighbor has not published its contact; or a ConnectionError, whose
+        message is complete for the user, if neither node could reach the other.
+        """
         deadline = monotonic() + self.timeout_s
         arrivals: dict[int, Future[StreamEnd]] = {neighbor: Future() for neighbor in neighbors}
 
         def answer(call: Call) -> None:
-            arrival = arrivals[call.words[0]]
-            call.ends[0].close() if arrival.done() else arrival.set_result(call.ends[0])
+            (caller,) = call.words
+            (end,) = call.ends
+            if arrivals[caller].done():
+                end.close()
+            else:
+                arrivals[caller].set_result(end)
 
         def connect(neighbor: int) -> StreamEnd | ConnectionError | TimeoutError:
             try:
@@ -59,17 +73,19 @@ class Pairing:
         finally:
             line.close()
 
-    def _connect(self, neighbor: int, own: Contact, arrival: Future[StreamEnd], deadline: float) -> StreamEnd:
+    def _connect(self, neighbor: int, our_contact: Contact, arrival: Future[StreamEnd], deadline: float) -> StreamEnd:
+        """Call a neighbor, or wait for its call in `arrival`; try again until either node gives up."""
         if not wait_for_keys(self.store, [f"contact/{neighbor}"], deadline - monotonic()):
             raise TimeoutError(NO_ANSWER)
         contact = Contact.from_text(self.store.get(f"contact/{neighbor}"))
+        is_caller = self.node < neighbor
         failure = ""
         failing_since = inf
         while True:
-            if self.node > neighbor and wait([arrival], _RETRY_S).done:
+            if not is_caller and wait([arrival], _RETRY_S).done:
                 return arrival.result()
             try:
-                if self.node < neighbor:
+                if is_caller:
                     return self.port.call(contact, [self.node], [self.is_bulk])[0]
                 self.port.reach(contact)
             except ConnectionError as error:
@@ -79,19 +95,21 @@ class Pairing:
             if is_over and not arrival.done():
                 with suppress(RuntimeError):  # the store may have ended with a node that has given up
                     self.store.set(f"given up/{self.node}/{neighbor}", "1")
-                raise ConnectionError(self._explain(neighbor, own, contact, failure))
-            if self.node < neighbor:
+                raise ConnectionError(self._explain(neighbor, our_contact, contact, failure))
+            if is_caller:
                 wait([arrival], _RETRY_S)
 
     def _has_given_up(self, neighbor: int) -> bool:
-        with suppress(RuntimeError):
+        try:
             return bool(self.store.check([f"given up/{neighbor}/{self.node}"]))
-        return True
+        except RuntimeError:  # the store has ended with a node that has given up
+            return True
 
-    def _explain(self, neighbor: int, own: Contact, contact: Contact, failure: str) -> str:
+    def _explain(self, neighbor: int, our_contact: Contact, contact: Contact, failure: str) -> str:
         dialed = failure or f"{', '.join(map(str, contact.addresses))}: it has not called"
+        our_addresses = ", ".join(map(str, our_contact.addresses))
         return (
             f"node {self.node} could not connect to node {neighbor} ({dialed}), and that node has not reached "
-            f"{', '.join(map(str, own.addresses))}; one of the two needs a port that the other can dial: open it in "
+            f"{our_addresses}; one of the two needs a port that the other can dial: open it in "
             f"the firewall, fix it by {PORT_VARIABLE}, and behind a router name it by {ADDRESS_VARIABLE}"
         )

@@ -1,11 +1,11 @@
-"""Messages between two processes, sealed by AES-GCM, over one TCP connection or several.
+"""Messages between two processes, sealed (encrypted and authenticated) by AES-GCM, over one TCP connection or several.
 
 The bytes of a direction are cut into records: a length, the ciphertext and its tag. A record's nonce is its number, so
-one that is altered, repeated, dropped or moved fails. Each direction has a random key, which travels over TLS. After
-64 GiB, HKDF derives the next one.
+a record that is altered, repeated, dropped or moved fails to decrypt. Each direction has a random key, which has
+travelled over TLS. After 64 GiB, HKDF derives the next key.
 
-On a long link, one connection is limited by its buffer. So records go to the connections in turn, and the reader takes
-them in the same order. All calls block, and release Python's lock while they copy, seal or wait.
+Over a long distance, one connection's rate is limited by its buffer. So records go to the connections in turn, and the
+reader takes them in the same order. All calls block, and release Python's lock while they copy, encrypt or wait.
 """
 
 import fcntl
@@ -29,7 +29,7 @@ from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 KEY_BYTES = 16
 """As strong as the exchange of keys in TLS; AES-256 would take a tenth more time."""
 RECORD_BYTES = 1 << 20
-"""Most bytes that one record seals."""
+"""The most bytes of content in one record."""
 STRIPE_BYTES = 1 << 18
 """Bytes after which the next connection has its turn."""
 REKEY_BYTES = 1 << 36
@@ -43,7 +43,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class StreamEnd(NamedTuple):
-    """What one process has of a new stream."""
+    """One process's sockets and keys of a new stream, from which it builds a `SealedStream`."""
 
     connections: list[socket.socket]
     send_key: bytes
@@ -56,7 +56,7 @@ class StreamEnd(NamedTuple):
 
 
 class _Direction:
-    """The connection, cipher and nonce of the next record, which both ends compute alike."""
+    """One direction of a stream: the connection, cipher and nonce of its next record, which both ends compute alike."""
 
     def __init__(self, connections: Sequence[socket.socket], key: bytes) -> None:
         self._connections = connections
@@ -92,12 +92,13 @@ class _Direction:
                 raise
 
     def get_buffer(self, size: int) -> memoryview:
-        """Return memory for a sealed record, which grows with the records."""
+        """Return `size` bytes of the direction's one buffer for sealed records, which grows as needed."""
         if len(self._sealed) < size:
             self._sealed = memoryview(bytearray(size))
         return self._sealed[:size]
 
     def count_record(self, size: int) -> None:
+        """Move on to the next record; change the connection and the key when their bytes are used up."""
         self._records += 1
         self._bytes_in_turn += size
         self._bytes_under_key += size + _TAG_BYTES
@@ -111,10 +112,10 @@ class _Direction:
 
 
 class SealedStream:
-    """One end of a stream. One thread may send while another receives; both raise BrokenLinkError if it has ended.
+    """One end of a stream. One thread may send while another receives; both raise BrokenLinkError once it has ended.
 
     Args:
-        timeout_s: after which a call without progress fails; None to wait until the stream is closed.
+        timeout_s: seconds after which a call without progress fails; None to wait until the stream is closed.
     """
 
     def __init__(self, end: StreamEnd, timeout_s: float | None = None) -> None:
@@ -124,7 +125,7 @@ class SealedStream:
         self._sending = _Direction(self._connections, end.send_key)
         self._receiving = _Direction(self._connections, end.receive_key)
         self._record_bytes = RECORD_BYTES if len(self._connections) == 1 else STRIPE_BYTES
-        self._unread = memoryview(b"")  # of the last record
+        self._unread = memoryview(b"")  # the rest of the last record, decrypted
 
     def send(self, *messages: Buffer) -> None:
         """Send messages; return once the system has taken all of their bytes."""
@@ -162,7 +163,7 @@ class SealedStream:
         return size
 
     def receive(self, most_bytes: int) -> bytearray:
-        """Return the next message; raise WrongSizeError, and take no memory, if it is longer than `most_bytes`."""
+        """Return the next message; raise WrongSizeError, before allocating, if it is longer than `most_bytes`."""
         with self._receiving.use():
             message = bytearray(self._read_size(0, most_bytes))
             self._read(memoryview(message))
@@ -177,6 +178,7 @@ class SealedStream:
         return size
 
     def _read(self, rest: memoryview) -> None:
+        """Fill a buffer with the next decrypted bytes."""
         while rest:
             if self._unread:
                 count = min(len(rest), len(self._unread))
@@ -187,9 +189,10 @@ class SealedStream:
             rest = rest[count:]
 
     def _open_record(self, target: memoryview) -> int:
-        """Open the next record into `target`, and return its size; or keep it, and return 0, if it does not fit."""
+        """Decrypt the next record into `target`, and return its size. If it does not fit, keep it and return 0."""
         direction = self._receiving
-        (size,) = _RECORD_SIZE.unpack(fill_buffer(direction.connection, direction.get_buffer(_RECORD_SIZE.size)))
+        prefix = fill_buffer(direction.connection, direction.get_buffer(_RECORD_SIZE.size))
+        (size,) = _RECORD_SIZE.unpack(prefix)
         if size > RECORD_BYTES:
             raise InvalidTag
         sealed = fill_buffer(direction.connection, direction.get_buffer(size + _TAG_BYTES))
@@ -209,7 +212,7 @@ class SealedStream:
         return 0
 
     def close(self) -> None:
-        """End the stream, and with it the calls of other threads."""
+        """Close the stream; sends and receives that wait in other threads then raise BrokenLinkError."""
         for connection in self._connections:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
