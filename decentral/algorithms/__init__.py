@@ -21,16 +21,17 @@ FAMILIES = {
     "PRIVATE_METHODS": "decentral.algorithms.private.private_method:PrivateMethod",
     "ALGORITHMS": "decentral.interface.algorithm:Algorithm",
 }
-"""Base class of each family. A method is in the first one that it extends; DDP, with its own loop, is in none."""
+"""Base class of each family. A method is in the first one that it extends; DDP, which no driver runs, is in none."""
 
 
 @cache
 def _methods_by_family() -> dict[str, dict[str, type[Any]]]:
     bases = {family: import_class(path) for family, path in FAMILIES.items()}
     found: dict[str, dict[str, type[Any]]] = {family: {} for family in FAMILIES}
-    for name in (name for name in METHODS if name != "ddp"):
+    for name in METHODS:
         method = class_of(name)
-        found[next(family for family, base in bases.items() if issubclass(method, base))][name] = method
+        if not method.uses_torch_ddp:
+            found[next(family for family, base in bases.items() if issubclass(method, base))][name] = method
     return found
 
 

@@ -6,14 +6,27 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field
 
 from decentral.config.resolved_methods import given
-from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.plain_step import PlainStep
+
+_OF_GOSSIP = (
+    Guarantee.ROUNDS
+    | Guarantee.LINEAR
+    | Guarantee.KEPT_MEAN
+    | Guarantee.WHOLE_MODELS
+    | Guarantee.ROUNDING
+    | Guarantee.ERROR_FEEDBACK
+    | Guarantee.EXTRA_GOSSIP
+)
+"""Guarantees about the mixing of models with neighbors, which DDP does not do."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class DDP(Algorithm):
+class DDP(PlainStep):
     """Centralized baseline: torch's DistributedDataParallel. It needs real processes."""
 
-    centralized: ClassVar[bool] = True
+    uses_torch_ddp: ClassVar[bool] = True
+    limits: ClassVar[Limits] = dict.fromkeys(_OF_GOSSIP, "is centralized")
 
     compression: Literal["none", "bf16", "fp16", "low-rank"] = "none"
     """Compression of gradients: 16 bits for each number, or PowerSGD with error feedback."""
@@ -23,10 +36,6 @@ class DDP(Algorithm):
     """Minibatches for each step, whose gradients a rank adds up before it communicates (torch's no_sync)."""
     bucket_mb: Annotated[float, Field(gt=0)] = 25.0
     """Size of the buckets of gradients that are sent while the backward pass goes on."""
-
-    @classmethod
-    def from_section(cls, section: Any, local: Any, build_inner: Any) -> None:  # noqa: ARG003
-        return None
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:  # noqa: ARG003  it has none

@@ -7,13 +7,12 @@ from operator import attrgetter
 from typing import Any, Self
 
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.guarantees import NOTHING, Guarantee, Limits, Part, check_parts
+from decentral.interface.guarantees import Guarantee, Limits, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
 from decentral.topology.mixing_kind import check_mixing_kind
 from decentral.topology.topology import Topology
 
 _OF_INNER = Guarantee.OWN_RATES | Guarantee.BATCH_GROWTH | Guarantee.SAMPLE_ORDER
-_CENTRALIZED = dict.fromkeys(Guarantee, "is centralized")
 
 
 def _forward(trait: str) -> Any:
@@ -39,18 +38,14 @@ class Wrapper(Algorithm):
         """Return what the wrapper needs of the method within it, and what it guarantees to that."""
 
     @classmethod
-    def build_inner(cls, section: Any, build: Callable[[Any], Algorithm | None]) -> Algorithm:
+    def build_inner(cls, section: Any, build: Callable[[Any], Algorithm]) -> Algorithm:
         """Build the method of a section; raise ConfigError if it does not fit the wrapper."""
-        method, own = build(section), cls.describe_part()
-        inner = Part(section.name, NOTHING, limits=_CENTRALIZED) if method is None else method.to_part(section.name)
-        check_parts(replace(inner, at=section.path), own)
-        assert method is not None
+        method = build(section)
+        check_parts(replace(method.to_part(section.name), at=section.path), cls.describe_part())
         return method
 
     @classmethod
-    def from_section(
-        cls, section: Any, local: OptimizerFactory, build_inner: Callable[[Any], Algorithm | None]
-    ) -> Algorithm | None:
+    def from_section(cls, section: Any, local: OptimizerFactory, build_inner: Callable[[Any], Algorithm]) -> Algorithm:
         inner = cls.build_inner(section.of, build_inner)
         return super().from_section(section.model_copy(update={"of": inner}), local, build_inner)
 

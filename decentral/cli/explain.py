@@ -129,7 +129,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
 
     links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)
     memories = [memory_bytes(prepared, node) for node in prepared.busiest_nodes]
-    traffic = (prepared.algorithm and prepared.algorithm.describe_traffic(prepared.nodes)) or None
+    traffic = prepared.algorithm.describe_traffic(prepared.nodes) or None
     return {
         "name": prepared.label,
         "topology": None

@@ -55,7 +55,6 @@ from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.cpu_share import limit_cpu
-from decentral.runtime.ddp.ddp_node import PlainStep
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
@@ -90,7 +89,6 @@ def simulate(
     """
     check_simulatable(prepared)
     objectives = {node: prepared.training_task.build_objective(node) for node in range(prepared.nodes)}
-    assert prepared.algorithm is not None
     saved = policy.snapshots if policy and prepared.is_asynchronous else None
     resumed = saved is not None and read_progress(saved[0]).clock is not None
     with open_event_log(prepared.experiment.clock, folder, prepared.nodes, resumed=resumed) as log:
@@ -105,7 +103,7 @@ def check_simulatable(prepared: PreparedRun) -> None:
     """Raise ConfigError for DDP, which has no simulated nodes, and for asynchronous methods without virtual time."""
     section = prepared.method.algorithm
     clock = prepared.experiment.clock
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         raise ConfigError("DDP runs on real processes only; use `decentral train`", section.path)
     if not prepared.algorithm.is_asynchronous:
         return
@@ -215,9 +213,10 @@ def _host_node(
     tracer = None
     straggler = prepared.build_straggler(world.rank)
     local = prepared.optimizer_factory
-    algorithm = prepared.algorithm or PlainStep(local=local)
+    algorithm = prepared.algorithm
     if timeline is not None:
-        algorithm = replace(algorithm, local=(local := trace_optimizer(local, timeline)))
+        local = trace_optimizer(local, timeline)
+        algorithm = replace(algorithm, local=local)
         tracer = StepTracer(timeline)
     parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
     if prepared.is_ddp:

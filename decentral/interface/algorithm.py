@@ -80,9 +80,9 @@ class Algorithm(Traits, ABC):
         cls,
         section: Any,
         local: OptimizerFactory,
-        build_inner: Callable[[Any], "Algorithm | None"],  # noqa: ARG003  for methods that wrap another one
-    ) -> "Algorithm | None":
-        """Build the method from its section of an experiment; None if torch's DDP takes its place."""
+        build_inner: Callable[[Any], "Algorithm"],  # noqa: ARG003  for methods that wrap another one
+    ) -> "Algorithm":
+        """Build the method from its section of an experiment."""
         return cls(local=local, **{key: getattr(section, key) for key in type(section).model_fields if key != "name"})
 
     @classmethod

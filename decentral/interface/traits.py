@@ -23,6 +23,12 @@ class Traits:
     links_all_nodes: ClassVar[bool] = False
     """Whether the method replaces its graph by the complete one."""
 
+    uses_torch_ddp: ClassVar[bool] = False
+    """Whether torch's DistributedDataParallel averages the gradients, in place of the method's own messages.
+
+    Such a method needs real processes, and steps the module's parameters, not the flat vector. Only `ddp` does.
+    """
+
     mixing: ClassVar[MatrixKind] = "doubly-stochastic"
     """Kind of mixing matrix that the method requires; a stricter kind is accepted too."""
 

@@ -8,16 +8,13 @@ from decentral.interface.peer import AllReduce, Exchange, ExchangeMessages, Payl
 from decentral.topology.mixing import Row
 
 
-async def agree(algorithm: Algorithm | None, row: Row, nodes: int, size: int, device: torch.device) -> Tensor:
+async def agree(algorithm: Algorithm, row: Row, nodes: int, size: int, device: torch.device) -> Tensor:
     """Return the largest size `()` of a node and its sources.
 
     Nodes that the method itself joins by a collective have no links for this, and use an all-reduce.
-
-    Args:
-        algorithm: None for DDP.
     """
     largest = torch.full((1,), size, dtype=torch.int64, device=device)
-    if algorithm is None or (algorithm.centralized and not algorithm.has_server):
+    if algorithm.centralized and not algorithm.has_server:
         group = nodes
     else:
         received = await Exchange(ExchangeMessages.broadcast((largest,), row.to, row.sources))

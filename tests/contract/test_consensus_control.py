@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from decentral.algorithms import ALGORITHMS
+from decentral.algorithms.ddp import DDP
 from decentral.algorithms.gossip.consensus_control import ConsensusControl, count_steps
 from decentral.algorithms.gossip.decentlam import DecentLaM
 from decentral.algorithms.gossip.dsgd import DSGD
@@ -309,7 +310,7 @@ def test_every_method_of_the_registry_is_controlled_or_refused() -> None:
         assert check_controllable(of, "it") is of
 
 
-def check_controllable(method: Algorithm | None, name: str) -> Algorithm:
+def check_controllable(method: Algorithm, name: str) -> Algorithm:
     return ConsensusControl.build_inner(SimpleNamespace(name=name, path=()), lambda _: method)
 
 
@@ -317,17 +318,17 @@ class OwnMethod(Algorithm):
     async def step(self, state: Any, peer: Any) -> Any: ...
 
 
-REFUSED: Sequence[tuple[Algorithm | None, str, str]] = (
+REFUSED: Sequence[tuple[Algorithm, str, str]] = (
     (DSGD(local=LOCAL, compression="bf16"), "dsgd", "sends compressed models"),
     (SlowMo(local=LOCAL, average="none"), "slowmo", "average: none"),
-    (None, "ddp", "centralized"),
+    (DDP(local=LOCAL), "ddp", "centralized"),
     (ALGORITHMS["d2"](local=LOCAL), "d2", "would miss those by extra gossip"),
     (OwnMethod(local=LOCAL), "own:Code", "allows_extra_gossip"),
 )
 
 
 @pytest.mark.parametrize(("method", "name", "told"), REFUSED)
-def test_others_are_refused(method: Algorithm | None, name: str, told: str) -> None:
+def test_others_are_refused(method: Algorithm, name: str, told: str) -> None:
     with pytest.raises(ConfigError, match=f"consensus-control needs .*, but {name} .*{told}"):
         check_controllable(method, name)
 

@@ -76,13 +76,19 @@ def test_much_outer_momentum_on_links_that_change_gets_a_warning() -> None:
 
 @pytest.mark.filterwarnings("ignore:streaming steps", "ignore:.* shrinks the learning rate")
 def test_a_class_is_refused_like_its_name() -> None:
-    names = [name for name in METHODS if name != "ddp" and name not in IN_OWN_LOOPS]  # DDP has no class to give
+    names = [name for name in METHODS if name != "ddp" and name not in IN_OWN_LOOPS]  # DDP is given by name alone
     for name in names:
         verdicts = set()
         for algorithm in (name, class_of(name)):
             settings = {"algorithm": algorithm, "topology": "ring", "optimizer": {"lr": 0.1}}
             verdicts.add(find_refused_key(plan_for_loop, settings) is None)
         assert len(verdicts) == 1, name
+
+
+def test_the_class_of_ddp_is_refused() -> None:
+    """As the user's own class it would get an ordinary node, which sends nothing."""
+    with pytest.raises(ConfigError, match="by its name alone"):
+        plan_for_loop({"algorithm": class_of("ddp"), "topology": "ring", "optimizer": {"lr": 0.1}})
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -144,7 +144,7 @@ class ConsensusControl(Wrapper):
         return Part("consensus-control", needs=needs, remedy=remedy)
 
     @classmethod
-    def from_section(cls, section: Any, local: Any, build_inner: Any) -> Algorithm | None:
+    def from_section(cls, section: Any, local: Any, build_inner: Any) -> Algorithm:
         phases = [(phase.start, phase.target) for phase in section.phases]
         method = super().from_section(section.model_copy(update={"phases": ()}), local, build_inner)
         with locate_at((*section.path, "phases")):

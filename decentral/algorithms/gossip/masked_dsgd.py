@@ -67,7 +67,7 @@ class MaskedDSGD(DSGD):
         return self.build_part(Masked)
 
 
-def add_mask(method: Algorithm | None, pruning: DynamicPruning, consensus_step: float | None, name: str) -> MaskedDSGD:
+def add_mask(method: Algorithm, pruning: DynamicPruning, consensus_step: float | None, name: str) -> MaskedDSGD:
     """Return the form of a method that sends pruned models; raise ConfigError if it has none."""
     if type(method) is not DSGD:
         raise ConfigError(f"found mask with {name}, which has messages of its own; use dsgd, or gossip: dense")

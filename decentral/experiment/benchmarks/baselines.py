@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import HostedDDP, ModulePasses
 from decentral.experiment.training.objective import Objective
-from decentral.runtime.ddp.ddp_node import PlainStep
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.drivers.driver import Driver
 
@@ -48,9 +47,7 @@ def build_ddp_method(
     communication.averager = averager
     peers = {node: prepared.build_peer(node)}
     objectives = {node: _build_objective(prepared, node)}
-    hosted = HostedDDP(
-        PlainStep(local=prepared.optimizer_factory), driver, peers, objectives, communication=communication
-    )
+    hosted = HostedDDP(prepared.algorithm, driver, peers, objectives, communication=communication)
     timed = hosted.build({node: prepared.task.initial_vector()})[node]
     return (lambda _round: hosted.run_step(timed), do_nothing), communication.transport
 

@@ -49,9 +49,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     epochs = count(1)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     main = prepared[0]
-    gossip = [
-        run for run in prepared if run.experiment_topology and run.algorithm and not run.algorithm.works_on_request
-    ]
+    gossip = [run for run in prepared if run.experiment_topology and not run.algorithm.works_on_request]
     if main.task.groups or main.task.device.type != "cpu":
         raise ConfigError("bench memory measures one model in main memory; give one model, and device: cpu", ("model",))
     warm_up(main.task.dtype)

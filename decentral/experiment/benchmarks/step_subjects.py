@@ -106,7 +106,6 @@ def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, r
     node = world.rank
     objective = replace(prepared.task, batch_policy=None).build_objective(world.rank)
     driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
-    assert prepared.algorithm is not None
     hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})
     (timed,) = hosted.build({node: prepared.task.initial_vector()}).values()
 

@@ -12,10 +12,10 @@ from decentral.interface.algorithm import Algorithm
 from decentral.runtime.transport.survival.edges import LinkRecord
 
 
-def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm | None, pids: Iterable[int]) -> list[str]:
+def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm, pids: Iterable[int]) -> list[str]:
     """Return a line for each invariant that does not hold after a run, whose ranks had these process ids."""
     members = sorted(int(path.stem.removeprefix("node-")) for path in run_folder.glob("models/node-*.safetensors"))
-    tokens = getattr(algorithm, "tokens", None) if algorithm and algorithm.passes_tokens else None
+    tokens = getattr(algorithm, "tokens", None) if algorithm.passes_tokens else None
     return [
         *find_one_sided_exchanges(read_link_logs(logs)),
         *find_wrong_results(read_metrics(run_folder / METRICS_FILE), members, tokens),

@@ -105,8 +105,7 @@ class Recovery:
         if not left.saved_nodes:
             raise ConfigError(f"{missing}; {advice}")
         own = self._checkpoints.read_snapshot(left, left.find_source(self._node))
-        algorithm = self._prepared.algorithm
         is_plain = own.for_another_node().tree == own.tree
-        if not (is_plain or (algorithm and algorithm.resumes_from_models)):
+        if not (is_plain or self._prepared.algorithm.resumes_from_models):
             raise ConfigError(f"{missing}, without which {self._prepared.label} cannot go on; {advice}")
         check_manifest(left, self._prepared)

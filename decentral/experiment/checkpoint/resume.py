@@ -148,7 +148,7 @@ def build_checkpoint_policy(
     section = experiment.checkpoint
     # Asynchronous methods pause for a checkpoint, so when it comes changes their results.
     interval_s = section.interval_s if section.every is None and not prepared.is_asynchronous else None
-    needs_all = not (prepared.algorithm and prepared.algorithm.resumes_from_models)
+    needs_all = not prepared.algorithm.resumes_from_models
     return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s, needs_all)
 
 
@@ -159,13 +159,12 @@ def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
         ConfigError: DDP is to be checkpointed or resumed, or the interval has the wrong unit.
     """
     section = prepared.experiment.checkpoint
-    if not prepared.is_ddp:
-        _check_interval_unit(section, prepared)
     if prepared.is_ddp:
         if section.every is not None or section.every_s is not None or resumes:
             problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
             raise ConfigError(problem, section.path or prepared.method.algorithm.path)
         return False
+    _check_interval_unit(section, prepared)
     return True
 
 
@@ -222,7 +221,7 @@ def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | 
     if manifest.nodes != prepared.nodes or not manifest.has_all_nodes:
         return "the checkpoint is not of the same nodes"
     has_survived = manifest.experiment["transport"].get("survive", False)
-    is_switched = has_survived != prepared.survives and not (prepared.algorithm and prepared.algorithm.passes_tokens)
+    is_switched = has_survived != prepared.survives and not prepared.algorithm.passes_tokens
     return "transport.survive has changed since the checkpoint" if is_switched else None
 
 
@@ -257,7 +256,6 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
     algorithm = prepared.algorithm
     own = experiment.model_dump(mode="json")
     resizes = manifest.nodes != experiment.nodes
-    assert algorithm is not None
     changeable = (*CHANGEABLE_KEYS, *(["nodes"] if algorithm.resumes_from_models else []))
     for path, before, now in _differences(manifest.experiment, own):
         if path[0] in changeable or (before is _ABSENT and _is_default(experiment, path)):

@@ -16,7 +16,6 @@ from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.optim.batch_scaling import compute_lr_factor, find_scaling_rule
 from decentral.optim.sample_gradients import sum_sample_gradients
-from decentral.runtime.planning.method_loading import describe_part
 
 
 def scale_learning_rate(
@@ -57,8 +56,8 @@ def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
     raise ConfigError(f"found auto; no rule is known for {method.optimizer.name}: give linear or sqrt", section.path)
 
 
-def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMethod) -> Task:
-    """Return the task with the batch policy of a method; `algorithm` is bound to its graph, and None for DDP.
+def set_up_batches(task: Task, algorithm: Algorithm, method: ResolvedMethod) -> Task:
+    """Return the task with the batch policy of a method; `algorithm` is bound to its graph.
 
     Raises:
         ConfigError: the sections do not suit the method, the data or the model.
@@ -74,13 +73,13 @@ def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMeth
         _check_task(section, policy, task)
         if scaling is not None:
             _check_changing_rate(scaling, section, algorithm, method)
-    elif section is not None and Guarantee.BATCH_GROWTH in describe_part(algorithm, "").guarantees:
+    elif section is not None and Guarantee.BATCH_GROWTH in algorithm.to_part("").guarantees:
         policy = BatchPolicy(section)
     return task if policy == task.batch_policy else replace(task, batch_policy=policy)
 
 
-def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | None, name: str) -> None:
-    if algorithm is not None and algorithm.takes_all_samples:
+def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm, name: str) -> None:
+    if algorithm.takes_all_samples:
         raise ConfigError(f"{name} takes all samples in every step, whatever batch_size; leave this out", section.path)
     if task.data.stream is None and (most := max(map(len, task.shards))) < max(task.batch_sizes):
         raise ConfigError(
@@ -90,8 +89,8 @@ def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | 
         )
 
 
-def _check_method(section: GrowingBatch, algorithm: Algorithm | None, name: str) -> None:
-    method = describe_part(algorithm, name)
+def _check_method(section: GrowingBatch, algorithm: Algorithm, name: str) -> None:
+    method = algorithm.to_part(name)
     remedy = "give it adaptive_batch: none"
     check_parts(Part("adaptive_batch", needs=Guarantee.BATCH_GROWTH, remedy=remedy, at=section.path), method)
     if section.agree_every:
@@ -120,15 +119,15 @@ def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
 
 
 def _check_changing_rate(
-    scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm | None, method: ResolvedMethod
+    scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm, method: ResolvedMethod
 ) -> None:
     name = method.stepping_algorithm.name
     remedy = "leave out batch_scaling or adaptive_batch"
     part = Part("batch_scaling with adaptive_batch", needs=Guarantee.OWN_RATES, remedy=remedy, at=scaling.path)
-    check_parts(part, describe_part(algorithm, name))
-    if section.agree_every or (algorithm and not algorithm.communicates):
+    check_parts(part, algorithm.to_part(name))
+    if section.agree_every or not algorithm.communicates:
         return
-    if algorithm is None or algorithm.takes_common_steps:
+    if algorithm.takes_common_steps:
         reason = "must take the same step, and their sizes differ"
         raise ConfigError(f"nodes of {name} {reason}; give adaptive_batch an agree_every, such as 10", scaling.path)
     text = f"{method.label}: nodes with larger batches take longer steps, so their samples weigh more in the result"

@@ -9,10 +9,9 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
-from decentral.runtime.planning.method_loading import describe_part
 
 
-def check_order(task: Task, algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> None:
+def check_order(task: Task, algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment) -> None:
     """Raise ConfigError if a method cannot follow its `order`, and report one that the run makes no full use of."""
     order = method.local_training.order
     if order is None or order.name == "default":
@@ -22,7 +21,7 @@ def check_order(task: Task, algorithm: Algorithm | None, method: ResolvedMethod,
         raise ConfigError(f"found {order.name}, but {problem}", order.path)
     remedy = "give this method order: default"
     part = Part(f"`order: {order.name}`", needs=Guarantee.SAMPLE_ORDER, remedy=remedy, at=order.path)
-    check_parts(part, describe_part(algorithm, method.stepping_algorithm.name))
+    check_parts(part, algorithm.to_part(method.stepping_algorithm.name))
     is_full = all(len(shard) <= size for shard, size in zip(task.shards, task.batch_sizes, strict=True))
     if is_full and order.name != "with-replacement":
         text = f"order: {order.name} changes nothing: every minibatch is all samples of its node; lower batch_size"

@@ -71,7 +71,7 @@ def _check_pilot(prepared: PreparedRun) -> None:
     section = prepared.method.algorithm
     if prepared.is_ddp:
         raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
-    if prepared.algorithm and prepared.algorithm.is_private:
+    if prepared.algorithm.is_private:
         problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"
         raise ConfigError(f"{problem}; use linear, or refine with another method on public data", section.path)
     if prepared.is_timed:

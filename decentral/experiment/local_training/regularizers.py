@@ -8,10 +8,10 @@ from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 
 
-def check_regularizers(task: Task, algorithm: Algorithm | None, name: str) -> None:
-    """Raise ConfigError if a regularizer does not fit the method, which is None for DDP, or the task."""
+def check_regularizers(task: Task, algorithm: Algorithm, name: str) -> None:
+    """Raise ConfigError if a regularizer does not fit the method or the task."""
     for section in task.local_training.regularizers or ():
-        if algorithm is not None and algorithm.is_private:
+        if algorithm.is_private:
             raise ConfigError(
                 f"found {section.name} with {name}, which steps by the clipped gradients of single samples alone; "
                 "set regularizers: none for it",

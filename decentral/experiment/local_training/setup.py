@@ -33,16 +33,16 @@ def build_local_optimizer(method: ResolvedMethod, experiment: Experiment) -> Tor
 
 def set_up_local_training(
     task: Task,
-    algorithm: Algorithm | None,
+    algorithm: Algorithm,
     local: TorchOptimizerFactory,
     method: ResolvedMethod,
     experiment: Experiment,
-) -> tuple[Task, Algorithm | None]:
+) -> tuple[Task, Algorithm]:
     """Return task and algorithm with a method's local training.
 
     Args:
         task: may have the local training of another method.
-        algorithm: bound to its graph; None for DDP.
+        algorithm: bound to its graph.
 
     Raises:
         ConfigError: a setting does not fit the method, the data, the model or another setting.

@@ -27,8 +27,8 @@ def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> To
     return SparseOptimizerFactory(**{field.name: getattr(local, field.name) for field in fields(local)}, rule=rule)
 
 
-def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMethod) -> Algorithm | None:
-    """Return the algorithm, which is None for DDP, as it runs with the task's sparsity.
+def set_up_sparsity(algorithm: Algorithm, task: Task, method: ResolvedMethod) -> Algorithm:
+    """Return the algorithm as it runs with the task's sparsity.
 
     Raises:
         ConfigError: the sparsity does not fit the method or a model.
@@ -40,7 +40,7 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
     for model in task.initial_models:
         with locate_at(section.path, ValueError):
             rule.init_state({name: p for name, p in model.named_parameters() if p.requires_grad})
-    if rule.changes_updates and algorithm is not None and algorithm.stepping_method.replaces_optimizer:
+    if rule.changes_updates and algorithm.stepping_method.replaces_optimizer:
         raise ConfigError(
             f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
             "takes that step itself; use dpf or none for it, or a method such as dsgd",
@@ -56,7 +56,7 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
         return _mask_messages(algorithm, task, section, method.algorithm.name)
 
 
-def _mask_messages(algorithm: Algorithm | None, task: Task, section: DPF, name: str) -> Algorithm:
+def _mask_messages(algorithm: Algorithm, task: Task, section: DPF, name: str) -> Algorithm:
     from decentral.algorithms.gossip.masked_dsgd import add_mask  # it imports numba, which few runs need
 
     assert isinstance(task.sparsity, DynamicPruning)

@@ -13,9 +13,10 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 
-def skip_unused_parameters(algorithm: Algorithm | None, task: Task) -> Algorithm | None:
+def skip_unused_parameters(algorithm: Algorithm, task: Task) -> Algorithm:
     """Return the algorithm with a local optimizer that skips parameters without a gradient, as torch's do."""
-    if algorithm is None or not isinstance(algorithm.local, TorchOptimizerFactory):
+    # Under torch's DDP the optimizer reads the parameters' own gradients, and no flat one.
+    if algorithm.uses_torch_ddp or not isinstance(algorithm.local, TorchOptimizerFactory):
         return algorithm
     models = [(group.initial_model, group.data) for group in task.groups] or [(task.initial_model, task.data)]
     unused = frozenset(name for module, data in models for name in _list_unused_parameters(module, data))

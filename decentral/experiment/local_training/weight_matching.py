@@ -22,8 +22,8 @@ def build_matching(task: Task) -> WeightMatching:
     return WeightMatching(task.initial_model, task.data.test_inputs[: min(EXAMPLES, max(task.pass_size, 2))])
 
 
-def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algorithm | None:
-    """Return the method, which is None for DDP, in the form that the task's `weight_matching` asks for.
+def set_up_matching(algorithm: Algorithm, task: Task, name: str) -> Algorithm:
+    """Return the method in the form that the task's `weight_matching` asks for.
 
     Raises:
         ConfigError: the method or the model cannot be matched.
@@ -36,7 +36,7 @@ def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algor
             f"found {name}, whose nodes keep separate models without an average; set weight_matching: none for it",
             section.path,
         )
-    if algorithm is not None and algorithm.model_walks:
+    if algorithm.model_walks:
         raise ConfigError(
             f"found {name}, whose nodes add up their tokens before they could be matched; set weight_matching: none",
             section.path,
@@ -51,6 +51,6 @@ def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algor
         raise ConfigError("found gossip: mask; mixing matches whole models: use dense, or evaluation", section.path)
     with locate_at(section.path):
         matching = build_matching(task)
-        if algorithm is None or section.name == "evaluation":
+        if algorithm.uses_torch_ddp or section.name == "evaluation":  # DDP averages gradients at equal models
             return algorithm
         return add_matching(algorithm, matching, name, "set weight_matching: evaluation for it")

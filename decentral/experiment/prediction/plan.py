@@ -35,7 +35,6 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
     Raises:
         ConfigError: the user's own method fails, or needs numbers.
     """
-    assert prepared.algorithm is not None
     peer = prepared.build_peer(node)
     dry = DryRun(prepared.nodes)
     begin = prepared.task.batch_policy.imitate_step if prepared.task.batch_policy else begin_step
@@ -66,7 +65,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         return token_traffic.bytes_per_round(prepared)[node]
     algorithm = prepared.algorithm
     graph = prepared.topology
-    if algorithm and graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
+    if graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
         return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
     return dry_run(prepared, node)[0].bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
 
@@ -98,8 +97,6 @@ def predict_pass(
     prepared: PreparedRun, parameters: int, step_s: float, rate_bit_s: float, latency_s: float
 ) -> PassPrediction | None:
     """Predict the free-running streams of the busiest node whose passes are longest; None if the method has none."""
-    if prepared.algorithm is None:
-        return None
     ranks = assume_node_ranks(prepared.experiment)
     conditions = PassConditions(-(-parameters // ranks), step_s, rate_bit_s / ranks, latency_s)  # of one rank
     of_nodes = (prepared.algorithm.predict_pass(node, conditions) for node in prepared.busiest_nodes)
@@ -129,7 +126,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     frozen = sum(each.nbytes for each in own.initial_model.parameters() if not each.requires_grad)
     pieces = 4 * PIECE_BYTES if vector > LARGE_BYTES else 2 * vector
     is_large = vector > LARGE_BYTES and own.device_name == "cpu"
-    frees_gradient = is_large and prepared.algorithm is not None and not prepared.algorithm.reads_gradient
+    frees_gradient = is_large and not prepared.algorithm.reads_gradient
     copies = 1 + ("gradients" in prepared.diagnostics) + prepared.is_asynchronous - frees_gradient
     # Adam's root and quotient of a parameter, or the gradients of one that autograd has yet to add.
     temporary = 2 * max(prod(block.shape) for block in own.layout) * own.dtype.itemsize
@@ -152,7 +149,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
 
 def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
     """Return the bytes of the State without model and optimizer, after every edge's use, and of the largest message."""
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         return 0, 0
     if token_traffic.is_token_method(prepared):
         parts, largest = token_traffic.state_and_largest_frame(prepared, node)

@@ -21,7 +21,7 @@ TRIAL_MESSAGES = 20_000  # approximate limit on the messages of a simulation, al
 
 def is_token_method(prepared: PreparedRun) -> bool:
     """Whether the method's models are tokens that walk over the graph."""
-    return prepared.algorithm is not None and prepared.algorithm.passes_tokens
+    return prepared.algorithm.passes_tokens
 
 
 def bytes_per_round(prepared: PreparedRun) -> list[float]:

@@ -35,7 +35,7 @@ class SiteEvaluator:
         algorithm = prepared.algorithm
         self.rounds = prepared.experiment.rounds
         # The exact scores of a model that is trained without noise are no part of a private method's account.
-        is_compared = algorithm is None or (algorithm.communicates and not algorithm.is_private)
+        is_compared = algorithm.communicates and not algorithm.is_private
         self._trains_alone = is_compared and bool(prepared.experiment.baselines)
 
     def score(self, module: nn.Module, node: int) -> Score:
@@ -77,7 +77,6 @@ class SiteEvaluator:
         task = _isolate(self._task.for_node(node), node)
         algorithm = skip_unused_parameters(Alone(local=prepared.optimizer_factory), task)
         objective = task.build_objective(node)
-        assert algorithm is not None
         peer = replace(prepared.plan, algorithm=algorithm, topology=None, nodes=1).build_peer(0, task.layout, 1.0)
         hosted = HostedNodes(algorithm, LockstepDriver([objective.gradient]), {0: peer}, {0: objective})
         try:

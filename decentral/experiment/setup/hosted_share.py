@@ -16,7 +16,6 @@ def host_share(
     world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective, local: TorchOptimizerFactory
 ) -> DividedNode:
     """Return what trains this rank's share of its node, from the initial model."""
-    assert prepared.algorithm is not None
     node = world.rank
     start = prepared.task.share_initial_vector()
     own = RankShare(objective, local, start, world.ranks)

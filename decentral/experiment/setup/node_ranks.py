@@ -38,11 +38,11 @@ def refuse_several_ranks(experiment: Experiment, subject: str) -> None:
         raise ConfigError(f"{subject} needs nodes of one rank; leave this out, or use -s ranks_per_node=1", _KEY)
 
 
-def check_node_ranks(experiment: Experiment, algorithm: Algorithm | None, name: str, task: Task) -> None:
+def check_node_ranks(experiment: Experiment, algorithm: Algorithm, name: str, task: Task) -> None:
     """Raise ConfigError unless the ranks of a node can divide the minibatches and the model of a named method."""
     if experiment.ranks_per_node == 1:
         return
-    if algorithm is None:
+    if algorithm.uses_torch_ddp:
         raise ConfigError("ddp averages over all ranks; leave this out, and make each rank a node", _KEY)
     check_method_takes_shares(algorithm)
     needs_one_rank = {

@@ -15,13 +15,13 @@ from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
-from decentral.runtime.planning.method_loading import build_node_topology, describe_part
+from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.participation import build_participation, count_drawn
 from decentral.topology.schedule import AperiodicSchedule
 from decentral.topology.topology import Topology
 
 
-def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> Algorithm | None:
+def adapt_method(algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment) -> Algorithm:
     """Return the form of a method in which nodes may be absent; the method itself if none are.
 
     Raises:
@@ -35,12 +35,12 @@ def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment
         raise ConfigError("found every, but no node is ever absent; give a fraction below 1, or a trace", section.path)
     if experiment.transport.survive:
         raise _build_refusal(section, "transport.survive would take absent nodes for late ones", "leave survive out")
-    if algorithm is not None and algorithm.has_idle_hub:
+    if algorithm.has_idle_hub:
         return _limit_jobs(cast(HubMethod, algorithm), section, method, experiment.nodes - 1)
-    algorithm = algorithm and algorithm.for_absence()
+    algorithm = algorithm.for_absence()
     remedy = "use a method such as dsgd or fedavg, or give this one participation: 1"
     part = Part("participation", needs=Guarantee.ABSENCE, remedy=remedy, at=section.path)
-    check_parts(part, describe_part(algorithm, name))
+    check_parts(part, algorithm.to_part(name))
     return algorithm
 
 
@@ -75,7 +75,7 @@ def build_server_graph(algorithm: Algorithm, name: str, experiment: Experiment) 
 
 
 def add_participation(
-    graph: Topology | None, algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment, seed: int
+    graph: Topology | None, algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment, seed: int
 ) -> Topology | None:
     """Return the graph of nodes with the draws of a method in rounds.
 
@@ -83,7 +83,7 @@ def add_participation(
         ConfigError: the section is invalid, or the mean of the models would drift on this graph.
     """
     section = method.participation
-    if section is None or graph is None or algorithm is None or algorithm.has_idle_hub:
+    if section is None or graph is None or algorithm.has_idle_hub:
         return graph
     kind = graph.schedule.kind
     if kind != "symmetric" and algorithm.mixing != "column-stochastic":
@@ -110,11 +110,11 @@ def has_server(experiment: Mapping[str, Any]) -> bool:
     return name in METHODS and class_of(name).has_server
 
 
-def describe_participation(algorithm: Algorithm | None, graph: Topology | None) -> str | None:
+def describe_participation(algorithm: Algorithm, graph: Topology | None) -> str | None:
     """Describe who takes part and what the predicted bytes mean; None without a server and without draws."""
     if graph is None:
         return None
-    is_served = algorithm is not None and algorithm.has_server
+    is_served = algorithm.has_server
     draws = graph.participation
     if draws is None:
         return "node 0 serves all others" if is_served else None

@@ -58,7 +58,7 @@ class PreparedRun:
     task: Task
     optimizer_factory: TorchOptimizerFactory
     topology: Topology | None  # of the nodes; None for a centralized method without a server
-    algorithm: Algorithm | None  # None for DDP, which brings its own loop
+    algorithm: Algorithm
     training_schedule: TrainingSchedule
     original_topology: Topology | None = None  # the experiment's graph, if it is of groups or D2 uses its (I+W)/2
     diagnostics: frozenset[str] = frozenset()  # additional measurements of evaluations
@@ -87,7 +87,7 @@ class PreparedRun:
     @cached_property
     def training_task(self) -> Task:
         """Task as nodes train on it: if a hub computes nothing, the other nodes have its samples too."""
-        return self.task.without_node(HUB) if self.algorithm and self.algorithm.has_idle_hub else self.task
+        return self.task.without_node(HUB) if self.algorithm.has_idle_hub else self.task
 
     @property
     def is_asynchronous(self) -> bool:
@@ -106,7 +106,7 @@ class PreparedRun:
     @property
     def is_ddp(self) -> bool:
         """Whether torch's DDP averages the gradients, in place of an algorithm's messages."""
-        return self.algorithm is None
+        return self.algorithm.uses_torch_ddp
 
     @property
     def run_name(self) -> str:
@@ -125,7 +125,7 @@ class PreparedRun:
     def with_optimizer(self, local: TorchOptimizerFactory) -> "PreparedRun":
         """Return the run with the same optimizer at other learning rates."""
         algorithm = self.algorithm
-        if algorithm is not None and isinstance(algorithm.local, TorchOptimizerFactory):
+        if isinstance(algorithm.local, TorchOptimizerFactory):
             algorithm = replace(algorithm, local=replace(algorithm.local, lr_factor=local.lr_factor))
         return replace(self, optimizer_factory=local, algorithm=algorithm)
 
@@ -136,10 +136,10 @@ class PreparedRun:
 
     @property
     def steps_per_round(self) -> int | None:
-        """Steps of all nodes in a round; None for DDP."""
+        """Steps of all nodes in a round, as results record them: None for DDP, which stands for one step of each."""
         if self.topology is not None and self.topology.participation is not None:
             return max(1, round(self.topology.participation.mean_count))
-        return None if self.algorithm is None else self.algorithm.steps_per_round(self.nodes)
+        return None if self.is_ddp else self.algorithm.steps_per_round(self.nodes)
 
     def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
@@ -222,8 +222,8 @@ def prepare(
 
 
 def _bind_to_task(
-    algorithm: Algorithm | None, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
-) -> Algorithm | None:
+    algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
+) -> Algorithm:
     """Return the algorithm with what its family must know of the nodes' samples and models."""
     is_split = task.data.shards is not None and task.data.stream is None
     warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
@@ -231,8 +231,6 @@ def _bind_to_task(
     check_samples_stay(algorithm, task, method)
     if has_averaged_model(algorithm, task):
         report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
-    if algorithm is None:
-        return None
     targets = task.data.train_targets
     groups = tuple(group.nodes for group in task.groups)
     shape = None if task.unlabeled is None else (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
@@ -249,7 +247,7 @@ def _bind_to_task(
 def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
     """Check what needs the complete run: the stragglers, and whether options suit the model."""
     prepared.build_straggler(0)
-    if prepared.algorithm is None:
+    if prepared.is_ddp:  # its optimizer steps the module, and is never bound to a flat vector
         return
     if is_user_algorithm(prepared.algorithm):  # which may need numbers, so that a meta tensor does not suffice
         is_chosen = bool(prepared.method.optimizer.model_fields_set)
@@ -280,17 +278,16 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
 
     def load_graph(vertices: int) -> Topology:
         plan = find_plan(experiment, section) if section.name == AUTO and vertices == experiment.nodes else None
-        mixes = algorithm is None or algorithm.uses_weights
-        graph = gallery.load(section, vertices, experiment.folder, mixes=mixes, plan=plan)
+        graph = gallery.load(section, vertices, experiment.folder, mixes=algorithm.uses_weights, plan=plan)
         check_mixing_weights(algorithm, section, keys.name)
         return graph
 
     def finish_graph(graph: Topology | None) -> Topology | None:
-        if algorithm and algorithm.has_server:
+        if algorithm.has_server:
             graph = build_server_graph(algorithm, keys.name, experiment)
         return add_participation(graph, algorithm, method, experiment, seed)
 
-    load = None if method.algorithm.centralized or (algorithm and algorithm.has_server) else load_graph
+    load = None if method.algorithm.centralized or algorithm.has_server else load_graph
     nodes = experiment.nodes
     transport = experiment.transport
     return plan_node(

@@ -18,14 +18,12 @@ from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 
 
-def get_private_method(algorithm: Algorithm | None) -> PrivateMethod | None:
+def get_private_method(algorithm: Algorithm) -> PrivateMethod | None:
     """Return a method if it accounts for privacy."""
-    return cast(PrivateMethod, algorithm) if algorithm is not None and algorithm.is_private else None
+    return cast(PrivateMethod, algorithm) if algorithm.is_private else None
 
 
-def set_up_privacy(
-    algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment, task: Task
-) -> Algorithm | None:
+def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment, task: Task) -> Algorithm:
     """Return a private method with the noise for its run, and any other as it is.
 
     Raises:
@@ -68,15 +66,13 @@ def _check_task(task: Task, name: str) -> None:
         )
 
 
-def select_diagnostics(algorithm: Algorithm | None, experiment: Experiment) -> frozenset[str]:
+def select_diagnostics(algorithm: Algorithm, experiment: Experiment) -> frozenset[str]:
     """Return the diagnostics of a run; a private one measures exact gradients only if the experiment names them."""
     is_spared = get_private_method(algorithm) is not None and "diagnostics" not in experiment.model_fields_set
     return frozenset(name for name in experiment.diagnostics if not (is_spared and name == "gradients"))
 
 
-def omit_withheld_loss(
-    algorithm: Algorithm | None, observe: Callable[[Evaluation], None]
-) -> Callable[[Evaluation], None]:
+def omit_withheld_loss(algorithm: Algorithm, observe: Callable[[Evaluation], None]) -> Callable[[Evaluation], None]:
     """Return a callback that records no training loss for a private method, whose steps return 0 in its place."""
     if get_private_method(algorithm) is None:
         return observe

@@ -9,15 +9,15 @@ from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 
 
-def has_averaged_model(algorithm: Algorithm | None, task: Task) -> bool:
+def has_averaged_model(algorithm: Algorithm, task: Task) -> bool:
     """Whether the mean of all nodes' parameters is a model that the run trains."""
-    return algorithm is None or (algorithm.has_averaged_model and not task.groups)
+    return algorithm.has_averaged_model and not task.groups
 
 
-def check_models(algorithm: Algorithm | None, task: Task, experiment: Experiment, method: ResolvedMethod) -> None:
+def check_models(algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod) -> None:
     """Raise ConfigError if nodes have different models, and the method needs one for all."""
     section = method.algorithm
-    if task.groups and (isinstance(section, OwnCode) or not (algorithm and algorithm.allows_different_models)):
+    if task.groups and (isinstance(section, OwnCode) or not algorithm.allows_different_models):
         remedy = "set baselines: [{algorithm: alone}]" if method.baseline else "use trust-distillation, feddf or alone"
         why = "as a method of your own" if isinstance(section, OwnCode) else "to mix parameters"
         raise ConfigError(

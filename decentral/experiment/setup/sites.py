@@ -62,9 +62,9 @@ def _open_sites(experiment: Experiment) -> "Sites | None":
     return open_sites(section, experiment.nodes, experiment.folder, dtype, experiment.targets)
 
 
-def check_samples_stay(algorithm: Algorithm | None, task: Task, method: ResolvedMethod) -> None:
+def check_samples_stay(algorithm: Algorithm, task: Task, method: ResolvedMethod) -> None:
     """Raise ConfigError if the data is local, and a method needs a node's samples at another."""
-    if algorithm is None or not task.data.is_local:
+    if not task.data.is_local:
         return
     name = method.algorithm.name
     at = method.algorithm.path

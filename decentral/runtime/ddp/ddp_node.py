@@ -5,8 +5,7 @@ Gradients stay in the parameters' `grad`, and the optimizer steps the parameters
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,31 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import ConfigError
 from decentral.interface.absence import begin_step
-from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Computation, Gradient, Peer
+from decentral.interface.plain_step import PlainState
 from decentral.optim.state import match_strides
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.initial_model import broadcast_initial_model
 from decentral.runtime.node import Node
-
-
-@dataclass(slots=True)
-class PlainState(State):
-    gradients: list[Tensor] = field(default_factory=list)  # by parameter, of minibatches that await their step
-
-
-@dataclass(frozen=True, kw_only=True)
-class PlainStep(Algorithm):
-    """The method of a `DDPNode`: one request in each round, and no messages of its own."""
-
-    centralized: ClassVar[bool] = True
-
-    def init(self, x: Tensor, peer: Peer) -> PlainState:
-        return PlainState(x=x, local=self.local.bind(x, peer.layout))
-
-    async def step(self, state: PlainState, peer: Peer) -> Tensor:  # noqa: ARG002
-        return (await Gradient(state.x)).loss
 
 
 class BackwardPass(NamedTuple):

@@ -28,7 +28,7 @@ TRIAL_OPTIONS = {"compression": "int8", "consensus_step": 0.5, "drop_after": 100
 
 
 def fit_graph(
-    algorithm: Algorithm | None, graph: Topology, transport: Transport, at: KeyPath, *, warns: bool = True
+    algorithm: Algorithm, graph: Topology, transport: Transport, at: KeyPath, *, warns: bool = True
 ) -> Topology:
     """Return the graph of nodes on which a method runs; see `build_node_topology`.
 
@@ -39,7 +39,7 @@ def fit_graph(
     try:
         return _build_checked_graph(algorithm, graph, transport, at, warns)
     except ConfigError as error:
-        if algorithm is not None and algorithm.group_size > 1:
+        if algorithm.group_size > 1:
             raise
         raise UnfitGraphError(str(error), error.at, find_fitting_methods(graph, transport)) from error
 
@@ -67,7 +67,7 @@ def _keeps_to_graph(algorithm: Algorithm) -> bool:
 
 
 def _build_default_method(name: str) -> Algorithm | None:
-    """Build a method from its name; None for DDP, and if it needs a further choice, such as the method to wrap."""
+    """Build a method from its name; return None if it needs a further choice, such as the method to wrap."""
     section_class = method_section(name)
     required = {key for key, field in section_class.model_fields.items() if field.is_required()} - {"name"}
     if not required <= TRIAL_OPTIONS.keys():
@@ -77,7 +77,7 @@ def _build_default_method(name: str) -> Algorithm | None:
 
 
 def _build_checked_graph(
-    algorithm: Algorithm | None, graph: Topology, transport: Transport, at: KeyPath, warns: bool
+    algorithm: Algorithm, graph: Topology, transport: Transport, at: KeyPath, warns: bool
 ) -> Topology:
     node_graph = build_node_topology(algorithm, graph, at, warns=warns)
     if transport.survive:

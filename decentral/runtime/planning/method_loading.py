@@ -11,7 +11,7 @@ from decentral.config import KeyPath
 from decentral.config.user_code import call_user_function, import_function, validate_options
 from decentral.errors import ConfigError, Notice, find_stack_level, locate_at
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
+from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
 from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
 from decentral.runtime.planning.method_source_checks import check_declarations, find_undeclared_options
@@ -27,8 +27,8 @@ EQUAL_WEIGHTING_NOTICE = (
 UNBIASED_METHODS = "async-sgd with assign: random or shuffled and a constant rule, or fedfix, has no such bias"
 
 
-def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: Path) -> Algorithm | None:
-    """Build the algorithm of a config section; None for DDP, which has its own training loop.
+def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: Path) -> Algorithm:
+    """Build the algorithm of a config section; `folder` is where the user's own code is looked for.
 
     Raises:
         ConfigError: the class does not exist or is no algorithm, or does not accept the options.
@@ -38,7 +38,7 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
         return build_user_algorithm(own, section.options, local, section.name, section.path)
     build_inner = partial(build_algorithm, local=local, folder=folder)
     try:
-        algorithm: Algorithm | None = section.method.from_section(section, local, build_inner)
+        algorithm: Algorithm = section.method.from_section(section, local, build_inner)
     except ConfigError as error:
         raise ConfigError(str(error), error.at or section.path) from error
     return algorithm
@@ -55,6 +55,8 @@ def build_user_algorithm(
     if not (isinstance(own, type) and issubclass(own, Algorithm)):
         found = own if isinstance(own, type) else f"a {type(own).__name__}"
         raise ConfigError(f"{name} is {found}; it must be a class that extends decentral.Algorithm", at)
+    if own.uses_torch_ddp:
+        raise ConfigError(f"found the class {name}; torch's DDP is chosen by its name alone: give 'ddp'", at)
     check_declarations(own)
     for option, remedy in find_undeclared_options(own).items():
         if option in options or not hasattr(own, option):
@@ -69,24 +71,18 @@ def is_user_algorithm(algorithm: Algorithm) -> bool:
     return not type(algorithm.stepping_method).__module__.startswith("decentral.")
 
 
-def describe_part(algorithm: Algorithm | None, name: str) -> Part:
-    """Return what a method guarantees and needs; it is None for DDP, and for a loop without messages."""
-    lacks = Guarantee.SURVIVAL | Guarantee.ABSENCE
-    return Part(name, EVERYTHING & ~lacks) if algorithm is None else algorithm.to_part(name)
-
-
 def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:
     """Return the notice of `Algorithm.check_optimizer`; `at` is the optimizer's key path, for its errors."""
     with locate_at(at):
         return algorithm.check_optimizer(name)
 
 
-def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, name: str) -> None:
+def check_mixing_weights(algorithm: Algorithm, section: config.Topology, name: str) -> None:
     """Issue a notice if a topology's section sets weights that the method ignores; `name` is the method's.
 
     It is no error, since compared methods share one topology.
     """
-    if algorithm is None or algorithm.uses_weights:
+    if algorithm.uses_weights:
         return
     reason = f"{name}, which uses no mixing weights"
     if algorithm.passes_tokens:
@@ -96,22 +92,22 @@ def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, 
             warnings.warn(f"topology.{key} changes nothing for {reason}", Notice, stacklevel=find_stack_level())
 
 
-def check_survival(algorithm: Algorithm | None, transport: config.Transport, nodes: int, name: str) -> None:
+def check_survival(algorithm: Algorithm, transport: config.Transport, nodes: int, name: str) -> None:
     """Raise ConfigError if `transport.survive` is set for a run that does not support it; `name` is the method's."""
     starting = transport.list_starting_nodes(nodes)
     if not transport.survive:
         return
     at = (*transport.path, "survive")
     remedy = "leave survive out, or use a method such as dsgd, choco or gradient-tracking"
-    check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), describe_part(algorithm, name))
+    check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), algorithm.to_part(name))
     check_surviving_transport(transport)
     if transport.heal:
         heal = Part("heal", needs=Guarantee.NEW_NEIGHBORS, remedy="leave heal out", at=(*transport.path, "heal"))
-        check_parts(heal, describe_part(algorithm, name))
+        check_parts(heal, algorithm.to_part(name))
         if transport.partition == "stop":
             raise ConfigError("heal with partition: stop, which ends the run before it heals; leave one out", heal.at)
     for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
-        if is_set and algorithm is not None and not algorithm.can_rejoin:
+        if is_set and not algorithm.can_rejoin:
             raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
 
 
@@ -123,9 +119,9 @@ def can_return(experiment: config.Experiment) -> bool:
     return bool(getattr(method, "can_rejoin", True))
 
 
-def check_surviving_topology(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> None:
+def check_surviving_topology(algorithm: Algorithm, graph: Topology | None, at: KeyPath) -> None:
     """Raise ConfigError if the mean of the models would drift once a node of this topology has failed."""
-    if algorithm is None or graph is None or not algorithm.uses_weights or algorithm.mixing == "column-stochastic":
+    if graph is None or not algorithm.uses_weights or algorithm.mixing == "column-stochastic":
         return
     if (kind := graph.schedule.kind) != "symmetric":
         raise ConfigError(
@@ -145,14 +141,14 @@ def check_healing_topology(graph: Topology | None, at: KeyPath) -> None:
         )
 
 
-def warn_of_bias(algorithm: Algorithm | None, experiment: config.Experiment, is_split: bool, name: str) -> None:
+def warn_of_bias(algorithm: Algorithm, experiment: config.Experiment, is_split: bool, name: str) -> None:
     """Warn if nodes hold different data and a hub method gives fast nodes more influence.
 
     Args:
         is_split: whether the data set has a split of its own.
         name: the method's, for the message.
     """
-    if algorithm is None or not (why := algorithm.describe_speed_bias()):
+    if not (why := algorithm.describe_speed_bias()):
         return
     sections = experiment.partition, experiment.shift
     causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
@@ -165,25 +161,25 @@ def warn_of_bias(algorithm: Algorithm | None, experiment: config.Experiment, is_
         )
 
 
-def report_equal_weighting(algorithm: Algorithm | None, samples: Sequence[int]) -> None:
+def report_equal_weighting(algorithm: Algorithm, samples: Sequence[int]) -> None:
     """Report that a method weights nodes equally, if their numbers of training `samples` clearly differ."""
-    if max(samples) > UNEVEN_RATIO * min(samples) and not (algorithm and algorithm.weighs_samples):
+    if max(samples) > UNEVEN_RATIO * min(samples) and not algorithm.weighs_samples:
         warnings.warn(EQUAL_WEIGHTING_NOTICE, Notice, stacklevel=find_stack_level())
 
 
-def count_vertices(algorithm: Algorithm | None, nodes: int, at: KeyPath) -> int:
+def count_vertices(algorithm: Algorithm, nodes: int, at: KeyPath) -> int:
     """Return the number of vertices of the algorithm's topology: one for each node, or for each group of nodes.
 
     Raises:
         ConfigError: the number of nodes is not a multiple of the group size.
     """
-    size = 1 if algorithm is None else algorithm.group_size
+    size = algorithm.group_size
     if nodes % size:
         raise ConfigError(f"nodes: {nodes} do not fall into groups of {size}; group must divide nodes", (*at, "group"))
     return nodes // size
 
 
-def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPath, *, warns: bool = True) -> Topology:
+def build_node_topology(algorithm: Algorithm, graph: Topology, at: KeyPath, *, warns: bool = True) -> Topology:
     """Return the graph of nodes for an algorithm's topology: the topology itself, or its groups expanded to nodes.
 
     Args:
@@ -194,9 +190,7 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
         ConfigError: the algorithm does not work with such mixing matrices.
     """
     with locate_at(at):
-        check_mixing_kind(graph, algorithm.mixing if algorithm else "doubly-stochastic", type(algorithm).__name__)
-    if algorithm is None:
-        return graph
+        check_mixing_kind(graph, algorithm.mixing, type(algorithm).__name__)
     match result := _call_hook(algorithm.adapt_topology, graph, at):
         case (Topology() as adapted, str() as warning):
             if warning and warns:
@@ -206,13 +200,13 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
     raise ConfigError(f"{name} returned a {type(result).__name__}; required: a topology, and a warning or ''", at)
 
 
-def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> Algorithm | None:
+def bind_to_graph(algorithm: Algorithm, graph: Topology | None, at: KeyPath) -> Algorithm:
     """Return the algorithm configured for the graph of nodes; `at` is the algorithm's key path, for errors.
 
     Raises:
         ConfigError: the algorithm's options do not fit the graph.
     """
-    if algorithm is None or graph is None:
+    if graph is None:
         return algorithm
     bound = _call_hook(algorithm.for_topology, graph, at)
     if not isinstance(bound, Algorithm):

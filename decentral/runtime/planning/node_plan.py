@@ -53,13 +53,13 @@ class NodePlan:
     """A method and its graph, adapted to each other; the same on all nodes.
 
     Args:
-        algorithm: bound to the graph; None for a loop without one, such as DDP's.
+        algorithm: bound to the graph.
         topology: graph of the nodes; None if they have no neighbors.
         survives: whether the run goes on when nodes fail.
         original_topology: the user's graph, if nodes use another: its groups expanded, or its (I+W)/2 for D2.
     """
 
-    algorithm: Algorithm | None
+    algorithm: Algorithm
     topology: Topology | None
     nodes: int
     keys: MethodKeys
@@ -70,12 +70,12 @@ class NodePlan:
     @property
     def is_asynchronous(self) -> bool:
         """Whether nodes step at their own pace."""
-        return self.algorithm is not None and self.algorithm.is_asynchronous
+        return self.algorithm.is_asynchronous
 
     @property
     def mixed_graph(self) -> Topology | None:
         """The graph on which different models mix: that of the groups, if nodes form any."""
-        return self.original_topology if self.algorithm and self.algorithm.group_size > 1 else self.topology
+        return self.original_topology if self.algorithm.group_size > 1 else self.topology
 
     def build_peer(self, node: int, layout: Layout, samples: float = 1.0) -> Peer:
         """Build the peer through which the algorithm reaches a node's gradients and neighbors.
@@ -92,7 +92,7 @@ class NodePlan:
 
         rows = (lambda turn: row(0)) if static else row  # noqa: ARG005  every turn is alike
         build: Callable[..., Peer] = Peer
-        if topology and topology.participation and not (self.algorithm and self.algorithm.has_server):
+        if topology and topology.participation and not self.algorithm.has_server:
             build = partial(IntermittentPeer, schedule=topology.schedule, participation=topology.participation)
             static = False
         static = static and not self.survives
@@ -102,7 +102,6 @@ class NodePlan:
         self, x: Tensor, layout: Layout, is_optimizer_given: bool, samples: Callable[[int], float] = lambda _: 1.0
     ) -> None:
         """Simulate a few rounds of the user's own method from the model `x: (d,)`; see `method_trial.try_method`."""
-        assert self.algorithm is not None
         # With all nodes, since a trial's few rounds may have no two that are neighbors.
         plan = replace(self, topology=self.topology and replace(self.topology, participation=None))
         try_method(self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given)
@@ -137,7 +136,7 @@ class NodePlan:
         receives when a frame needs it, so no dry run is necessary, for which torch would import its compiler.
         """
         algorithm = self.algorithm
-        if algorithm is None or self.topology is None or algorithm.is_asynchronous or algorithm.model_walks:
+        if self.topology is None or algorithm.is_asynchronous or algorithm.model_walks:
             return 0
         compression = getattr(algorithm, "compression", None)
         is_compressed = getattr(compression, "name", compression) not in (None, "none")
@@ -174,9 +173,10 @@ class NodePlan:
             timeline=timeline,
             waits=not self.is_asynchronous,
             pushed=x.nbytes + PUSH_OVERHEAD_BYTES if self.is_asynchronous else 0,
-            runs_free=self.algorithm is not None and self.is_asynchronous and self.algorithm.never_waits,
+            runs_free=self.is_asynchronous and self.algorithm.never_waits,
         )
-        if driver.membership is not None and (algorithm := self.algorithm) is not None:
+        if driver.membership is not None:
+            algorithm = self.algorithm
             peer = self.build_peer(world.rank, layout)
             driver.membership.decode = lambda payload, round: (
                 payload if is_size(payload) else algorithm.decode_payload(payload, x, replace(peer, round=round))
@@ -185,7 +185,7 @@ class NodePlan:
 
 
 def plan_node(
-    algorithm: Algorithm | None,
+    algorithm: Algorithm,
     nodes: int,
     transport: Transport,
     keys: MethodKeys,
@@ -199,7 +199,7 @@ def plan_node(
     """Check a method against its optimizer, its graph and `transport.survive`, and bind it to them.
 
     Args:
-        algorithm: with its local optimizer; None for a loop without one, such as DDP's.
+        algorithm: with its local optimizer.
         load_graph: returns the user's graph on a number of vertices; None if the method does not use it.
         seed: random seed of the algorithm.
         rounds: length of the run.
@@ -213,14 +213,13 @@ def plan_node(
         >>> plan = plan_node(algorithm, 8, Transport(), MethodKeys("dsgd"), lambda vertices: ring)
         >>> state = plan.algorithm.init(x, plan.build_peer(0, layout))
     """
-    if algorithm is not None:
-        taken = check_optimizer(algorithm, keys.name, keys.optimizer)
-        changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
-        for notice in filter(None, (taken, changes, _label(algorithm, keys))):
-            if warns:
-                warnings.warn(notice, Notice, stacklevel=find_stack_level())
+    taken = check_optimizer(algorithm, keys.name, keys.optimizer)
+    changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
+    for notice in filter(None, (taken, changes, _label(algorithm, keys))):
+        if warns:
+            warnings.warn(notice, Notice, stacklevel=find_stack_level())
     check_survival(algorithm, transport, nodes, keys.name)
-    if transport.survive and algorithm is not None:
+    if transport.survive:
         algorithm = algorithm.for_survival()
     given_graph = graph = None
     if load_graph is not None:
@@ -229,7 +228,7 @@ def plan_node(
     original = None if graph is given_graph else given_graph
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
-    if warns and algorithm is not None and (starvation := algorithm.describe_starvation(keys.name, rounds)):
+    if warns and (starvation := algorithm.describe_starvation(keys.name, rounds)):
         warnings.warn(starvation, Notice, stacklevel=find_stack_level())
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
 

@@ -32,7 +32,7 @@ from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
-from decentral.runtime.ddp.ddp_node import DDPNode, PlainStep
+from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
@@ -79,7 +79,7 @@ class PlainPlan(Plan):
     def build_rounds(self, world: World, driver: RankDriver, counts: StepCounts, number: int, _: object) -> PlainRounds:
         counts.follow(number, driver.watch, range(world.size))
         peer = self.node_plan.build_peer(world.rank, self.flat.layout)
-        node = DDPNode(PlainStep(local=self.local), self.flat.x, peer, driver, self.flat.parameters)
+        node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, self.flat.parameters)
         rounds = PlainRounds(node, self.flat, self.local, counts)
         if self.options is not None:
             rounds.connect(self.options, world, driver.watch, number)
@@ -93,7 +93,6 @@ class GossipPlan(Plan):
         super().match_weights(matching)
         method = self.node_plan.algorithm
         remedy = "give weight_matching to decentral.evaluate_averaged alone"
-        assert method is not None
         matched = add_matching(method, matching, type(method).__name__, remedy)
         self.node_plan = replace(self.node_plan, algorithm=matched)
 
@@ -103,7 +102,6 @@ class GossipPlan(Plan):
         method = self.node_plan.algorithm
         graph = self.node_plan.topology
         flat = self.flat
-        assert method is not None
         assert graph is not None
         if world.speaks_for_job:
             report_equal_weighting(method, samples)
@@ -152,7 +150,7 @@ class Planner:
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, flat, synchronize)
             with prefix_errors_with_key():
-                plan = plan_node(None, nodes, transport, MethodKeys(str(plain)), None)
+                plan = plan_node(plain.build(local), nodes, transport, MethodKeys(str(plain)), None)
             return PlainPlan(str(plain), plain.options, plan, flat, local)
         flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)

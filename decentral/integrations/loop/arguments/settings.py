@@ -14,6 +14,7 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import OptimizerFactory
+from decentral.interface.plain_step import PlainStep
 from decentral.runtime.launch.launchers.detection import is_first_rank
 from decentral.runtime.planning.method_loading import build_algorithm, build_user_algorithm, check_mixing_weights
 from decentral.topology import gallery
@@ -58,6 +59,10 @@ class PlainMethod:
         given = [f"{key}={getattr(self.options, key)}" for key in sorted(self.options.model_fields_set - {"name"})]
         return f"DDP({', '.join(given)})"
 
+    def build(self, local: OptimizerFactory) -> Algorithm:
+        """Build the algorithm whose steps the loop takes with the optimizer `local`."""
+        return PlainStep(local=local) if self.options is None else build_algorithm(self.options, local, Path())
+
 
 def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod | None:
     """Return the method if `wrap` is to leave the loop an ordinary one, by `ddp` or `none`; None for other algorithms.
@@ -101,11 +106,8 @@ def resolve_algorithm(
         if isinstance(name, type):
             name = name.__qualname__
             kind = options.pop("name")
-            method: Algorithm | None = build_user_algorithm(kind, options, local, name, ("algorithm",))
-        else:
-            method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
-    assert method is not None, "see resolve_plain_method"
-    return method
+            return build_user_algorithm(kind, options, local, name, ("algorithm",))
+        return build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
 
 
 def resolve_topology(
@@ -117,7 +119,7 @@ def resolve_topology(
     """Build the topology from the argument of `wrap`: a name, path or graph, or a mapping whose `name` is one of these.
 
     Args:
-        algorithm: None for plain gossip.
+        algorithm: None for a program, which gossips any tensors.
         agree: returns the plan of `auto`.
 
     Raises:
@@ -132,7 +134,8 @@ def resolve_topology(
         options["name"] = "graph"
     with prefix_errors_with_key(), _silence_other_ranks():
         section = validate_sections(topology=options).topology
-        check_mixing_weights(algorithm, section, type(algorithm).__name__)
+        if algorithm is not None:
+            check_mixing_weights(algorithm, section, type(algorithm).__name__)
         # Agreeing waits for other ranks. Those that are threads would wait for the lock of the context below.
         plan = agree(gallery.read_request(section, nodes, Path(), allowed_links)) if section.name == AUTO else None
         with rewrite_options_in_warnings(_format_as_argument):

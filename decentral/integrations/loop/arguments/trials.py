@@ -32,7 +32,6 @@ def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
             several; or it steps with another gradient than the node's own, and the optimizer evaluates the loss itself.
     """
     method = plan.algorithm
-    assert method is not None
 
     def build_trial(x: Tensor, layout: Layout) -> Trial:
         return Trial(partial(plan.build_peer, layout=layout), plan.nodes, x)

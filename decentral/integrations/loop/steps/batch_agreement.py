@@ -3,11 +3,9 @@
 from time import monotonic
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.runtime.batch_agreement import agree
-from decentral.runtime.planning.method_loading import describe_part
 from decentral.topology.mixing import Row
 
 MAX_SIZE = 2**20  # an all-reduce in float32 returns sizes up to this one exactly
@@ -20,9 +18,9 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     node = wrapped.world.rank
     if not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
         raise ConfigError(f"found {size!r}; required: a batch size from 1 to {MAX_SIZE}, such as sizes.wanted")
-    algorithm = rounds.algorithm if isinstance(rounds, RoundRunner) else None
+    algorithm = rounds.node.algorithm
     part = Part("agree_on_batch_size", needs=Guarantee.SIZE_AGREEMENT, remedy="let each node keep its own batch size")
-    check_parts(part, describe_part(algorithm, type(algorithm).__name__))
+    check_parts(part, algorithm.to_part(type(algorithm).__name__))
     rounds.check_can_begin()
     if not rounds.withdraw():
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")
