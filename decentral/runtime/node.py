@@ -11,6 +11,7 @@ If a node has several ranks, each has a `Node` for its share of the model, and a
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any
@@ -27,16 +28,21 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.reporter import Reporter
 from decentral.runtime.health.reports import Activity
 from decentral.runtime.health.spike_guard import NoGuard, SpikeGuard
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
+from decentral.runtime.node_reporting import HealthReporting, NoReporting
 from decentral.runtime.step_checks import check_step
 from decentral.runtime.stored_vectors import page_out, store_copy
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 NO_END = 1 << 62
 """More rounds than any run has."""
+
+OpenStep = Callable[[Algorithm, State, Peer], Step]
+"""Returns the coroutine of a node's next step."""
+Perform = Callable[[Effect[Any]], Any]
+"""Performs an effect that communicates, and returns its answer."""
 
 
 class Node:
@@ -55,11 +61,7 @@ class Node:
         loss: `()`, of the last step.
         shared: what a node that comes back takes from a neighbor besides model and local optimizer, by name.
         needs_handover: whether a node that has only skipped rounds takes all that too, or keeps its own.
-        open_step: returns the coroutine of a step.
-        perform: answers an effect that communicates.
-        before_wait: called before a step communicates for the first time.
         ranks: of the node.
-        health: that of a real process with others.
         guard: against a step that would spoil the others' models.
         effect_count: how often the step under way has communicated.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
@@ -88,29 +90,49 @@ class Node:
         self.request: Computation[Any] | None = None
         self.loss: Tensor | None = None
         self.shared: dict[str, Stateful] = {}
-        self.open_step: Callable[[Algorithm, State, Peer], Step] = begin_step
+        self._open_step: OpenStep = begin_step
         self.tracer: StepTracer | None = None
-        self.before_wait: Callable[[], None] = lambda: None
+        self._wait_hooks: list[Callable[[], None]] = []
         self.waits_since: float | None = None
         self._step: Step | None = None
         self.is_prepared = self.is_in_segment = self._must_resume = self.needs_handover = False
-        self.ranks = driver.ranks if isinstance(driver, RankDriver) else NodeRanks()
+        self.ranks = NodeRanks()
+        self.guard = NoGuard()
+        self._reporting = NoReporting()
         if isinstance(driver, RankDriver):
             self._rank = driver
-            self.perform: Callable[[Effect[Any]], object] = driver.answer
-        self.health = driver.health if isinstance(driver, RankDriver) else None
-        self.guard = NoGuard() if self.health is None else self._watch_health(self.health)
+            self._perform: Perform = driver.answer
+            self.ranks = driver.ranks
+            if driver.health is not None:
+                self._watch_health(driver.health)
 
-    def _watch_health(self, health: NodeHealth) -> NoGuard:
-        """Begin to report, and return the node's guard."""
+    def _watch_health(self, health: NodeHealth) -> None:
+        """Begin to report the node's progress, and to guard its steps if the run has a guard."""
+        self._reporting = HealthReporting(health, self.algorithm, self.peer)
         health.reporter.start()
         finalize(self, health.reporter.stop).atexit = False
-        if not (self.is_guarded and health.has_guard and self.algorithm.communicates) or self.algorithm.liars:
-            return NoGuard()
-        guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
-        self.peer.before_update = guard.watch
-        self.peer.after_update = guard.pause
-        return guard
+        if self.is_guarded and health.has_guard and self.algorithm.communicates and not self.algorithm.liars:
+            self.guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
+            self.peer.before_update = self.guard.watch
+            self.peer.after_update = self.guard.pause
+
+    def register_step_hook(self, hook: Callable[[OpenStep, Algorithm, State, Peer], Step]) -> None:
+        """Open each step by `hook(open_step, algorithm, state, peer)`, which calls `open_step` with the other three.
+
+        The hook that is registered last is called first.
+        """
+        self._open_step = partial(hook, self._open_step)
+
+    def register_effect_hook(self, hook: Callable[[Perform, Effect[Any]], object]) -> None:
+        """Answer each effect that communicates by `hook(perform, effect)`, where `perform` passes an effect on.
+
+        The hook that is registered last is called first. Only a real process's node takes such hooks.
+        """
+        self._perform = partial(hook, self._perform)
+
+    def register_wait_hook(self, hook: Callable[[], None]) -> None:
+        """Call `hook()` in each step of a real process, before the step communicates for the first time."""
+        self._wait_hooks.append(hook)
 
     @property
     def survives(self) -> bool:
@@ -192,14 +214,14 @@ class Node:
     def _communicate(self, effect: Effect[Any]) -> object:
         self.guard.pause()
         self.effect_count += 1
-        if self.health is not None:
-            self.health.reporter.report.effects = self.effect_count
+        self._reporting.record_effects(self.effect_count)
         if self.effect_count == 1:
-            self.before_wait()
+            for hook in self._wait_hooks:
+                hook()
         self.waits_since = began = monotonic()
         try:
             with self._rank.report_activity(Activity.WAITING):
-                return self.perform(effect)
+                return self._perform(effect)
         finally:
             self.waited_s += monotonic() - began
             self.waits_since = None
@@ -237,8 +259,7 @@ class Node:
         self._forget_lost_neighbors()
         if (cohort := self.driver.find_cohort(self.peer.node)) is not None:
             self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
-            if self.health is not None:
-                self.health.companions = cohort
+            self._reporting.record_cohort(cohort)
         return has_returned
 
     def _forget_lost_neighbors(self) -> None:
@@ -249,7 +270,7 @@ class Node:
         """Return the coroutine of the next step, with that round's learning rate."""
         self.peer.round = self.round - self.origin
         self.state.local.begin_round(self.round)
-        return self.open_step(self.algorithm, self.state, self.peer)
+        return self._open_step(self.algorithm, self.state, self.peer)
 
     def end_step(self, loss: Tensor) -> None:
         """Count a step that has ended; raise ConfigError if the method has broken its contract."""
@@ -257,13 +278,7 @@ class Node:
         self.round = self.round + 1
         self.loss = loss
         self.is_prepared = False
-        if self.health is not None:
-            self._report_step(self.health.reporter)
-
-    def _report_step(self, reporter: Reporter) -> None:
-        reporter.count_step(self.round, self.waited_s)
-        if reporter.wants_statistics:
-            reporter.take_statistics(self.algorithm.read_statistics(self.state, self.peer))
+        self._reporting.record_step(self.round, self.waited_s, self.state)
 
     def start_segment(self, limit_s: float = inf) -> None:
         """Start a segment of an asynchronous run, without waiting for others; no wait of a step outlasts `limit_s`."""

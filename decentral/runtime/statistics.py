@@ -1,12 +1,12 @@
 """Numbers that describe a node's run so far. Reading them needs neither another node nor the store."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import prod, sqrt
 from typing import Any
 
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter, sum_neighbor_weights
 from decentral.interface.peer import Collect, Effect, Exchange, Mix, Payload, Peer, Poll, Post, Ticket
-from decentral.runtime.node import Node
+from decentral.runtime.node import Node, Perform
 
 Statistics = dict[str, int | float]
 
@@ -54,29 +54,28 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
 def measure_distances(node: Node) -> None:
     """Let a node keep the distance to its neighbors from now on."""
     node.peer.meter = DistanceMeter(node.x, [prod(block.shape) for block in node.peer.layout])
-    node.perform = MeteredMessages(node.perform, node.peer).answer
+    node.register_effect_hook(MeteredMessages(node.peer).answer)
 
 
 class MeteredMessages:
-    """Answers effects as `perform` does, and shows the peer's meter the models that they bring.
+    """An effect hook of a `Node` that shows the peer's meter the neighbors' models as they arrive.
 
     A neighbor's model is what arrives in the place where this node sends its own. Methods that send anything else tell
     the meter themselves.
     """
 
-    def __init__(self, perform: Callable[[Effect[Any]], Any], peer: Peer) -> None:
-        self._perform = perform
+    def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._meter = peer.meter
         self._posted: dict[Ticket, Payload] = {}
 
-    def answer(self, effect: Effect[Any]) -> object:
-        """Answer one effect."""
+    def answer(self, perform: Perform, effect: Effect[Any]) -> object:
+        """Answer one effect with the help of `perform`."""
         if isinstance(effect, Mix) and (scale := self._meter.find_scale(effect.x)):
             row, lost = effect.row, self._peer.lost  # to which the exchange may add
             with self._meter.follow(effect.x, lambda: scale * sum_neighbor_weights(row.without(lost) if lost else row)):
-                return self._perform(effect)
-        answer = self._perform(effect)
+                return perform(effect)
+        answer = perform(effect)
         match effect:
             case Exchange():
                 self._compare(effect.messages.like, answer)

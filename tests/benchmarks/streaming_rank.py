@@ -48,11 +48,11 @@ class Meter:
             mixer, size = self._node.algorithm.parts[1], len(self._node.x)
             members, bits = len(mixer.streams[0].members), mixer.streams[0].bits
             self._bytes_of_average = 2 * (1 - 1 / members) * size / len(mixer.split_model(size)) * bits / 8
-            self._perform, self._node.perform = self._node.perform, self._time_effect
+            self._node.register_effect_hook(self._time_effect)
 
-    def _time_effect(self, effect: object) -> object:
+    def _time_effect(self, perform: Any, effect: object) -> object:
         began_s = time.thread_time()
-        answer = self._perform(effect)
+        answer = perform(effect)
         self._settling_s += time.thread_time() - began_s
         return answer
 

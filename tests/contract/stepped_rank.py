@@ -31,7 +31,9 @@ class SteppedRank:
         node = Node(method, torch.zeros(1), peer, driver)
         node.prepare = lambda: False  # type: ignore[method-assign]  # a test with failures does that itself
         node.end_step = lambda loss: setattr(node, "loss", loss)  # type: ignore[method-assign]
-        vars(self).update(driver=driver, node=node, gradient=gradient)
+        given: list[Step] = []
+        node.register_step_hook(lambda *_: given.pop())
+        vars(self).update(driver=driver, node=node, gradient=gradient, given=given)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.driver, name)
@@ -41,7 +43,8 @@ class SteppedRank:
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         ((number, step),) = steps.items()
-        self.node.round, self.node.open_step = round, lambda *_: step
+        self.node.round = round
+        self.given.append(step)
         return {number: self.node.run_step(self.gradient)}
 
     def run_asynchronous(self, run: AsynchronousRun) -> None:

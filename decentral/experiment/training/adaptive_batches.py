@@ -17,6 +17,7 @@ from decentral.interface.peer import Computation, Gradient, Peer, RepeatedGradie
 from decentral.optim.batch_scaling import compute_lr_factor
 from decentral.optim.batch_sizes import BatchSizeController, DiveBatch, NormTest
 from decentral.runtime.batch_agreement import agree
+from decentral.runtime.node import OpenStep
 
 
 @dataclass(frozen=True)
@@ -136,8 +137,8 @@ class AdaptiveBatches:
             factor *= factory.lr_factor(round) if factory.lr_factor else 1.0
             replace(factory, lr_factor=lambda _: factor).begin_round(optimizer, round)
 
-    async def step(self, algorithm: Algorithm, state: State, peer: Peer) -> Tensor:
-        """Set size and learning rate, then run the method's step."""
+    async def step(self, open_step: OpenStep, algorithm: Algorithm, state: State, peer: Peer) -> Tensor:
+        """Set batch size and learning rate, then run the method's step; this is a step hook of the `Node`."""
         agreed = None
         # Before the method's exchanges, of which neighbors need not have equally many.
         if (turn := self.policy.find_turn(peer.round)) is not None:
@@ -146,7 +147,7 @@ class AdaptiveBatches:
         if self.policy.lr_rule is not None:
             assert isinstance(state.local, FlatOptimizer)
             self.set_learning_rate(state.local.factory, state.local.optimizer, peer.round)
-        return await begin_step(algorithm, state, peer)
+        return await open_step(algorithm, state, peer)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return all that a checkpoint needs beside `taken`."""

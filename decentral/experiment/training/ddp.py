@@ -96,7 +96,7 @@ class HostedDDP(HostedNodes):
         passes = ModulePasses(objective, optimizer)
         node.tracer = self.tracer
         if objective.adaptive_batches is not None:
-            node.open_step = objective.adaptive_batches.step
+            node.register_step_hook(objective.adaptive_batches.step)
 
         def run_passes(*_: object) -> BackwardPass:
             with node.accumulate():

@@ -8,12 +8,12 @@ from torch import Tensor
 
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.snapshot import SharedObjective, Snapshot, capture, restore
-from decentral.interface.absence import NO_LOSS, begin_step
+from decentral.interface.absence import NO_LOSS
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator, Step
 from decentral.runtime.drivers.traced_steps import StepTracer
-from decentral.runtime.node import Node
+from decentral.runtime.node import Node, OpenStep
 from decentral.runtime.stored_vectors import page_out
 
 
@@ -51,13 +51,14 @@ class HostedNodes:
     def _build_node(self, number: int, start: Tensor) -> Node:
         node = self._create_node(number, start)
         objective = self.objectives[number]
-        begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
 
-        def open_step(algorithm: Algorithm, state: State, peer: Peer) -> Step:
+        def begin_objective_step(open_step: OpenStep, algorithm: Algorithm, state: State, peer: Peer) -> Step:
             objective.begin_step(peer.round)
-            return begin(algorithm, state, peer)
+            return open_step(algorithm, state, peer)
 
-        node.open_step = open_step
+        if objective.adaptive_batches is not None:
+            node.register_step_hook(objective.adaptive_batches.step)
+        node.register_step_hook(begin_objective_step)
         node.tracer = self.tracer
         node.shared["objective"] = SharedObjective(objective)
         return node

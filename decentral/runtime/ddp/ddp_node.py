@@ -93,7 +93,7 @@ class DDPNode(Node):
         return self.request is not None
 
     def begin(self) -> Computation[Any] | None:
-        if self.tracer is not None or self.open_step is not begin_step:
+        if self.tracer is not None or self._open_step is not begin_step:
             return super().begin()
         # Without a coroutine and the driver's round, whose cost a loop with torch's DDP alone does not have.
         self.state.local.begin_round(self.round)

@@ -8,7 +8,7 @@ R(x_j) + (x_i - R(x_i)) for a neighbor's vector. Mixing is then, in float32,
 Each remainder stays at its node, so the mean of all vectors is kept. Any other tensor is sent as it is.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -16,45 +16,45 @@ from torch import Tensor
 
 from decentral.interface.fused import add_differences_, sum_weights
 from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post, Ticket
+from decentral.runtime.node import Perform
 
 
 class RoundedMessages:
-    """Answers effects as `perform` does, but rounds the model in what is sent to all neighbors.
+    """An effect hook of a `Node` that rounds the model in whatever is sent to all neighbors.
 
     Args:
         x: `(d,)`, the model in float32.
         dtype: of its parameters.
     """
 
-    def __init__(self, perform: Callable[[Effect[Any]], Any], x: Tensor, dtype: torch.dtype) -> None:
-        self._perform = perform
+    def __init__(self, x: Tensor, dtype: torch.dtype) -> None:
         self._x = x
         self._dtype = dtype
         self._posted: dict[Ticket, tuple[Payload, Payload]] = {}  # the algorithm's payload, and what was sent
 
-    def answer(self, effect: Effect[Any]) -> object:
-        """Answer one effect."""
+    def answer(self, perform: Perform, effect: Effect[Any]) -> object:
+        """Answer one effect with the help of `perform`."""
         match effect:
             case Mix() if effect.x is self._x:
-                self._mix(effect)
+                self._mix(perform, effect)
                 return None
             case Exchange(messages=messages) if self._broadcasts_model(messages):
                 sent = self._round(messages)
-                return self._widen(self._perform(Exchange(sent)), messages.like, sent.like)
+                return self._widen(perform(Exchange(sent)), messages.like, sent.like)
             case Post(messages=messages) if self._broadcasts_model(messages):
                 sent = self._round(messages)
-                ticket: Ticket = self._perform(Post(sent))
+                ticket: Ticket = perform(Post(sent))
                 self._posted[ticket] = messages.like, sent.like
                 return ticket
             case Collect(ticket=ticket) if ticket in self._posted:
-                return self._widen(self._perform(effect), *self._posted.pop(ticket))
-        return self._perform(effect)
+                return self._widen(perform(effect), *self._posted.pop(ticket))
+        return perform(effect)
 
-    def _mix(self, effect: Mix) -> None:
+    def _mix(self, perform: Perform, effect: Mix) -> None:
         x = self._x
         row = effect.row
         sent = self._x.to(self._dtype)
-        received = self._perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
+        received = perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
         if (scale := sum_weights(list(row.weights.values()))) != 1:
             x.mul_(scale)
         senders = sorted(received)

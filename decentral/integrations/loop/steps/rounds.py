@@ -55,9 +55,14 @@ class RoundRunner(RoundProgress):
         number = node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
         if model.dtype != model.x.dtype and not algorithm.stepping_method.amplifies_rounding:
-            node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
+            node.register_effect_hook(RoundedMessages(model.x, model.dtype).answer)
         measure_distances(node)
-        node.before_wait = lambda: counts.publish() if counts.is_asked else None
+
+        def publish_if_asked() -> None:
+            if counts.is_asked:
+                counts.publish()
+
+        node.register_wait_hook(publish_if_asked)
         local.gather = lambda numbers: driver.gather({number: numbers})
         self.is_asynchronous = algorithm.is_asynchronous
         self.works_on_request = algorithm.works_on_request

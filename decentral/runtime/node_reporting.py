@@ -1,0 +1,42 @@
+"""What a `Node` tells its health (`runtime.health`) as it steps, in the training thread.
+
+Only a real process in a job with others has a health. Any other node gets a `NoReporting`, which does nothing.
+"""
+
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Peer
+from decentral.runtime.health.node_health import NodeHealth
+
+
+class NoReporting:
+    """Is told of a node's progress, and passes nothing on."""
+
+    def record_effects(self, count: int) -> None:
+        """Record how often the step under way has communicated."""
+
+    def record_cohort(self, cohort: tuple[int, ...]) -> None:
+        """Record the nodes that take the next step together, this node included."""
+
+    def record_step(self, steps: int, waited_s: float, state: State) -> None:
+        """Record the end of a step, with the node's totals of steps and of seconds spent in communication."""
+
+
+class HealthReporting(NoReporting):
+    """Writes a node's progress into the report that other nodes and `decentral status` read."""
+
+    def __init__(self, health: NodeHealth, algorithm: Algorithm, peer: Peer) -> None:
+        self._health = health
+        self._reporter = health.reporter
+        self._algorithm = algorithm
+        self._peer = peer
+
+    def record_effects(self, count: int) -> None:
+        self._reporter.report.effects = count
+
+    def record_cohort(self, cohort: tuple[int, ...]) -> None:
+        self._health.companions = cohort
+
+    def record_step(self, steps: int, waited_s: float, state: State) -> None:
+        self._reporter.count_step(steps, waited_s)
+        if self._reporter.wants_statistics:
+            self._reporter.take_statistics(self._algorithm.read_statistics(state, self._peer))
