@@ -64,7 +64,7 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
 
 
 class _Gossip:
-    """Replaces methods of one accelerator."""
+    """Replaces the methods by which one accelerator prepares, logs, saves and loads."""
 
     def __init__(self, accelerator: Any, arguments: Mapping[str, Any]) -> None:
         self._accelerator = accelerator
@@ -85,17 +85,19 @@ class _Gossip:
         wrap_method(accelerator, "load_state", self._load_state)
 
     def _prepare(self, prepare: Any, *given: Any, **options: Any) -> Any:
-        models = [*(each for each in given if isinstance(each, nn.Module)), *list_prepared_models(self._accelerator)]
-        return prepare(
-            *(self._wrap(each, models) if isinstance(each, Optimizer) else each for each in given), **options
-        )
+        """Wrap the optimizers among the arguments of `accelerator.prepare`, which then prepares all as usual."""
+        models = [item for item in given if isinstance(item, nn.Module)] + list_prepared_models(self._accelerator)
+        items = [self._wrap(item, models) if isinstance(item, Optimizer) else item for item in given]
+        return prepare(*items, **options)
 
     def _prepare_loader(self, prepare: Any, *positional: Any, **named: Any) -> Any:
         return share_generator(prepare(*positional, **named))
 
     def _wrap(self, optimizer: Optimizer, models: list[nn.Module]) -> Optimizer:
+        """Wrap an optimizer together with the model that has its parameters; return the wrapped optimizer."""
         first = optimizer.param_groups[0]["params"][0]
-        if (model := next((each for each in models if first in {*each.parameters()}), None)) is None:
+        model = next((candidate for candidate in models if first in {*candidate.parameters()}), None)
+        if model is None:
             raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
         shard_within_node(self._accelerator, model, optimizer)
         if self._accelerator.device_placement and not has_shards(model):
@@ -122,6 +124,7 @@ class _Gossip:
 
     @contextmanager
     def _merge(self, *_: Any, **__: Any) -> Iterator[None]:
+        """Context of `save_state`, in which the models hold the average of all nodes."""
         with self._saving:
             for model, _name in self._list_models():
                 self._saving.enter_context(use_merged(model))
@@ -147,6 +150,7 @@ class _Gossip:
 
     @contextmanager
     def _load_nodes(self, *_: Any, **__: Any) -> Iterator[None]:
+        """Context of `load_state`, after which each node loads its own state."""
         with ExitStack() as stack:
             for model, _name in self._list_models():
                 for wrapped in api.list_wrapped(model):
@@ -163,6 +167,7 @@ def _load_weights(model: nn.Module, folder: Path, ending: str) -> None:
     if not (file := folder / f"model{ending}.safetensors").exists():
         raise ConfigError(f"found no {file}; with FSDP, save the state with safe_serialization=True, the default")
     saved = load_file(file)
-    own = model.state_dict(keep_vars=True)
-    by_identity = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
-    model.load_state_dict(saved | {name: by_identity[id(t)] for name, t in own.items() if id(t) in by_identity})
+    targets = model.state_dict(keep_vars=True)
+    by_identity = {id(targets[name]): tensor for name, tensor in saved.items() if name in targets}
+    under_all_names = {name: by_identity[id(target)] for name, target in targets.items() if id(target) in by_identity}
+    model.load_state_dict(saved | under_all_names)

@@ -36,6 +36,7 @@ from decentral.patches.trainer_methods import get_method, run_within, wrap_metho
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 _MOST_PASSES = 10**6
+"""Factor on the Trainer's number of epochs, so that a fast rank does not run out of epochs before the job ends."""
 
 
 def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
@@ -75,7 +76,7 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
 
 
 class _Gossip(TrainerCallback):  # type: ignore[misc]
-    """The contexts in which the methods of one Trainer run."""
+    """Makes one Trainer gossip: as its first callback, and by contexts and wrappers around the Trainer's methods."""
 
     def __init__(self, trainer: Any, arguments: Mapping[str, Any]) -> None:
         self._trainer = trainer
@@ -181,7 +182,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._load_node_state(checkpoint)
 
     def _load_node_state(self, checkpoint: str | None) -> None:
-        """All ranks call it once in a training, also those without a checkpoint."""
+        """Load this node's own state, if all nodes can. All ranks call it once a training, even with no checkpoint."""
         is_loaded = load_node_state(self._trainer.model, self._saved, checkpoint)
         world = job.get_session().world
         if not is_loaded and checkpoint is not None and world.rank > 0 and not world.returns:
@@ -198,7 +199,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             self._load_node_state(None)
         self._has_loaded_node_state = False
         if wrapped is not None and (wrapped.rounds.has_own_pace or self._survives):
-            place = next(place for place, each in enumerate(callbacks) if isinstance(each, DefaultFlowCallback))
+            place = next(place for place, callback in enumerate(callbacks) if isinstance(callback, DefaultFlowCallback))
             callbacks[place] = self._job_steps = JobSteps(wrapped, self._epoch_steps)
         elif wrapped is not None:
             check_same_step(wrapped, state.global_step)
@@ -211,6 +212,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return nullcontext()
 
     def _merge_once(self, *_: Any, **__: Any) -> AbstractContextManager[None]:
+        """Merge the nodes' models once for both the evaluation and the save that may follow a step."""
         control = self._trainer.control
         return self._merge() if control.should_evaluate or control.should_save else nullcontext()
 
@@ -219,13 +221,13 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return use_merged(self._trainer.model)
 
     def _leave_training_mode(self) -> None:
-        """A schedule-free optimizer moves the parameters for that, which must be the node's own."""
+        """Call a schedule-free optimizer's `eval`, which moves the parameters, while they are still the node's own."""
         if (wrapped := self._wrapped) is not None and callable(leave := getattr(wrapped.optimizer, "eval", None)):
             leave()
 
     @contextmanager
     def _evaluate(self, *_: Any, **__: Any) -> Iterator[None]:
-        """The ranks share the samples. If one may die, each takes all, and so has the same metrics."""
+        """Context that evaluates the merged model. Ranks divide the samples; under `survive` each rank takes all."""
         shard_within_node(self._trainer.accelerator, self._trainer.model)
         with (
             self._merge(),
@@ -249,7 +251,10 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             yield
 
     def _is_writer(self, wrapped: WrappedModel) -> bool:
-        """A minority writes checkpoints too, since all other hosts may be gone for good; but no final model."""
+        """Return whether this rank writes the files of the present save.
+
+        A minority of the nodes writes checkpoints too, since all other hosts may be gone for good; but no final model.
+        """
         health = wrapped.driver.health
         world = wrapped.world
         is_first = health is not None and health.companions[:1] == (world.rank,) and world.ranks.is_first

@@ -1,6 +1,7 @@
-"""Tells whose error ended a job: its traceback is marked with the rank, and the other ranks say one line.
+"""Reports whose error ended a script's job: that rank prints its traceback, and each other rank prints one line.
 
-Under `decentral supervise`, only a host's first rank with an error prints it, and tells the supervisors to end the job.
+`decentral.init` installs a `CrashReport` as `sys.excepthook` in jobs of several ranks. Under `decentral supervise`,
+only the first rank of a host that has an error prints it, and tells the supervisors to end the job.
 """
 
 import logging
@@ -25,7 +26,7 @@ from decentral.runtime.transport.media.gloo import describe_connection_error
 from decentral.runtime.transport.survival.liveness import Liveness
 
 LINGER_S = 5.0
-"""Seconds that a rank waits with its end after it lost another, so that the launcher sees that one end first."""
+"""Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""
 
 
 class CrashReport:
@@ -42,7 +43,7 @@ class CrashReport:
         elif not self._is_supervised and world.transport.survive and world.speaks_for_job:
             _advise_supervisor()
         self._hook = self._report
-        self._before = sys.excepthook
+        self._previous_hook = sys.excepthook
         sys.excepthook = self._hook
 
     def _report(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -64,7 +65,7 @@ class CrashReport:
             sleep(LINGER_S)  # launchers end the other ranks once the first has failed
             return
         if not isinstance(error, Exception):
-            self._before(kind, error, trace)
+            self._previous_hook(kind, error, trace)
             return
         summary = summarize_error(error)
         if not excuse_trouble(self._world, error):
@@ -95,7 +96,11 @@ class CrashReport:
         return code
 
     def _goes_on_without_node(self, error: BaseException) -> bool:
-        """Whether the node has trouble of its own, has diverged, was left out, or has not come back yet."""
+        """Return whether the job survives this error, since the error concerns this node alone.
+
+        That is so if the node has trouble of its own, such as a full disk, has diverged, was left out, or has not come
+        back yet.
+        """
         if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
             return False
         if excuse_trouble(self._world, error):
@@ -105,6 +110,7 @@ class CrashReport:
         return True  # without the store, nobody can be told
 
     def _print(self, error: BaseException, *, as_line: bool = False) -> None:
+        """Print an error's traceback with the rank before each line; with `as_line`, print only the message."""
         if as_line:
             sys.stderr.write(f"decentral: {error}\n")
             return
@@ -115,7 +121,7 @@ class CrashReport:
     def close(self) -> None:
         """Let Python print errors again."""
         if sys.excepthook is self._hook:
-            sys.excepthook = self._before
+            sys.excepthook = self._previous_hook
 
 
 def _advise_supervisor() -> None:
@@ -130,6 +136,6 @@ def _advise_supervisor() -> None:
 
 
 def summarize_error(error: BaseException) -> str:
-    """Return one line: the first of the message, or the last if it repeats the traceback of another process."""
+    """Return the first line of an error's message; or the last, if the message quotes another process's traceback."""
     lines = traceback.format_exception_only(error)[-1].strip().splitlines()
     return lines[-1] if any("Traceback" in line for line in lines) else lines[0]

@@ -77,18 +77,20 @@ def init(
         timeouts = {"timeout_s": timeout_s, "connect_timeout_s": connect_timeout_s}
         section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
     launched = detect_launcher()
-    if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
+    warning = describe_separate_jobs(launched)
+    if warning is not None and (launched is None or launched.rank == 0):
         warnings.warn(warning, stacklevel=find_stack_level())
     if max_nodes is not None and (not section.survive or launched is None):
         raise ConfigError(
             'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
             "and start the script with `decentral supervise`"
         )
-    count = count_ranks_per_node(ranks_per_node, launched)
+    node_size = count_ranks_per_node(ranks_per_node, launched)
     if launched is None:
-        job = _world = World.single_rank(section)
+        job = World.single_rank(section)
     else:
-        job = _world = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=count)
+        job = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=node_size)
+    _world = job  # so that `shutdown` closes it, even if one of the next steps fails
     _overrides = Overrides.of_job(job)
     _log = None if _overrides.measurement is None else StepLog.open(job, _overrides.measurement)
     world = _world = form_nodes(job, ranks_per_node, launched)
@@ -108,16 +110,16 @@ def ensure_init(ranks_per_node: RanksPerNode | None = None) -> None:
     """Call `init` unless the script has done so.
 
     Raises:
-        ConfigError: the script has, with another `ranks_per_node`.
+        ConfigError: the script has called `init` with another `ranks_per_node`.
     """
     if _session is None:
         init(ranks_per_node=1 if ranks_per_node is None else ranks_per_node)
         return
-    found = _session.world.ranks.size
-    if ranks_per_node is not None and count_ranks_per_node(ranks_per_node, detect_launcher()) != found:
+    node_size = _session.world.ranks.size
+    if ranks_per_node is not None and count_ranks_per_node(ranks_per_node, detect_launcher()) != node_size:
         raise ConfigError(
-            f"found ranks_per_node={ranks_per_node!r} after decentral.init, which has made nodes of {found}; give it "
-            "to decentral.init"
+            f"found ranks_per_node={ranks_per_node!r} after decentral.init, which has made nodes of {node_size}; "
+            "give it to decentral.init"
         )
 
 
@@ -151,7 +153,7 @@ def local_rank() -> int:
         >>> decentral.local_rank()
         0
     """
-    get_session()
+    get_session()  # raises before `init`
     launched = detect_launcher()
     return 0 if launched is None else launched.local_rank or 0
 

@@ -22,7 +22,10 @@ from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
 
 class GossipOptimizer(Optimizer):
-    """Shares groups, state and further methods with `inner`, the user's optimizer; takes schedulers and GradScaler."""
+    """The optimizer that `decentral.wrap` returns; it works with schedulers and with GradScaler.
+
+    It shares its parameter groups, its state and all further methods with `inner`, the user's optimizer.
+    """
 
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
     _step_supports_amp_scaling = True
@@ -43,7 +46,7 @@ class GossipOptimizer(Optimizer):
 
     @property
     def has_ended(self) -> bool:
-        """True if it can take no further step, as after `decentral.unwrap`."""
+        """True if the optimizer can take no further step, as after `decentral.unwrap`."""
         return self._rounds.has_failed
 
     @property

@@ -1,4 +1,8 @@
-"""A wrapped model on this node: begins its rounds, and saves, loads and ends them."""
+"""Connects a model that `decentral.wrap` has wrapped to its algorithm, on this node.
+
+Hooks on the model begin a round at the first forward pass, and the optimizer's `step` ends the round. `WrappedModel`
+also saves and loads the algorithm's state, and closes the links at the end. It runs in the script's own thread.
+"""
 
 import logging
 import sys
@@ -69,11 +73,11 @@ class WrappedModel:
     buffers: Buffers
     run_number: int
     counts: StepCounts
-    matching: WeightMatching | None = None  # that `wrap` was given
+    matching: WeightMatching | None = None  # as given to `wrap`
     _handles: list[ModuleHooks | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     _was_optimizer_read: bool = False
-    _has_saved_alone: bool = False  # the last time
+    _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:
@@ -83,7 +87,8 @@ class WrappedModel:
             self.buffers = "average"
         parts = self.world, self.driver, self.model, rounds, self.optimizer
         self.average = ModelAverage(*parts, self.buffers, self.run_number, self.counts, self.matching)
-        self._has_begun, self._no_sync = False, NoSync.give_to(self.model.module)
+        self._has_begun = False
+        self._no_sync = NoSync.give_to(self.model.module)
         self._new_start: NewStart | None = None
         self._loads: LoadDetector | None = None
         if rounds.has_memory or rounds.needs_one_start or rounds.is_asynchronous:
@@ -108,10 +113,13 @@ class WrappedModel:
         if is_checkpoint_package_imported():
             extend_planners()
         self._guard = StepGuard(self.model, self.optimizer, self.world.size)
-        found = None if self.rounds.is_plain else next(_running_statistics(self.model.module), None)
-        if found is not None and self.buffers == "local" and self.world.size > 1 and self.world.speaks_for_job:
+        self._warn_of_local_buffers()
+
+    def _warn_of_local_buffers(self) -> None:
+        name = None if self.rounds.is_plain else next(_name_running_statistics(self.model.module), None)
+        if name is not None and self.buffers == "local" and self.world.size > 1 and self.world.speaks_for_job:
             warnings.warn(
-                f"{found} and other buffers stay each node's own, while parameters are averaged; "
+                f"{name} and other buffers stay each node's own, while parameters are averaged; "
                 'use GroupNorm, or buffers="average" to average them in decentral.evaluate_averaged',
                 stacklevel=find_stack_level(),
             )
@@ -132,7 +140,8 @@ class WrappedModel:
             self.rounds.gradients.see_forward(may_be_last=not self._no_sync.is_entered)
 
     def _begin_round(self) -> None:
-        if self._loaded == {"optimizer"} and self.rounds.has_memory and self.rounds.round == 0 < self.world.size - 1:
+        is_first_round = self.rounds.round == 0
+        if self._loaded == {"optimizer"} and self.rounds.has_memory and is_first_round and self.world.size > 1:
             warnings.warn(
                 f"the optimizer's state was loaded and that of {self.plan.description} was not, so it starts anew; "
                 "load it by decentral.load_state_dict",
@@ -153,9 +162,10 @@ class WrappedModel:
             check_not_private(self.model.parameters, self.plan.description)
         names = [name for name, parameter in self.model.left_out.values() if parameter.requires_grad]
         if self.world.size > 1 and self.world.speaks_for_job and names:
+            ellipsis = ", ..." if len(names) > 3 else ""
             warnings.warn(
                 f"nodes do not exchange {len(names)} of the model's parameters, which require gradients but are not in "
-                f"its optimizer: {', '.join(names[:3])}{', ...' * (len(names) > 3)}",
+                f"its optimizer: {', '.join(names[:3])}{ellipsis}",
                 Notice,
                 stacklevel=find_stack_level(),
             )
@@ -165,7 +175,10 @@ class WrappedModel:
             extend_planners()
 
     def see_load(self, module: nn.Module | None) -> None:
-        """Note that weights are about to be loaded into a module, or into any; not while the model is the average."""
+        """Note that weights are about to be loaded into `module`, or with None into any part of the model.
+
+        Loads are ignored while the model holds the average of all nodes.
+        """
         if self._loads is not None and not self.rounds.is_suspended:
             self._loads.see_load(module)
 
@@ -199,8 +212,8 @@ class WrappedModel:
         self.model.read_parameters()
         for tensor in tensors:
             if isinstance(tensor, Tensor) and tensor.is_floating_point():
-                own = tensor.reshape(-1)
-                mean = self.average.compute_mean(own if is_source else torch.zeros_like(own), float(is_source))
+                values = tensor.reshape(-1)
+                mean = self.average.compute_mean(values if is_source else torch.zeros_like(values), float(is_source))
                 tensor.copy_(mean.view(tensor.shape))
         self.model.point_at(self.model.x)
 
@@ -228,7 +241,7 @@ class WrappedModel:
         return self.saver.save() | job_step
 
     def _saves_alone(self) -> bool:
-        """Return whether to save within a segment, since the other ranks do not come to end it."""
+        """Return whether to save while an asynchronous run goes on, since the other ranks do not join in this save."""
         node = self.rounds.node
         if not (node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives):
             return False
@@ -237,7 +250,7 @@ class WrappedModel:
         return self._has_saved_alone
 
     def _drain(self, action: str) -> None:
-        """End a segment that is under way; say so if the other ranks do not come soon."""
+        """Finish the communication that is under way; log a line if `action` waits long for the other ranks."""
         self.optimizer.loop.check_outside(action)
         line = f"node {self.world.rank} waits in {action} for the others; here all ranks must call it together"
         notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line), {"node": self.world.rank})
@@ -316,7 +329,7 @@ def find_ending_error() -> BaseException | None:
     return getattr(sys, "last_value", None) or (handled if isinstance(handled, Exception | KeyboardInterrupt) else None)
 
 
-def _running_statistics(module: nn.Module) -> Iterator[str]:
+def _name_running_statistics(module: nn.Module) -> Iterator[str]:
     for name, _ in module.named_buffers():
         if name.rpartition(".")[2] in ("running_mean", "running_var"):
             yield name

@@ -1,1 +1,10 @@
-"""What the trainers of other packages need in common, and the parts of the integration with transformers."""
+"""Parts of the integrations with transformers, Lightning and accelerate; begin with those, in the folder above.
+
+merged_model.py    the average of all nodes, which trainers evaluate and save
+node_state.py      each node's own file in a trainer's checkpoint
+shuffles.py        batches for each rank, without meeting the other ranks
+sharding.py        FSDP2 within a node
+whole_states.py    state dicts with whole tensors for a model with shards
+job_steps.py       the Trainer of transformers, where ranks have their own pace or may die
+trl_trainers.py    the trainers of trl that cannot be wrapped
+"""

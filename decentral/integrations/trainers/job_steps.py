@@ -1,6 +1,7 @@
-"""The Trainer of transformers in loops of `optimizer.steps`, where ranks have their own pace or may die.
+"""Runs the Trainer of transformers in loops of `optimizer.steps`, for ranks that have their own pace or may die.
 
-Its `global_step` is then the job's step. A loop ends wherever all ranks meet: to evaluate, to save, and at the end.
+The Trainer's `global_step` is then the job's step, and each of the Trainer's own steps is a pass of such a loop. A loop
+ends wherever all ranks meet: to evaluate, to save, and at the end.
 """
 
 from collections.abc import Generator
@@ -15,15 +16,19 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     """Takes the place of the callback that decides when to log, evaluate, save and stop.
 
     Args:
-        epoch_steps: of the job in an epoch.
+        epoch_steps: the number of the job's steps in an epoch.
     """
 
     def __init__(self, wrapped: WrappedModel, epoch_steps: int) -> None:
         self._wrapped = wrapped
         self._epoch_steps = epoch_steps
         self._loop: Generator[int, None, None] | None = None
-        self._end = self._step = self._logged_step = self._first_step = 0
-        self._own_steps = self._logged_own_steps = 0
+        self._end = 0  # the job's step at which the present loop ends
+        self._step = 0  # the job's step
+        self._logged_step = 0  # the job's step when the loss was last logged
+        self._first_step = 0  # the job's step when this training began
+        self._own_steps = 0  # the steps that this node has taken
+        self._logged_own_steps = 0  # their number when the loss was last logged
 
     def on_train_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
         optimizer = self._wrapped.optimizer
@@ -34,7 +39,7 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._step = self._logged_step = self._first_step = state.global_step
 
     def on_step_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
-        """Begin the next loop that has a pass for this node; a resumed run makes the calls of one from step 0."""
+        """Begin the next loop that has a pass for this node; a resumed run also goes through the earlier loops."""
         while self._loop is None and self._end < state.max_steps:
             start = self._end
             self._end = self._find_end(args, state)
@@ -46,18 +51,21 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
 
     @property
     def is_idle(self) -> bool:
-        """True in a pass that only leads to a meeting, since the others have made all steps before it."""
+        """True in a pass without a gradient, since the other nodes have made all steps up to the next meeting."""
         return self._loop is None
 
     def _find_end(self, args: Any, state: Any) -> int:
+        """Return the job's next step at which the Trainer evaluates, saves or stops."""
         strategies = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
         periods = [
             steps if kind == "steps" else self._epoch_steps for kind, steps in strategies if kind in ("steps", "epoch")
         ]
-        return int(min([state.max_steps, *((self._end // period + 1) * period for period in periods if period > 0)]))
+        meetings = [(self._end // period + 1) * period for period in periods if period > 0]
+        return int(min([state.max_steps, *meetings]))
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._own_steps += not self.is_idle
+        if not self.is_idle:
+            self._own_steps += 1
         step = None if self._loop is None else next(self._loop, None)
         before = self._step
         self._step = state.global_step = max(self._end if step is None else step, before)
@@ -75,12 +83,14 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         """Do nothing: the end of this node's own data is no event of the job."""
 
     def correct_losses(self, logs: dict[str, float]) -> None:
-        """Make means of the node's own steps from sums that the Trainer has divided by the job's."""
+        """Average the logged losses over this node's steps; the Trainer has divided their sums by the job's steps."""
         if "loss" in logs:
             total = logs.pop("loss") * (self._step - self._logged_step)
             steps = self._own_steps - self._logged_own_steps
-            logs.update({"loss": total / steps} if steps else {})
-            self._logged_step, self._logged_own_steps = self._step, self._own_steps
+            if steps:
+                logs["loss"] = total / steps
+            self._logged_step = self._step
+            self._logged_own_steps = self._own_steps
         if "train_loss" in logs:
             logs["train_loss"] *= (self._step - self._first_step) / max(self._own_steps, 1)
 

@@ -1,10 +1,12 @@
-"""What a node adds to a trainer's checkpoint, which has the merged model, so that the run can go on exactly.
+"""Writes and loads what each node adds to a trainer's checkpoint, so that a run can go on exactly.
 
-step       the trainer's
-buffers    the node's own, by name
-rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`
+The trainer's own files have only the merged model. A node's state has these keys:
 
-Each rank of a node writes a file, with its share of all three.
+    step       the trainer's step
+    buffers    the node's own buffers, by name
+    rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`
+
+Each rank of a node writes a file, with its share of that state.
 """
 
 import json
@@ -45,22 +47,27 @@ def name_node_file() -> str:
 
 def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
     """Return the node's state, which shares memory with the run; all ranks call it together."""
-    found = api.list_wrapped(model)
+    wrapped_models = api.list_wrapped(model)
     rounds = []
-    for wrapped in found:
+    for wrapped in wrapped_models:
         algorithm = wrapped.state_dict()  # first, since messages in flight change the weights
         wrapped.model.read_parameters()
         optimizer = divide_optimizer(wrapped.optimizer, wrapped.model).state_dict()
         rounds.append({"weights": wrapped.model.x, "optimizer": optimizer, "algorithm": algorithm})
-    return {"step": step, "buffers": found[0].average.read_own_buffers() if found else {}, "rounds": rounds}
+    return {
+        "step": step,
+        "buffers": wrapped_models[0].average.read_own_buffers() if wrapped_models else {},
+        "rounds": rounds,
+    }
 
 
 def write_node_state(model: nn.Module, step: int, folder: Path) -> None:
     """Write the node's file to a checkpoint's folder, whole or not at all."""
     folder.mkdir(parents=True, exist_ok=True)
     tree, tensors = pack(to_plain(dump_node_state(model, step)), "node")
-    save_file(unshare_memory(tensors), part := folder / f".{name_node_file()}", {"tree": json.dumps(tree)})
-    part.replace(folder / name_node_file())
+    unfinished = folder / f".{name_node_file()}"
+    save_file(unshare_memory(tensors), unfinished, {"tree": json.dumps(tree)})
+    unfinished.replace(folder / name_node_file())
 
 
 def read_node_state(folder: Path) -> NodeState | None:
@@ -75,20 +82,22 @@ def read_node_state(folder: Path) -> NodeState | None:
 
 
 def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: object) -> bool:
-    """Load the node's state after the trainer's own loads, if every node has one that fits; return whether so.
+    """Load the node's state after the trainer's own loads, and return whether that was possible.
 
-    All ranks call it together. Otherwise the method starts anew from the merged model, and a line says why.
+    All ranks call this function together. Unless every node has a state that fits, no node loads its state: the method
+    then starts anew from the merged model, and a line of the log says why.
 
     Args:
-        checkpoint: names the one that this node resumes from; None if it has none.
+        checkpoint: names the checkpoint that this node resumes from; None if the node has none.
     """
-    found = api.list_wrapped(model)
-    if not found or found[0].world.returns:  # it takes a neighbor's state
+    wrapped_models = api.list_wrapped(model)
+    if not wrapped_models or wrapped_models[0].world.returns:  # it takes a neighbor's state
         return False
-    world = found[0].world
-    reason = max(world.ranks.gather_bytes("the load of a checkpoint", _find_misfit(found, saved).encode())).decode()
-    flags = [float(bool(reason)), float(checkpoint is not None)]
-    rows = found[0].driver.gather({world.rank: flags}, world.transport.connect_timeout_s)
+    world = wrapped_models[0].world
+    own_reason = _find_misfit(wrapped_models, saved)
+    reason = max(world.ranks.gather_bytes("the load of a checkpoint", own_reason.encode())).decode()  # of any rank
+    flags = [float(bool(reason)), float(checkpoint is not None)]  # cannot load; has a checkpoint
+    rows = wrapped_models[0].driver.gather({world.rank: flags}, world.transport.connect_timeout_s)
     if any(lacks == 1 for lacks, _ in rows):
         speaker = next((node for node, row in enumerate(rows) if row == [1, 1]), None)
         if world.rank == speaker and world.ranks.is_first:
@@ -100,11 +109,11 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
         for name, buffer in model.named_buffers():
             if name in saved["buffers"] and saved["buffers"][name].shape == buffer.shape:  # not a cache that has grown
                 buffer.copy_(saved["buffers"][name])
-        for wrapped, own in zip(found, saved["rounds"], strict=True):
+        for wrapped, state in zip(wrapped_models, saved["rounds"], strict=True):
             wrapped.model.check_unchanged()  # which takes back parameters that `model.to` has copied
-            wrapped.model.point_together_at(wrapped.model.x.copy_(own["weights"]))
-            divide_optimizer(wrapped.optimizer, wrapped.model).load_state_dict(own["optimizer"])
-            wrapped.load_state_dict(own["algorithm"])
+            wrapped.model.point_together_at(wrapped.model.x.copy_(state["weights"]))
+            divide_optimizer(wrapped.optimizer, wrapped.model).load_state_dict(state["optimizer"])
+            wrapped.load_state_dict(state["algorithm"])
     return True
 
 
@@ -119,14 +128,15 @@ def check_same_step(wrapped: WrappedModel, step: int) -> None:
         )
 
 
-def _find_misfit(found: list[WrappedModel], saved: NodeState | None) -> str:
+def _find_misfit(wrapped_models: list[WrappedModel], saved: NodeState | None) -> str:
+    """Return why a node's state cannot be loaded, as the end of a sentence about the node; empty if it can."""
     if saved is None:
         return "has no intact file of its own there"
-    if len(saved["rounds"]) != len(found):
-        return f"has saved {len(saved['rounds'])} optimizers, not {len(found)}"
+    if len(saved["rounds"]) != len(wrapped_models):
+        return f"has saved {len(saved['rounds'])} optimizers, not {len(wrapped_models)}"
     try:
-        for wrapped, own in zip(found, saved["rounds"], strict=True):
-            wrapped.saver.check(own["algorithm"])
+        for wrapped, state in zip(wrapped_models, saved["rounds"], strict=True):
+            wrapped.saver.check(state["algorithm"])
     except ConfigError as error:
         return str(error).partition(";")[0]
     return ""
@@ -134,7 +144,7 @@ def _find_misfit(found: list[WrappedModel], saved: NodeState | None) -> str:
 
 @contextmanager
 def keep_saved_plan(arguments: Mapping[str, Any], saved: NodeState | None) -> Iterator[Mapping[str, Any]]:
-    """Yield the arguments of `wrap`, in which `topology: auto` has the plan of a state, for the same nodes."""
+    """Yield the arguments of `wrap`, with the saved plan for `topology: auto` if the number of nodes is the same."""
     given = arguments.get("topology")
     topology = given if isinstance(given, Mapping) else {"name": given}
     algorithm = saved["rounds"][0]["algorithm"] if saved and saved["rounds"] else {}
@@ -142,5 +152,6 @@ def keep_saved_plan(arguments: Mapping[str, Any], saved: NodeState | None) -> It
         yield arguments
         return
     with TemporaryDirectory() as folder:
-        (file := Path(folder, "plan.yaml")).write_text(algorithm["plan"], encoding="utf-8")
+        file = Path(folder, "plan.yaml")
+        file.write_text(algorithm["plan"], encoding="utf-8")
         yield {**arguments, "topology": {"file": str(file), **topology}}

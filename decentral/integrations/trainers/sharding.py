@@ -35,7 +35,8 @@ def take_over_fsdp(accelerator: Any) -> None:
     if getattr(plugin, "fsdp_version", 1) != 2 or not hasattr(accelerator, "parallelism_config"):
         raise ConfigError("found FSDP1, or accelerate before 1.10; required: FSDP of version 2, and a newer accelerate")
     for name, reason in _REFUSED_SETTINGS.items():
-        if (value := getattr(plugin, name)) and type(value).__name__ != "OffloadPolicy":  # which means none
+        value = getattr(plugin, name)
+        if value and type(value).__name__ != "OffloadPolicy":  # that class stands for no offloading
             raise ConfigError(f"found FSDP with {name}, {reason}; set it to false")
     if accelerator.parallelism_config is not None:
         raise ConfigError(
@@ -71,7 +72,7 @@ def shard_within_node(accelerator: Any, model: nn.Module, optimizer: Optimizer |
     names = {parameter: name for name, parameter in model.named_parameters()}
     accelerate_utils.fsdp2_prepare_model(node, model)
     for group in [] if optimizer is None else optimizer.param_groups:
-        group["params"] = [model.get_parameter(names[each]) if each in names else each for each in group["params"]]
+        group["params"] = [model.get_parameter(names[old]) if old in names else old for old in group["params"]]
     if hasattr(model, "generate"):
         from torch.distributed.fsdp import register_fsdp_forward_method
 

@@ -28,7 +28,7 @@ def _gather_state(state: Mapping[Any, Any]) -> dict[Any, Any]:
 
     def gather(value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {key: gather(each) for key, each in value.items()}
+            return {key: gather(item) for key, item in value.items()}
         if not is_sharded(value):
             return value.detach() if isinstance(value, Tensor) else value
         if id(value) not in gathered:
@@ -84,8 +84,8 @@ def _divide_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     def divide(value: Any, parameter: Tensor) -> Any:
-        own = distribute_like(value, parameter)
-        return own.clone() if isinstance(own, Tensor) else own  # the file may be written again
+        shard = distribute_like(value, parameter)
+        return shard.clone() if isinstance(shard, Tensor) else shard  # the file may be written again
 
     states = {
         index: {key: divide(value, parameters[index]) for key, value in state.items()}

@@ -10,7 +10,7 @@ def to_numbers(values: Mapping[str, Any]) -> dict[str, float]:
     """Return numbers by name as floats; tensors and arrays of one element count as numbers.
 
     Raises:
-        ConfigError: there is none, or one is no number.
+        ConfigError: there are no values, or a value is not a number.
     """
     if not values:
         raise ConfigError(

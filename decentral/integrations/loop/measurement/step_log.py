@@ -31,8 +31,9 @@ T = TypeVar("T")
 STOP_FILE = "stop"
 """Name of the file by which `decentral compare` ends a run that has reached its target."""
 LOOK_S = 0.5
-"""Seconds between two looks for it."""
-WARM_UP_SHARE, MAX_WARM_UP = 5, 10
+"""Seconds between two checks for `STOP_FILE`."""
+WARM_UP_SHARE = 5
+MAX_WARM_UP = 10
 """The first fifth of the steps, and at most ten, are left out of the time of a step: they allocate memory."""
 
 
@@ -41,8 +42,8 @@ class Measurement:
     """What `decentral compare` asks of a run.
 
     Args:
-        folder: for a file of each rank.
-        steps: the run ends after so many.
+        folder: where each rank writes its file.
+        steps: the run ends after so many steps.
         seconds: the run ends after so many seconds of training.
         has_target: the run ends when `STOP_FILE` appears in the folder.
         pattern: finds the target's value in a line that a rank prints.
@@ -67,10 +68,10 @@ def _locate_log(world: World, measurement: Measurement) -> Path:
 
 
 class StepLog:
-    """The steps of the first model that this rank wraps.
+    """Records the steps of the first model that this rank wraps, in the rank's file of JSON lines.
 
     Args:
-        world: of all ranks, which end after the same step.
+        world: the world of all ranks, which end after the same step.
     """
 
     def __init__(self, world: World, measurement: Measurement) -> None:
@@ -87,7 +88,10 @@ class StepLog:
         self._paused_s = 0.0
         self._pauses = 0
         self._pause_began = 0.0
-        self._ends, self._waits, self._bytes = array("d"), array("d"), array("d")  # by step, since the start
+        # Totals since the start, at the end of each step.
+        self._ends = array("d")  # seconds of training
+        self._waits = array("d")  # seconds of communication
+        self._bytes = array("d")
         self._limit = measurement.steps or inf
         is_watched = measurement.seconds is not None or measurement.has_target
         self._next_look = 1 if is_watched else inf
@@ -96,7 +100,7 @@ class StepLog:
 
     @classmethod
     def open(cls, world: World, measurement: Measurement) -> "StepLog | None":
-        """Return the log of this rank; None if it has one from before `decentral.shutdown`."""
+        """Return the log of this rank; None if the rank has written a log before `decentral.shutdown`."""
         path = _locate_log(world, measurement)
         path.parent.mkdir(parents=True, exist_ok=True)
         return None if path.exists() else cls(world, measurement)
@@ -133,7 +137,7 @@ class StepLog:
                 self._write(event="pause", began=began, ended=time())
 
     def report(self, values: Mapping[str, float]) -> None:
-        """Record numbers of the user's own."""
+        """Record the numbers that the script has given to `decentral.log_metrics`."""
         self._catch_up()
         self._write(event="report", seconds=self.seconds, step=len(self._ends), values=values)
 
@@ -153,13 +157,14 @@ class StepLog:
 
         Args:
             waited_s: seconds of communication since the first step.
-            bytes_sent: since the first step.
-            device: of the model.
+            bytes_sent: bytes sent since the first step.
+            device: the model's device.
 
         Raises:
             SystemExit: the run has reached its limit.
         """
-        self._device, steps = device, len(self._ends) + 1
+        self._device = device
+        steps = len(self._ends) + 1
         if steps <= MAX_WARM_UP or steps >= self._next_look:
             synchronize(device)
         if self._began is None:
@@ -183,13 +188,14 @@ class StepLog:
         return self._next_look == steps
 
     def _choose_next_look(self, steps: int) -> int:
-        """Return the step at which to look again: this one if the run is over."""
+        """Return the step at which to check again whether the run is over; the present step if it is over now."""
         remaining_s = (self._measurement.seconds or inf) - self.seconds
         if remaining_s <= 0 or (self._measurement.has_target and (self._folder / STOP_FILE).exists()):
             return steps
         ahead_s = min(remaining_s, LOOK_S) if self._measurement.has_target else remaining_s
-        # At most twice as many, since the first steps are slower.
-        return steps + max(1, int(min(ahead_s * steps / max(self.seconds, 1e-9), steps)))
+        steps_ahead = ahead_s * steps / max(self.seconds, 1e-9)
+        # At most as many steps again as so far, since the first steps are slower.
+        return steps + max(1, int(min(steps_ahead, steps)))
 
     def close(self) -> None:
         """Record the end of the run."""
@@ -205,10 +211,10 @@ class StepLog:
         self._file.close()
 
     def _compute_means(self, first: int) -> dict[str, float]:
-        """Return means of a step, without the `first` ones."""
+        """Return the mean seconds, waiting time and bytes of a step, without the `first` steps."""
         names = {"step_s": self._ends, "waited_s": self._waits, "bytes": self._bytes}
         count = len(self._ends) - first
-        return {name: (own[-1] - own[first - 1]) / count for name, own in names.items()}
+        return {name: (totals[-1] - totals[first - 1]) / count for name, totals in names.items()}
 
     def _write(self, **event: Any) -> None:
         if not self._file.closed:

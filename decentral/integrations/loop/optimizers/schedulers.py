@@ -1,4 +1,8 @@
-"""Keeps learning-rate schedulers at the job's step, where a node takes more or fewer steps than that."""
+"""Keeps learning-rate schedulers at the job's step, in a loop of `optimizer.steps`.
+
+A pass is one run of the loop's body on this node. A node may have more or fewer passes than the job has steps: with
+asynchronous methods, or after it has come back. `LoopSchedulers` then corrects the schedulers before each pass.
+"""
 
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
@@ -13,12 +17,13 @@ T = TypeVar("T")
 
 
 class CatchingUpScheduler:
-    """A scheduler of a method with rounds, which is stepped for the steps in which the script has not done so.
+    """Steps a scheduler for the rounds in which the script has not stepped it; for methods with rounds.
 
-    That happens only once the loop has stepped it in two passes, and in each that had an optimizer's step.
+    This begins after two passes, and only if the script has stepped the scheduler in every pass in which it stepped the
+    optimizer. A scheduler that is stepped once an epoch is therefore left alone.
 
     Args:
-        step: the job's, for which the scheduler has set the present rates.
+        step: the job's step, for which the scheduler has set the present rates.
     """
 
     def __init__(self, scheduler: LRScheduler, step: int) -> None:
@@ -34,7 +39,7 @@ class CatchingUpScheduler:
         self._passes += 1
 
     def follow(self, step: int) -> None:
-        """Set the rates of a step of the job, if the scheduler is behind it."""
+        """Step the scheduler up to the job's `step`, if the scheduler is behind."""
         if self._is_stepped_in_each_pass and self._passes >= 2:
             for _ in range(step + self._offset - count_steps(self._scheduler)):
                 self._scheduler.step()
@@ -42,11 +47,12 @@ class CatchingUpScheduler:
 
 
 class FollowedScheduler:
-    """A scheduler that is stepped on, or set back, until it is at the job's step.
+    """Moves a scheduler forward or back to the job's step. To go back, it loads the last state that it has saved.
 
     Args:
-        step: the job's, for which the scheduler has set the present rates.
-        is_followed: None to follow it as long as the loop steps it in each pass; one per epoch is left alone.
+        step: the job's step, for which the scheduler has set the present rates.
+        is_followed: whether to move the scheduler. None to do so as long as the script steps the scheduler once in
+            each pass; a scheduler that is stepped once an epoch is then left alone.
     """
 
     def __init__(self, scheduler: LRScheduler, step: int, is_followed: bool | None) -> None:
@@ -68,8 +74,10 @@ class FollowedScheduler:
         return deepcopy(state, {id(optimizer): optimizer})
 
     def _remember(self) -> None:
+        """Save the scheduler's state and the optimizer's rates, to which `follow` can go back."""
         groups = [{key: value for key, value in group.items() if key != "params"} for group in self._groups]
-        self._left_at, self._saved = self._count(), self._copy((self.scheduler.state_dict(), groups))
+        self._left_at = self._count()
+        self._saved = self._copy((self.scheduler.state_dict(), groups))
         self._is_loaded = False
 
     @property
@@ -77,12 +85,12 @@ class FollowedScheduler:
         return self.scheduler.optimizer.param_groups
 
     def see_pass(self) -> None:
-        """Note the end of a pass of the loop."""
+        """Note the end of a pass, and check whether the script has stepped the scheduler once in that pass."""
         if not self._is_certain and self._is_followed is not False:
             self._is_followed = self._count() == self._left_at + 1
 
     def follow(self, step: int) -> None:
-        """Set the rates of a step of the job."""
+        """Set the learning rates of the job's `step`."""
         if self._is_loaded:
             self._remember()
         if not self._is_followed:
@@ -112,8 +120,8 @@ class LoopSchedulers:
     """The schedulers of one loop of `optimizer.steps`.
 
     Args:
-        named: the one that the script has given to the loop; None to look for those of the optimizers.
-        step: the job's, at the beginning of the loop.
+        named: the scheduler that the script has given to the loop; None to search for the optimizers' schedulers.
+        step: the job's step at the beginning of the loop.
         may_jump: whether the job's step may repeat or jump from one pass of this node to the next.
     """
 
@@ -135,7 +143,7 @@ class LoopSchedulers:
             scheduler.see_pass()
 
     def follow(self, step: int) -> None:
-        """Set the rates of a step of the job."""
+        """Set the learning rates of the job's `step`."""
         for scheduler in self._list_all():
             scheduler.follow(step)
 

@@ -1,1 +1,12 @@
-"""Which process groups a job builds: those of a run, of the ranks of one node, and torch's default group."""
+"""Builds the process groups of a job: those of a run, those of one node's ranks, and torch's default group.
+
+Begin with `process_groups.py` for the groups that decentral uses, and with `default_group.py` for those of a script.
+
+    transport_choice.py       whether a rank may use NCCL or MPI
+    process_groups.py         a run's groups over NCCL, MPI, shared memory or gloo
+    link_groups.py            groups over our own links, for hosts with a single open port
+    node_group.py             torch's groups and device meshes within one node
+    default_group.py          torch's default group, for a script's own calls of torch.distributed
+    guarded_collectives.py    keeps those calls from hanging when a rank is lost
+    address_backend.py        makes torch's gloo listen at the address of this rank's links
+"""

@@ -1,4 +1,4 @@
-"""The backends of torch's own process groups, such that gloo listens at the same address as this rank's links.
+"""Chooses the backends of torch's own process groups, so that gloo listens at the address of this rank's links.
 
 torch's backend `gloo` can only be given an interface, of which it takes the first address. For any other address, such
 as one of IPv6 beside one of IPv4, the same gloo is registered under another name. Ranks with either name work together.
@@ -23,8 +23,10 @@ def choose_backends() -> str:
     Given no backend, torch makes one for the accelerator alone, and tensors on the CPU then have none.
     """
     accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    backend = dist.Backend.default_device_backend_map.get(accelerator.type) if accelerator else None
-    if accelerator is None or backend in (None, "gloo") or not dist.is_backend_available(backend):
+    if accelerator is None:
+        return "gloo"
+    backend = dist.Backend.default_device_backend_map.get(accelerator.type)
+    if backend in (None, "gloo") or not dist.is_backend_available(backend):
         return "gloo"
     return f"cpu:gloo,{accelerator.type}:{backend}"
 

@@ -1,10 +1,11 @@
-"""torch's default process group, which functions of torch.distributed use that are given no group.
+"""Sets up torch's default process group, which the functions of torch.distributed use when they are given no group.
 
-With it `DistributedSampler`, `all_reduce` and `barrier` work beside decentral under every launcher. A script may also
-call `init_process_group` itself, before or after `decentral.init`; its group then is the default one.
+With that group, `DistributedSampler`, `all_reduce` and `barrier` work beside decentral under every launcher. A script
+may also call `init_process_group` itself, before or after `decentral.init`; the script's group then is the default.
 
-Under `survive` all groups are guarded (`guarded_collectives`), and a process that was started again gets a group that
-knows its rank and size, and is connected to nobody. Its store is that of the node, whose ranks so can make groups.
+Under `survive`, all groups are guarded (`guarded_collectives.py`). A process that was started again gets a group that
+knows its rank and size, and is connected to nobody. That group has the store of the node, so the node's ranks can still
+make groups among themselves.
 """
 
 import os
@@ -27,7 +28,8 @@ UNCONNECTED = "unconnected"
 _INIT = dist.init_process_group
 _NEW_GROUP = dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
-_KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
+_KEPT_STORES: list[Any] = []
+"""Keeps the job's stores alive for a script's group that outlasts the job; torch holds no store written in Python."""
 
 
 def adopt_ranks() -> None:
@@ -53,7 +55,10 @@ def adopt_ranks() -> None:
 
 
 def prepare_return() -> None:
-    """Let a script that was started again call `init_process_group` before `decentral.init`; nobody would answer it."""
+    """Make `init_process_group` create an unconnected group, in a script that was started again.
+
+    The script may call that function before `decentral.init`, and the other ranks would never answer the call.
+    """
 
     def init(*_: Any, **__: Any) -> None:
         _init_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
@@ -82,18 +87,21 @@ class _UnconnectedGroup(dist.ProcessGroup):
 
 
 class DefaultGroup:
-    """The default process group of all ranks of a job, unless the script has one.
+    """Creates the default process group of all ranks of a job, unless the script has done so.
+
+    Until it is closed, its method `init` stands in for torch's `init_process_group`.
 
     Args:
-        world: of this rank's counterparts.
+        world: the world of this rank and its counterparts, the ranks of the same index in the other nodes.
     """
 
     def __init__(self, world: World) -> None:
         self._node_store = None if world.node_groups is None else world.node_groups.store
         node_ranks = world.node_ranks
-        self._world = world = world.job
-        self._own: Any = None
-        self._original: Callable[..., None] = dist.init_process_group
+        world = world.job
+        self._world = world
+        self._implicit_group: Any = None  # the group that this object has created, until the script asks for a group
+        self._original_init: Callable[..., None] = dist.init_process_group
         self._guard = CollectiveGuard(world, node_ranks) if world.transport.survive and world.size > 1 else None
         if self._node_store is not None and dist.is_initialized() and dist.get_backend() == UNCONNECTED:
             dist.destroy_process_group()  # the script has made it before there was a node
@@ -102,8 +110,8 @@ class DefaultGroup:
             # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
             with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
                 self.init(choose_backends())
-            self._own = dist.group.WORLD
-        replace_function("init_process_group", self._original, self.init)
+            self._implicit_group = dist.group.WORLD
+        replace_function("init_process_group", self._original_init, self.init)
         if self._guard is not None:
             replace_function("new_group", _NEW_GROUP, self._new_group)
 
@@ -117,28 +125,29 @@ class DefaultGroup:
         store: Any = None,
         **options: Any,
     ) -> None:
-        """Do what torch's `init_process_group` does, in place of this class's group, and with the ranks of this job.
+        """Create the script's default group, as torch's `init_process_group` does, in place of the implicit group.
 
-        torch finds them by itself only if the launcher sets the variables that it reads.
+        The group has the ranks of this job. torch finds these by itself only if the launcher sets the variables
+        that torch reads.
         """
         if world_size not in (-1, self._world.size):
             raise ConfigError(
                 f"found init_process_group with {world_size} ranks, after decentral.init() found {self._world.size}; "
                 "call init_process_group first, or start the script with torchrun"
             )
-        if self._own is not None:
+        if self._implicit_group is not None:
             _KEPT_STORES[:] = [self._world.store, self._world.keeper]
         if self._guard is not None:
             self._init_guarded(self._guard)
             return
-        self._destroy_own()
+        self._destroy_implicit_group()
         if store is None and init_method in (None, "env://"):
             init_method = None
             rank = self._world.rank
             world_size = self._world.size
             store = self._open_new_store()
         with self._world.gloo_interface():
-            self._original(
+            self._original_init(
                 bind_backend(backend, self._world),
                 init_method=init_method,
                 timeout=timeout,
@@ -149,16 +158,19 @@ class DefaultGroup:
             )
 
     def _open_new_store(self) -> Any:
-        """The calls are counted in the store, since a launcher's keeps the addresses of earlier sessions."""
+        """Return a store under a prefix that no earlier default group has used.
+
+        The calls are counted in the store, since a launcher's store keeps the addresses of earlier sessions.
+        """
         calls = self._world.store.add(f"default groups of/{self._world.rank}", 1)
         return self._world.open_store(f"default group/{calls - 1}")
 
     def _init_guarded(self, guard: CollectiveGuard) -> None:
-        """Keep this class's group, or make one: over gloo for all devices, since NCCL's waits cannot be ended."""
+        """Hand the implicit group to the script, or create a group: over gloo, since NCCL's waits cannot be ended."""
         world = self._world
         call = "init_process_group"
-        if self._own is not None and dist.group.WORLD is self._own:
-            self._own = None  # the script's from now on
+        if self._implicit_group is not None and dist.group.WORLD is self._implicit_group:
+            self._implicit_group = None  # the script's from now on
         elif world.returns:
             _init_unconnected(world.rank, world.size, self._node_store)
         else:
@@ -169,6 +181,7 @@ class DefaultGroup:
                 guard.watch(call, range(world.size), init)
 
     def _new_group(self, ranks: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Stand in for torch's `new_group`, and raise BrokenCollectiveError in place of waiting for a lost rank."""
         assert self._guard is not None
         members = range(self._world.size) if ranks is None else ranks
         if self._guard.is_within_node(members):
@@ -178,16 +191,16 @@ class DefaultGroup:
             return self._guard.watch("new_group", members, partial(_NEW_GROUP, ranks, *arguments, **options))
 
     def close(self) -> None:
-        """Destroy the group, unless the script has done so, and give torch its function back."""
-        replace_function("init_process_group", self.init, self._original)
+        """Destroy the implicit group, if it is still the default, and restore torch's functions."""
+        replace_function("init_process_group", self.init, self._original_init)
         if self._guard is not None:
             replace_function("new_group", self._new_group, _NEW_GROUP)
             self._guard.close()
-        self._destroy_own()
+        self._destroy_implicit_group()
         if self._world.keeper is not None and not dist.is_initialized():  # so that the port is free for a new group
             self._world.keeper.end()
 
-    def _destroy_own(self) -> None:
-        if self._own is not None and dist.group.WORLD is self._own:
+    def _destroy_implicit_group(self) -> None:
+        if self._implicit_group is not None and dist.group.WORLD is self._implicit_group:
             dist.destroy_process_group()
-        self._own = None
+        self._implicit_group = None

@@ -1,9 +1,9 @@
-"""Under `survive`, a script's own calls of torch.distributed raise one line once a rank is lost, and never hang.
+"""Makes a script's own calls of torch.distributed raise a short error, and never hang, once a rank is lost.
 
-torch's process groups cannot go on without a rank, nor take one back. So the methods of all groups first check that
-every member is still its first process, and their waits watch the members: one that has ended closes its connections,
-and one that is frozen no longer counts up its heartbeat in the store. Groups within a node are left alone, since
-a node's ranks end and return together.
+This applies under `survive`. torch's process groups cannot go on without a rank, nor take a rank back. So each
+operation first checks that every member is still the process that joined the group, and its wait watches the members.
+A member that has ended closes its connections; a frozen member no longer counts up its heartbeat in the store. Groups
+within a node are left alone, since a node's ranks end and return together.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,8 +27,9 @@ from decentral.runtime.transport.survival.liveness import Liveness
 
 Result = TypeVar("Result")
 BEAT_S = 0.25
+"""Seconds between two heartbeats of a rank, and between two checks of the other ranks during a wait."""
 NAMING_S = 2.0
-"""Seconds in which the others or the supervisor find out which rank has closed its connections."""
+"""Seconds that an error waits for the other ranks or the supervisor to record which rank is lost."""
 
 
 class BrokenCollectiveError(LostNeighborError):
@@ -36,7 +37,7 @@ class BrokenCollectiveError(LostNeighborError):
 
     @classmethod
     def of_call(cls, call: str, reason: str) -> "BrokenCollectiveError":
-        """Return the error of a function of torch.distributed."""
+        """Return the error for the function of torch.distributed with the name `call`."""
         return cls(
             f"`torch.distributed.{call}` needs all ranks as they were started, but {reason}; leave the call out under "
             "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes, and "
@@ -48,32 +49,36 @@ class CollectiveGuard:
     """Guards all process groups of torch.distributed in this process, until it is closed.
 
     Args:
-        world: of all ranks.
-        node_ranks: those of this node.
+        world: the world of all ranks of the job.
+        node_ranks: the ranks of this node.
     """
 
     def __init__(self, world: World, node_ranks: Sequence[int]) -> None:
         self._node_ranks = node_ranks
-        self._world, self._store = world, world.store.clone()  # type: ignore[attr-defined]
+        self._world = world
+        self._store = world.store.clone()  # type: ignore[attr-defined]
         self._liveness = Liveness(self._store)
         self._is_closed = Event()
         self._restore_methods = replace_operations(self._guard_method)
         self._store.add(f"heartbeat/{world.rank}", 1)
-        self._heart = Thread(target=self._beat, name="decentral heartbeat", daemon=True)
-        self._heart.start()
+        self._heartbeat_thread = Thread(target=self._send_heartbeats, name="decentral heartbeat", daemon=True)
+        self._heartbeat_thread.start()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         with suppress(RuntimeError):  # the store may have ended with its process
             while not self._is_closed.wait(BEAT_S):
                 self._store.add(f"heartbeat/{self._world.rank}", 1)
 
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a version of a process group's method that checks the members, and watches them during waits."""
+
         def guarded(group: Any, *arguments: Any, **options: Any) -> Any:
-            if self.is_within_node(members := self._list_members(group)):
+            members = self._list_members(group)
+            if self.is_within_node(members):
                 return method(group, *arguments, **options)
             call = name_running_call(name)
             if name in ("send", "recv"):
-                members = [members[arguments[1]]]
+                members = [members[arguments[1]]]  # the other rank alone
             self.check(call, members)
             try:
                 work = method(group, *arguments, **options)
@@ -92,20 +97,21 @@ class CollectiveGuard:
             return list(range(self._world.size))
 
     def is_within_node(self, members: Sequence[int]) -> bool:
-        """Whether some ranks are all of this node."""
+        """Return whether all these ranks belong to this node."""
         return all(rank in self._node_ranks for rank in members)
 
     def _name(self, rank: int) -> str:
         return name_rank(rank, len(self._node_ranks))
 
     def check(self, call: str, members: Sequence[int]) -> None:
-        """Raise BrokenCollectiveError unless this rank and some others have taken part in the job all the time."""
+        """Raise BrokenCollectiveError unless this rank and all `members` have been in the job since its start."""
         if self._world.returns:
             raise BrokenCollectiveError.of_call(call, f"{self._name(self._world.rank)} was started again")
         if (reason := self._find_loss(members)) is not None:
             raise BrokenCollectiveError.of_call(call, reason)
 
     def _find_loss(self, members: Sequence[int]) -> str | None:
+        """Return a text that names a rank which the store lists as lost or restarted; None if there is no such rank."""
         try:
             lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
         except RuntimeError:
@@ -113,14 +119,14 @@ class CollectiveGuard:
         return None if lost is None else f"{self._name(lost)} has failed or was left out"
 
     def watch(self, call: str, members: Sequence[int], function: Callable[[], Result]) -> Result:
-        """Call a function that waits for some ranks in another thread, which is left behind if one of them is lost.
+        """Run a function that waits for `members` in another thread, and abandon the thread if a member is lost.
 
         Raises:
-            BrokenCollectiveError: one of them has ended, or stands still for the transport's `patience_s`.
+            BrokenCollectiveError: a member has ended, or stands still for the transport's `patience_s`.
         """
         result: Future[Result] = Future()
         Thread(target=resolve_future, args=(result, function), name="decentral collective", daemon=True).start()
-        beats = dict.fromkeys({*members} - {self._world.rank}, (-1, 0))  # the last one, and the looks since
+        beats = dict.fromkeys({*members} - {self._world.rank}, (-1, 0))
         while not wait([result], BEAT_S).done:
             if reason := self._find_loss(members) or self._find_silence(beats):
                 raise BrokenCollectiveError.of_call(call, reason)
@@ -130,18 +136,24 @@ class CollectiveGuard:
             raise self._explain(error, call, members) from None
 
     def _find_silence(self, beats: dict[int, tuple[int, int]]) -> str | None:
-        """Counts looks, not seconds, since this process may have been stopped itself."""
+        """Return a text that names a rank whose heartbeat stands still; None if there is no such rank.
+
+        Silence is counted in checks and not in seconds, since this process may have been stopped itself.
+
+        Args:
+            beats: by rank, the last heartbeat that was read, and the number of checks since it changed. Is updated.
+        """
         patience_s = self._world.transport.patience_s
-        with suppress(RuntimeError):  # `_find_loss` says so
-            for rank, (last, looks) in beats.items():
+        with suppress(RuntimeError):  # the store is gone, which `_find_loss` reports
+            for rank, (last_beat, silent_checks) in beats.items():
                 beat = self._store.add(f"heartbeat/{rank}", 0)
-                beats[rank] = beat, looks + 1 if beat == last else 0
-                if beat and looks * BEAT_S >= max(patience_s, NAMING_S):
+                beats[rank] = (beat, silent_checks + 1) if beat == last_beat else (beat, 0)
+                if beat and silent_checks * BEAT_S >= max(patience_s, NAMING_S):
                     return f"{self._name(rank)} has ended or does not respond"
         return None
 
     def _explain(self, error: RuntimeError, call: str, members: Sequence[int]) -> Exception:
-        """Return the error to raise for one of torch: the same, unless a connection has failed."""
+        """Return a BrokenCollectiveError if torch's error is that of a failed connection, and else torch's error."""
         if (how := describe_connection_error(error)) is None:
             return error
         poll(lambda: self._find_loss(members) is not None, NAMING_S)
@@ -154,25 +166,26 @@ class CollectiveGuard:
     def _finish(
         self, work: Any, group: Any, call: str, members: Sequence[int], *timeout: Any, is_transfer: bool
     ) -> bool:
+        """Wait for an operation while watching its members; this replaces the `wait` of torch's work."""
         try:
             is_done = bool(self.watch(call, members, partial(work.wait, *timeout)))
         except BrokenCollectiveError:
             abort_cpu_backend(group)  # or gloo would wait for this operation when the group is destroyed
             raise
-        # Again in this thread, whose stream on a GPU has to wait. gloo's transfers can be waited for only once.
+        # Wait again in this thread, so that its GPU stream waits too. gloo's transfers can be waited for only once.
         return is_done if is_transfer else bool(work.wait())
 
     def close(self) -> None:
-        """Give torch its methods back."""
+        """Stop the heartbeat, tell the other ranks that this rank has ended, and restore torch's methods."""
         self._is_closed.set()
-        self._heart.join(timeout=1.0)  # it may ask a store whose host is gone
+        self._heartbeat_thread.join(timeout=1.0)  # it may ask a store whose host is gone
         with suppress(RuntimeError):
             self._store.set(f"heartbeat/ended/{self._world.rank}", "1")
         self._restore_methods()
 
 
 class _GuardedWork:
-    """An operation of a process group under way, with another `wait`."""
+    """Stands in for torch's work, an operation that is under way; its `wait` calls `finish`."""
 
     def __init__(self, work: Any, finish: Callable[..., bool]) -> None:
         self._work = work

@@ -1,4 +1,4 @@
-"""Groups of all ranks that work over links of their own, and so need no more than one port at each host."""
+"""Builds groups of all ranks whose collectives run over our own links, and so need only one port at each host."""
 
 from dataclasses import replace
 
@@ -15,26 +15,33 @@ from decentral.runtime.transport.groups.spanning_tree import choose_parents
 def link_tree(
     connector: Connector, purpose: str, size: int, graph: nx.Graph | None
 ) -> tuple[dict[int, int | None], Links]:
-    """Return each rank's parent in a tree, and new links to this rank's neighbors in it; all call this together.
+    """Return each rank's parent in a tree, and new links to this rank's neighbors in it.
+
+    All ranks call this function together. The root is rank 0, whose parent is None.
 
     Args:
-        connector: with a port.
-        graph: whose edges the tree has, if it is connected; otherwise it has any pairs.
+        connector: a connector that has a port.
+        purpose: a name that keeps these links apart from other links.
+        size: the number of ranks.
+        graph: the tree uses only edges of this graph. If it is None or not connected, any two ranks may be linked.
     """
     ranks = range(size)
-    own = connector.node
-    uses_graph = graph is not None and nx.is_connected(graph)
-    parents = choose_parents(0, {rank: sorted(graph[rank]) if graph and uses_graph else ranks for rank in ranks})
-    neighbors = [rank for rank in ranks if parents[rank] == own or rank == parents[own]]
+    node = connector.node
+    if graph is not None and nx.is_connected(graph):
+        parents = choose_parents(0, {rank: sorted(graph[rank]) for rank in ranks})
+    else:
+        parents = choose_parents(0, dict.fromkeys(ranks, ranks))
+    neighbors = [rank for rank in ranks if parents[rank] == node or rank == parents[node]]
     return parents, connect_again(connector, purpose, neighbors)
 
 
 def build_graph_group(connector: Connector, graph: nx.Graph) -> GraphGroup | None:
-    """Build the group over a spanning tree of a graph; return None if it has none, or all ranks are neighbors."""
+    """Build the group over a spanning tree of a graph; return None if the graph is complete, or not connected."""
     if len(graph) == 1 or nx.density(graph) >= 1 or not nx.is_connected(graph):
         return None
     parents, links = link_tree(connector, "collectives", len(graph), graph)
-    return GraphGroup(connector.node, nx.Graph([edge for edge in parents.items() if None not in edge]).adj, links)
+    tree = nx.Graph([(rank, parent) for rank, parent in parents.items() if parent is not None])
+    return GraphGroup(connector.node, tree.adj, links)
 
 
 def build_linked_group(connector: Connector, size: int) -> LinkedGroup:

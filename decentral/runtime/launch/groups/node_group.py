@@ -1,4 +1,4 @@
-"""torch's process groups and device meshes of one node's ranks alone, which never wait for another node."""
+"""Builds torch's process groups and device meshes of one node's ranks; these never wait for another node."""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class NodeProcessGroups:
-    """Makes each group once; only its members take part in that.
+    """The process groups within one node. Each group is built on first use, by its members alone.
 
     Args:
-        world: of this rank's counterparts.
+        world: the world of this rank and its counterparts, the ranks of the same index in the other nodes.
     """
 
     def __init__(self, world: World) -> None:
@@ -29,8 +29,9 @@ class NodeProcessGroups:
         self._groups: dict[tuple[int, ...], Any] = {}
 
     def ensure_group(self, ranks: Sequence[int]) -> Any:
-        """Return the process group of some ranks of the job, all of this node."""
-        if (members := tuple(ranks)) not in self._groups or not _exists(self._groups[members]):
+        """Return the process group of some of this node's ranks, given by their numbers in the job."""
+        members = tuple(ranks)
+        if members not in self._groups or not _exists(self._groups[members]):
             self._groups[members] = self._build_group(members)
         return self._groups[members]
 
@@ -62,7 +63,7 @@ class NodeProcessGroups:
 
 
 def _exists(group: Any) -> bool:
-    """Whether torch still has a group; a script that makes another default group destroys all."""
+    """Return whether torch still knows a group; a script that makes another default group destroys all groups."""
     try:
         dist.get_backend(group)
     except ValueError:

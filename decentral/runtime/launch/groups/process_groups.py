@@ -26,7 +26,12 @@ from decentral.runtime.transport.media.process_group_links import Backend, Strea
 
 @dataclass(frozen=True)
 class GroupBuilder:
-    """One rank's part; the attributes are those of its `World`, with the store of this run alone."""
+    """Builds this rank's end of process groups. All members of a group call the same method together.
+
+    The attributes are those of the rank's `World`; after `for_run`, the store holds the keys of one run alone.
+    `device` is the gloo device to listen on, and `compute_device` the device of the model. An argument `among` lists
+    the members of a group.
+    """
 
     rank: int
     size: int
@@ -40,16 +45,16 @@ class GroupBuilder:
     pacer: Pacer | None
 
     def for_run(self, epoch: int, device: torch.device) -> "GroupBuilder":
-        """Return the builder for one run, whose model is on a device."""
+        """Return the builder for the run with the number `epoch`, whose model is on `device`."""
         return replace(self, store=PrefixStore(f"run/{epoch}", self.store), compute_device=device)
 
     def build_group(self, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
         """Build the process group of some nodes, for their collectives."""
         store = self._select_store("circle", among)
         patience_s = self.transport.connect_timeout_s
-        own = among.index(self.rank)
-        if (backend := self._get_common_backend(among)) is not None:
-            return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
+        position = among.index(self.rank)
+        if (backend := self._agree_on_backend(among)) is not None:
+            return StreamGroup(backend, lambda: backend.make_group(store, position, len(among), patience_s))
         if len(among) == self.size:
             return world_group
         if self.mpi_context is not None and self.transport.name == "mpi":
@@ -58,11 +63,11 @@ class GroupBuilder:
 
     def choose_ddp_backend(self) -> str:
         """Return the backend for DDP: NCCL, the usual choice, if every rank has its own GPU; else gloo."""
-        backend = self._get_common_backend(tuple(range(self.size)))
+        backend = self._agree_on_backend(tuple(range(self.size)))
         return "nccl" if backend is not None and backend.name == nccl.NAME else "gloo"
 
     def build_gradient_group(self) -> ProcessGroup | None:
-        """Build a group of all ranks for DDP's gradients; None if its own process group is to average them.
+        """Build a group of all ranks for DDP's gradients; return None if DDP's own group is to average them.
 
         Raises:
             BrokenLinkError: a rank did not take part in time.
@@ -85,15 +90,16 @@ class GroupBuilder:
         if device.type == "cpu" and self.backend is None:
             return None
         store = self._select_store(device.type, among)
-        own = nccl.build_backend(device, self.transport.timeout_s) if nccl.is_available(device) else self.backend
-        if (backend := replace(self, store=store, backend=own)._get_common_backend(among)) is None:
+        local = nccl.build_backend(device, self.transport.timeout_s) if nccl.is_available(device) else self.backend
+        backend = replace(self, store=store, backend=local)._agree_on_backend(among)
+        if backend is None:
             return None
         return backend.make_group(store, among.index(self.rank), len(among), self.transport.connect_timeout_s)
 
     def _select_store(self, purpose: str, among: tuple[int, ...]) -> Store:
         return PrefixStore(f"{purpose}/{'-'.join(map(str, among))}", self.store)
 
-    def _get_common_backend(self, among: tuple[int, ...]) -> Backend | None:
+    def _agree_on_backend(self, among: tuple[int, ...]) -> Backend | None:
         """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.
 
         All of these ranks call this function, those on the CPU too.
@@ -114,11 +120,11 @@ class GroupBuilder:
 
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
         """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
-        own = among.index(self.rank)
+        position = among.index(self.rank)
         patience_s = self.transport.connect_timeout_s
 
         def connect() -> Any:
-            return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)
+            return authenticate_group(create_gloo_group(store, position, len(among), self.device, patience_s), store)
 
         if self.pacer is not None:
             return PacedGroup(connect, among, self.pacer)
@@ -128,7 +134,7 @@ class GroupBuilder:
 
         def select() -> WorldGroup:
             try:
-                return connect_host_group(store, own, len(among), patience_s)
+                return connect_host_group(store, position, len(among), patience_s)
             except SeparateHostsError as error:
                 if self.transport.name == "shared-memory":
                     raise separate_hosts_error(*(among[rank] for rank in error.ranks)) from error

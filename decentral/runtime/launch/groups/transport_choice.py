@@ -55,7 +55,8 @@ def init_mpi(launched: LaunchedRank, transport: Transport) -> MPIContext | None:
         MissingEnvironmentError: MPI is needed and not available.
     """
     needed = transport.name == "mpi" or (launched.mpi and launched.master is None)
-    if not needed and not (launched.mpi and transport.name == "auto" and not transport.survive):
+    is_useful = launched.mpi and transport.name == "auto" and not transport.survive
+    if not needed and not is_useful:
         return None
     try:
         if not launched.mpi:
@@ -77,7 +78,7 @@ def read_emulated_links(
     """Return the links of `transport.emulate`; None without it.
 
     Raises:
-        ConfigError: they are invalid, or this job cannot be paced.
+        ConfigError: the links are invalid, or this job cannot be paced.
     """
     if transport.emulate is None:
         return None

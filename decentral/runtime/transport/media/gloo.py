@@ -1,9 +1,12 @@
-"""Links over TCP by gloo: a two-rank process group for each edge.
+"""Links over TCP by gloo, torch's library for collectives on the CPU: a process group of two ranks for each edge.
 
 A timeout in gloo closes every connection of its group; in a group of two that is this edge alone (measured with torch
-2.13). Receives are posted before sends, and those of exchanges a round ahead: this is 1.7 times faster on a slow link,
-where gloo's receive-ready notice would otherwise queue behind outgoing data. A direction is posted ahead only after its
-first message, so an unused one takes no memory.
+2.13). gloo sends a message only once the other end has posted, that is begun, its receive. So receives are posted
+before sends, and the receives of exchanges a round ahead. This is 1.7 times faster on a slow link, where the notice of
+a posted receive would otherwise queue behind outgoing data. A direction is posted ahead only after its first message,
+so an unused direction takes no memory.
+
+The module also creates gloo's devices and groups for other users, and puts gloo's errors into a few words.
 """
 
 import os
@@ -56,7 +59,7 @@ class GlooLink(Link):
         end: 0 at the lower-numbered node, 1 at the other.
         device: gloo device to listen on.
         timeout_s: seconds to connect.
-        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
+        largest: size in bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
         pinned: whether the node copies received frames to a GPU.
     """
 
@@ -71,15 +74,18 @@ class GlooLink(Link):
         self._watch = ConnectionWatch(partial(receive_nothing, self._group, self._other))
         # Also at exit: a thread that wakes in gloo while Python ends would abort the process.
         self._stop_watching = weakref.finalize(self, self._watch.stop)
+        # Both ends track the size of a direction's receives, since the tag of a frame is derived from that size.
         self._incoming = FrameBound(largest)
         self._outgoing = FrameBound(largest)
         self._posts_ahead = largest > 0
+        # Each posted receive is kept as its buffer and gloo's work.
         self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
         self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
         self._buffers = FramePool(pinned)
         self._in_use: dict[int, Tensor] = {}  # buffers of the frames in use, by address
-        self._posted: deque[tuple[Tensor, Any]] = deque()  # receives of messages
-        self._depth, self._message_bound = 1, 0  # how many of them; their bytes, if the link is deepened
+        self._posted: deque[tuple[Tensor, Any]] = deque()  # receives that the method `receive` has posted
+        self._depth = 1  # how many receives that method keeps posted
+        self._message_bound = 0  # their size in bytes, once `deepen` has been called
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  gloo has threads of its own
         if self._incoming.fit(incoming):
@@ -90,7 +96,7 @@ class GlooLink(Link):
         with LinkErrors():
             if incoming:
                 buffer, receive = (
-                    self._ahead.popleft() if self._ahead else self._receive(incoming, self._incoming.nbytes)
+                    self._ahead.popleft() if self._ahead else self._post_receive(incoming, self._incoming.nbytes)
                 )
                 transfers.append(receive)
             if outgoing is not None:
@@ -99,7 +105,8 @@ class GlooLink(Link):
                 transfers.append(self._group.send([outgoing], self._other, tag))
         return partial(self._finish, transfers, buffer, incoming)
 
-    def _receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
+    def _post_receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
+        """Begin to receive `size` bytes, or any frame of up to `bound` bytes; return the buffer and gloo's work."""
         # A message longer than its buffer would end the process, so the tag is the buffer's size.
         buffer = self._buffers.acquire(max(size, bound))
         return buffer, self._group.recv([buffer], self._other, _choose_tag(bound or size))
@@ -128,13 +135,13 @@ class GlooLink(Link):
         return buffer
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        """Begin to send numbers that are no frame; the neighbor calls `receive_aside` for as many."""
+        """Begin to send a tensor outside the order of frames; the neighbor calls `receive_aside` with the same size."""
         group = self._get_group()
         with LinkErrors():
             return partial(self._wait, group.send([numbers], self._other, _ASIDE_TAG))
 
     def receive_aside(self, numbers: Tensor) -> Wait:
-        """Begin to receive the next of those."""
+        """Begin to receive, into `numbers`, the next tensor that the neighbor sends by `send_aside`."""
         group = self._get_group()
         with LinkErrors():
             return partial(self._wait, group.recv([numbers], self._other, _ASIDE_TAG))
@@ -149,6 +156,7 @@ class GlooLink(Link):
             self._watch.wait(transfer, timeout_s)
 
     def _finish(self, transfers: Sequence[Any], buffer: Tensor | None, size: int, timeout_s: float) -> Tensor | None:
+        """Wait for the send and the receive of an exchange; return the received frame, if there is one."""
         deadline = monotonic() + timeout_s
         for transfer in transfers:
             self._wait(transfer, max(deadline - monotonic(), 0.001))
@@ -161,7 +169,7 @@ class GlooLink(Link):
         self._buffers.release(self._in_use.pop(frame.data_ptr()))
         if self._posts_ahead and self._group is not None:
             with suppress(RuntimeError):  # the neighbor is gone; the next transfer raises
-                self._ahead.append(self._receive(0, self._incoming.nbytes))
+                self._ahead.append(self._post_receive(0, self._incoming.nbytes))
 
     def close(self) -> None:
         self._group = None
@@ -172,6 +180,7 @@ class GlooLink(Link):
 
 
 def _choose_tag(size: int) -> int:
+    """Return the tag of messages whose receives have `size` bytes; gloo matches a send to a receive by the tag."""
     return 1 + size % (_ASIDE_TAG - 1) if size else 0
 
 
@@ -179,7 +188,8 @@ def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s
     """Create a gloo process group outside torch's global registry.
 
     Args:
-        device: or a function that returns it; a device listens at a port, which a job may never need.
+        device: a gloo device, or a function that returns one. A device listens at a port, so a job that may never
+            need gloo creates the device late.
     """
     options = build_gloo_options(device() if callable(device) else device, timeout_s)
     return ProcessGroupGloo(store, rank, size, options)
@@ -211,7 +221,7 @@ def loopback_interface() -> str | None:
 
 
 class LinkErrors(AbstractContextManager[None]):
-    """Context in which torch's errors are raised as those of a link, in a few words."""
+    """Context that turns a RuntimeError of torch into a BrokenLinkError with a short message."""
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, RuntimeError):
@@ -225,7 +235,8 @@ def describe_error(error: Exception) -> str:
 
 def describe_connection_error(error: Exception) -> str | None:
     """Describe in a few words how a connection failed; return None for other errors."""
-    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):  # torch keeps the text of a hook's error
+    # torch turns an error in a hook of DDP into a RuntimeError, which has the class and the message in its text.
+    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):
         return wrapped[1]
     failure = find_connection_failure(error)
     return None if failure is None else _FAILURE_WORDS[failure]

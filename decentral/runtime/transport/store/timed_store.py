@@ -1,4 +1,8 @@
-"""Calls of a store with a deadline. torch's client has none if the store's host falls silent: it waits for TCP."""
+"""Gives the calls of another host's store a deadline.
+
+If the store's host falls silent, torch's client waits until TCP gives up. So the calls run in a separate thread, which
+the caller can abandon.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -20,26 +24,28 @@ SILENCE_S = 10.0
 """Seconds without an answer after which the store of another host counts as lost."""
 OPTIONAL = "?"
 """Ending of a key for which `multi_get` of a signed store returns b"" if it is missing, where torch's would wait."""
-_SLICES = 8
-_IDLE_S = 0.1
-_POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
+_SLICES = 8  # into which the wait for an answer is cut
+_IDLE_S = 0.1  # after which the thread of calls ends, if it has nothing to do
+_FIRST_PAUSE_S = 1e-3  # between two queries of the store
+_LONGEST_PAUSE_S = 5e-2
 
 
 class SilentStoreError(LostNeighborError, RuntimeError):
-    """A store has not answered. Callers catch it as any error of a store; else it ends the run with its one line."""
+    """A store has not answered. It is a RuntimeError like other errors of a store; if uncaught, it ends the run."""
 
 
 class StoreCalls:
     """Makes calls one after the other, in a thread that may never return.
 
     Args:
-        timeout_s: after which a call is given up. Further ones then fail at once, until the store answers again.
+        timeout_s: seconds after which a call is given up. Later calls fail at once, until the store answers again.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._lock = Condition()
-        self._is_silent = self._has_thread = False
+        self._is_silent = False
+        self._has_thread = False
         self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
 
     def submit(self, function: Callable[[], T]) -> Future[T]:
@@ -68,7 +74,7 @@ class StoreCalls:
         """Make a call; raises RuntimeError, as a store that is gone does, if it does not return in time."""
         if not self._is_silent:
             outcome = self.submit(partial(function, *arguments))
-            # In slices, so that a time in which this process was frozen counts as one of them.
+            # In slices, so that a freeze of this process uses up one slice at most.
             if any(wait([outcome], self._timeout_s / _SLICES).done for _ in range(_SLICES)):
                 return outcome.result()
             with self._lock:
@@ -77,7 +83,7 @@ class StoreCalls:
 
 
 def resolve_future(outcome: Future[T], function: Callable[[], T]) -> None:
-    """Give a future what a function returns or raises."""
+    """Call a function, and set its result or its error on a future."""
     try:
         outcome.set_result(function())
     except Exception as error:  # noqa: BLE001  raised by whoever waits for the call
@@ -85,10 +91,10 @@ def resolve_future(outcome: Future[T], function: Callable[[], T]) -> None:
 
 
 def call_within(timeout_s: float, function: Callable[[], T]) -> T:
-    """Call a function in a thread of its own, since some of torch's outlast their timeouts.
+    """Call a function in a thread of its own, since some functions of torch outlast their timeouts.
 
     Raises:
-        TimeoutError: it has not returned in time, and its thread is left behind.
+        TimeoutError: the function has not returned in time, and its thread is left behind.
     """
     outcome: Future[T] = Future()
     thread = Thread(target=resolve_future, args=(outcome, function), daemon=True)
@@ -100,10 +106,12 @@ def call_within(timeout_s: float, function: Callable[[], T]) -> T:
 
 
 class TimedStore(Store):
-    """Another host's store. Its calls raise RuntimeError if it does not answer; it must outlive its PrefixStores.
+    """A client of another host's store, whose calls raise RuntimeError if the host does not answer.
+
+    Keep a reference to this object as long as a PrefixStore uses it; torch keeps none.
 
     Args:
-        connect: returns a client; called when that is first needed.
+        connect: returns torch's client; is called when the client is first needed.
         wait_s: how long `get` and `wait` wait for a key.
         silence_s: how long a call waits for an answer.
     """
@@ -113,7 +121,8 @@ class TimedStore(Store):
         self._connect = cache(connect)
         self._wait_s = wait_s
         self._calls = StoreCalls(silence_s)
-        self._closed: str | None = None  # torch's client never connects again, and prints a trace for each try
+        # The error of a closed connection. torch's client never connects again, and prints a trace for each try.
+        self._closed: str | None = None
 
     def _call(self, name: str, *arguments: object) -> Any:
         if self._closed is not None:
@@ -155,7 +164,7 @@ class TimedStore(Store):
             raise RuntimeError(f"wait timeout: {', '.join(keys)}")
 
     def clone(self) -> Store:
-        return self  # no call waits in it
+        return self  # `wait` polls, so no call keeps other threads waiting
 
 
 def are_optional(keys: list[str]) -> bool:
@@ -166,10 +175,10 @@ def are_optional(keys: list[str]) -> bool:
 def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> bool:
     """Wait until all keys are set; return False if they are not within `timeout_s` seconds, or before `is_over`."""
     deadline = monotonic() + timeout_s
-    pause_s = _POLL_INTERVALS_S[0]
+    pause_s = _FIRST_PAUSE_S
     while keys and not store.check(keys):
         if is_over() or monotonic() > deadline:
             return False
         sleep(pause_s)
-        pause_s = min(2 * pause_s, _POLL_INTERVALS_S[1])
+        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
     return True
