@@ -19,17 +19,10 @@ import numpy as np
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import (
-    LANES,
-    add_squares,
-    count_unfit,
-    drain_lanes,
-    infinity_key,
-    load_difference,
-    update_target,
-)
+from decentral.compression.compiled_passes import infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.message_checks import read_scales, read_words
+from decentral.compression.qsgd import compute_norms, compute_omega
 from decentral.compression.random_key import RandomKey, halves, random_bits
 from decentral.interface.fused_loops import CHUNK
 
@@ -70,8 +63,7 @@ class LevelQuantizer(Compressor):
 
     @property
     def _omega(self) -> float:
-        size = max(self.groups)
-        return min(size / (4 * self.levels**2), sqrt(size) / self.levels)
+        return compute_omega(max(self.groups), self.levels)
 
     @property
     def variance(self) -> float | None:
@@ -98,8 +90,9 @@ class LevelQuantizer(Compressor):
         return np.cumsum(self.groups)
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        scales, limit = np.zeros(len(self.groups), self.space.number_type), infinity_key(self.space.number_type)
-        unfit = _compute_norms(source.x, source.reference, self._ends, self.norm == "inf", scales, limit)
+        scales = np.zeros(len(self.groups), self.space.number_type)
+        limit = infinity_key(self.space.number_type)
+        unfit = compute_norms(source.x, source.reference, self._ends, self.norm == "inf", scales, limit)
         unfit = unfit or np.count_nonzero(~np.isfinite(scales))
         if unfit:
             return int(unfit)
@@ -122,26 +115,6 @@ class LevelQuantizer(Compressor):
 
 
 @jit
-def _compute_norms(x: Any, reference: Any, ends: Any, by_maximum: Any, scales: Any, limit: Any) -> Any:
-    u, lanes = np.empty(CHUNK, x.dtype), np.zeros(LANES)
-    unfit, begin = 0, 0
-    for group in range(ends.size):
-        for start in range(begin, ends[group], CHUNK):
-            size = min(CHUNK, ends[group] - start)
-            load_difference(u[:size], x, reference, start)
-            unfit += count_unfit(u[:size], limit)
-            if by_maximum:
-                for i in range(size):
-                    scales[group] = max(scales[group], abs(u[i]))
-            else:
-                add_squares(lanes, u[:size])
-        if not by_maximum:
-            scales[group] = np.sqrt(drain_lanes(lanes))
-        begin = ends[group]
-    return unfit
-
-
-@jit
 def _encode(
     x: Any,
     reference: Any,
@@ -156,7 +129,8 @@ def _encode(
     low: Any,
     high: Any,
 ) -> None:
-    u, begin = np.empty(CHUNK, x.dtype), 0
+    u = np.empty(CHUNK, x.dtype)
+    begin = 0
     for group in range(ends.size):
         worth = units[group] * scales[group]
         if worth == 0 or np.float64(scales[group]) < 2.0**-1000:  # too small to divide by
@@ -179,7 +153,8 @@ def _encode(
 @jit
 def _write(words: Any, place: Any, code: Any, bits: Any) -> None:
     """Set the bits from `place` on, which are zero, to a code."""
-    word, shift = place >> 6, place & 63
+    word = place >> 6
+    shift = place & 63
     words[word] |= code << np.uint64(shift)
     if shift + bits > 64:
         words[word + 1] |= code >> np.uint64(64 - shift)
@@ -187,7 +162,8 @@ def _write(words: Any, place: Any, code: Any, bits: Any) -> None:
 
 @jit
 def _read(words: Any, place: Any, bits: Any) -> Any:
-    word, shift = place >> 6, place & 63
+    word = place >> 6
+    shift = place & 63
     code = words[word] >> np.uint64(shift)
     if shift + bits > 64:
         code |= words[word + 1] << np.uint64(64 - shift)
@@ -206,7 +182,8 @@ def _find_largest(words: Any, size: Any, bits: Any) -> Any:
 def _decode(
     words: Any, scales: Any, ends: Any, units: Any, levels: Any, bits: Any, target: Any, weight: Any, adding: Any
 ) -> None:
-    values, begin = np.empty(CHUNK, scales.dtype), 0
+    values = np.empty(CHUNK, scales.dtype)
+    begin = 0
     for group in range(ends.size):
         worth = units[group] * scales[group]
         for start in range(begin, ends[group], CHUNK):

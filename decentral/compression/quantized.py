@@ -14,7 +14,6 @@ blocks of 512. Rounding has a resolution of 2^-16. Norms too small to divide by,
 
 from dataclasses import dataclass
 from functools import cached_property
-from math import sqrt
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -22,10 +21,7 @@ from torch import Tensor
 
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import (
-    LANES,
-    add_squares,
     count_unfit,
-    drain_lanes,
     infinity_key,
     largest_key,
     load_difference,
@@ -34,6 +30,7 @@ from decentral.compression.compiled_passes import (
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.message_checks import check_padding, read_scales
+from decentral.compression.qsgd import compute_norms, compute_omega
 from decentral.compression.random_key import RandomKey, halves, random_bits_16
 from decentral.interface.fused_loops import CHUNK
 
@@ -45,7 +42,7 @@ class Parts(NamedTuple):
 
 @dataclass(frozen=True)
 class Quantizer(Compressor):
-    """Quantizer. A message has the levels, signed integers with the lowest bits first, and then N of each block.
+    """QSGD with 2, 4 or 8 bits. A message has the levels, signed integers lowest bits first, and then each N.
 
     Args:
         bits: bits of a level, 2, 4 or 8.
@@ -63,7 +60,7 @@ class Quantizer(Compressor):
 
     @property
     def levels(self) -> int:
-        """s"""
+        """s, the number of positive levels."""
         return (1 << (self.bits - 1)) - 1
 
     @property
@@ -72,12 +69,16 @@ class Quantizer(Compressor):
 
     @property
     def _omega(self) -> float:
-        """omega of random rounding, which also bounds |error|^2 / |x|^2 of rounding to the nearest."""
-        return min(self._block_size / (4 * self.levels**2), sqrt(self._block_size) / self.levels)
+        return compute_omega(self._block_size, self.levels)
 
     @property
     def _block_count(self) -> int:
         return -(-self.space.size // self._block_size)
+
+    @cached_property
+    def _ends(self) -> Array:
+        """The index after each block's last number."""
+        return np.minimum(self._block_size * np.arange(1, self._block_count + 1), self.space.size)
 
     @property
     def _code_bytes(self) -> int:
@@ -115,9 +116,10 @@ class Quantizer(Compressor):
         return QuantizedKernels(self.space.size, self._block_size, float(self._unit), self.stochastic)
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        scales, limit = np.zeros(self._block_count, self.space.number_type), infinity_key(self.space.number_type)
+        scales = np.zeros(self._block_count, self.space.number_type)
+        limit = infinity_key(self.space.number_type)
         if self.norm == "l2":
-            unfit = _compute_norms(source.x, source.reference, self._block_size, scales, limit)
+            unfit = compute_norms(source.x, source.reference, self._ends, False, scales, limit)
             unfit = unfit or np.count_nonzero(~np.isfinite(scales))
             if unfit:
                 return int(unfit)
@@ -139,21 +141,6 @@ class Quantizer(Compressor):
 
 
 @jit
-def _compute_norms(x: Any, reference: Any, span: Any, scales: Any, limit: Any) -> Any:
-    u, lanes = np.empty(CHUNK, x.dtype), np.zeros(LANES)
-    unfit = 0
-    for block in range(scales.size):
-        end = min((block + 1) * span, x.size)
-        for start in range(block * span, end, CHUNK):
-            size = min(CHUNK, end - start)
-            load_difference(u[:size], x, reference, start)
-            unfit += count_unfit(u[:size], limit)
-            add_squares(lanes, u[:size])
-        scales[block] = np.sqrt(drain_lanes(lanes))
-    return unfit
-
-
-@jit
 def _encode(
     x: Any,
     reference: Any,
@@ -171,20 +158,23 @@ def _encode(
     low: Any,
     high: Any,
 ) -> Any:
-    u, ints, found = np.empty(CHUNK, x.dtype), np.empty(CHUNK, np.int32), np.empty(1, limit.dtype)
+    u = np.empty(CHUNK, x.dtype)
+    ints = np.empty(CHUNK, np.int32)
+    largest = np.empty(1, limit.dtype)  # the bits of a block's largest magnitude
     unfit = 0
     for block in range(scales.size):
-        begin, end = block * span, min((block + 1) * span, x.size)
+        begin = block * span
+        end = min((block + 1) * span, x.size)
         if by_maximum:
-            found[0] = 0
+            largest[0] = 0
             for start in range(begin, end, CHUNK):
                 size = min(CHUNK, end - start)
                 load_difference(u[:size], x, reference, start)
                 key = largest_key(u[:size], limit)
                 if key >= limit[0]:
                     unfit += count_unfit(u[:size], limit)
-                found[0] = max(found[0], key)
-            scales[block] = found.view(x.dtype)[0]
+                largest[0] = max(largest[0], key)
+            scales[block] = largest.view(x.dtype)[0]
         inverse = _invert_scale(scales, block, levels)
         worth = unit * scales[block]
         for start in range(begin, end, CHUNK):
@@ -206,7 +196,8 @@ def _encode(
 @jit
 def _invert_scale(scales: Any, block: Any, levels: Any) -> Any:
     """Return s / N, slightly reduced so that no level exceeds s. If that would overflow, return 0 and set N to 0."""
-    number, scale = scales.dtype.type, scales[block]
+    number = scales.dtype.type
+    scale = scales[block]
     if scale * number(2.0**120 if scales.itemsize == 4 else 2.0**1000) < 1:
         scales[block] = 0
         return number(0)
@@ -233,7 +224,8 @@ def _round_to_nearest(ints: Any, values: Any, inverse: Any) -> None:
 @jit
 def pack(codes: Any, ints: Any, bits: Any) -> None:
     """Pack signed integers of 2, 4 or 8 bits, lowest bits first; the last byte is padded with zeros."""
-    per, mask = 8 // bits, np.uint8((1 << bits) - 1)
+    per = 8 // bits
+    mask = np.uint8((1 << bits) - 1)
     whole = ints.size // per
     if bits == 8:
         for i in range(whole):
@@ -293,9 +285,11 @@ def _has_lowest(codes: Any, bits: Any) -> Any:
 
 @jit
 def _decode(codes: Any, scales: Any, unit: Any, bits: Any, span: Any, target: Any, weight: Any, adding: Any) -> None:
-    ints, values = np.empty(CHUNK, np.int8), np.empty(CHUNK, scales.dtype)
+    ints = np.empty(CHUNK, np.int8)
+    values = np.empty(CHUNK, scales.dtype)
     for block in range(scales.size):
-        end, worth = min((block + 1) * span, target.size), unit * scales[block]
+        end = min((block + 1) * span, target.size)
+        worth = unit * scales[block]
         for start in range(block * span, end, CHUNK):
             size = min(CHUNK, end - start)
             unpack(ints[:size], codes[start * bits // 8 :], bits)
