@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy, one_hot, pad
 
-from decentral.compression.block_levels import LEVELS
+from decentral.compression.stream_code_table import CODES
 from decentral.config.loading import validate_sections
 from decentral.data.loading import load_data
 
@@ -61,9 +61,9 @@ def compute_gradients(x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
 
 def round_rows(rows: Tensor) -> Tensor:
     padded = pad(rows, (0, -rows.shape[1] % 64)).reshape(-1)
-    packed, rounded = torch.empty(LEVELS[2].count_bytes(len(padded)), dtype=torch.uint8), torch.zeros_like(padded)
-    LEVELS[2].encode(padded, packed)
-    LEVELS[2].add_(rounded, packed)
+    packed, rounded = torch.empty(CODES[2].count_bytes(len(padded)), dtype=torch.uint8), torch.zeros_like(padded)
+    CODES[2].encode(padded, packed)
+    CODES[2].add_(rounded, packed)
     return rounded.view(len(rows), -1)[:, : rows.shape[1]]
 
 

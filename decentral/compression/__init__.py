@@ -1,4 +1,11 @@
-"""Building of compressors. Their modules are imported when the first one is built: numba alone takes half a second."""
+"""Encodings of vectors in fewer bytes: compressors for methods with rounds, and codes for streams.
+
+For compressors, begin with the interface in `compressor`; `registry` lists them, and most have a file of their own.
+`kernels/` has their versions for GPUs. For the codes of streams, begin with the interface in `stream_code`;
+`stream_code_table` lists them, `block_levels` has the built-in ones, and `fusion/` runs them in compiled loops.
+
+This module builds compressors. It imports them when the first one is built, since numba alone takes half a second.
+"""
 
 import warnings
 from collections.abc import Mapping

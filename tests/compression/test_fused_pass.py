@@ -5,9 +5,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion import fused_pass
 from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
+from decentral.compression.stream_code_table import CODES
 from tests.compression.test_block_levels import DTYPES, WIDTHS, draw
 
 GUARD = 171
@@ -28,12 +28,12 @@ def draw_awkward(size: int, dtype: torch.dtype) -> Tensor:
 
 def run_all_operations(fused: FusedPass, bits: int, values: Tensor) -> tuple[list[Tensor], float]:
     """Return all memory that a pass with each kind of operation has touched, with its margins, and its norm."""
-    size, length = len(values), LEVELS[bits].count_bytes(len(values))
+    size, length = len(values), CODES[bits].count_bytes(len(values))
     reference = draw(size + 1, values.dtype)[1:]
     guarded = draw(size + 2, values.dtype)
     target = guarded[1:-1]
     messages = torch.full((3, length + 3), GUARD, dtype=torch.uint8)
-    first, near, eight = messages[0, 1:], messages[1, 1:], torch.zeros(LEVELS[8].count_bytes(size), dtype=torch.uint8)
+    first, near, eight = messages[0, 1:], messages[1, 1:], torch.zeros(CODES[8].count_bytes(size), dtype=torch.uint8)
     moved = fused.create_temporary()
     fused.measure_norm(reference)
     fused.encode(bits, first, values)

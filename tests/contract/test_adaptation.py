@@ -14,7 +14,7 @@ from decentral.algorithms.gossip.streaming import Streaming
 from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters, list_kinds, read_letters
 from decentral.algorithms.mixers.streams.pace import LATE, LEAST_PATIENCE, Pace
-from decentral.compression.block_levels import LEVELS
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.peer import Peer
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
@@ -180,7 +180,7 @@ def test_messages_keep_the_order_of_their_letters(bundles: bool) -> None:
         act, bits = random.choice([(Act.REQUEST, 0), (Act.DECLINE, 0), *((Act.REPLY, bits) for bits in (2, 4, 16))])
         for _ in range(random.randint(1, 5)):
             head = Head(act, bits, stream=len(letters) // 9, number=len(letters) + 1)
-            packed = torch.from_numpy(np.full(LEVELS[bits].count_bytes(70), len(letters) % 256, "u1")) if bits else None
+            packed = torch.from_numpy(np.full(CODES[bits].count_bytes(70), len(letters) % 256, "u1")) if bits else None
             letters.append((head, packed))
     messages, kinds = [*bundle_letters(letters, bundles)], list_kinds(70, {2, 4}, bundles)
     read = [each for own, rides in map(read_letters, messages) for each in [*own, *((head, None) for head in rides)]]

@@ -1,7 +1,9 @@
-"""Runs a sequence of operations on flat vectors and on messages of `BlockLevels` in one pass over memory.
+"""Runs a sequence of operations on flat vectors, and on the messages of streams, in one pass over memory.
 
-fused_pass      records the operations, and runs them; begin here
-kernels         turns a sequence of them into a loop of machine code
-level_codes     the code for the scales and levels of a message
-lanes           arithmetic on LLVM's vectors, in which that code is written
+    fused_pass      the interface, and a version of it in torch's operations; begin here
+    kernels         compiles a sequence of operations to one loop of machine code
+    level_codes     the part of that loop which writes and reads a message of `BlockLevels`
+    lanes           arithmetic on LLVM's vectors, in which `kernels` and `level_codes` are written
+
+A pass that uses another code than `BlockLevels` runs in torch's operations, so a new code needs nothing in this folder.
 """

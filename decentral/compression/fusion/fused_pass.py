@@ -1,13 +1,15 @@
-"""Operations on vectors `(n,)` and their messages, which run together, in one pass over memory.
+"""Collects operations on vectors `(n,)` and on their messages, and runs them together in one pass over memory.
 
     fused = begin_pass(x)
-    way = fused.create_temporary()
-    fused.scale(way, x)
-    fused.add_(way, anchor, -1.0)
-    fused.encode(4, message, way)
+    difference = fused.create_temporary()
+    fused.scale(difference, x)
+    fused.add_(difference, anchor, -1.0)
+    fused.encode(4, message, difference)
     fused.run()
 
-Each number is rounded as by the same operations of torch, which vectors outside of main memory get.
+Streams do their arithmetic this way, in any thread, since its speed is limited by memory. For vectors in main memory
+the operations are compiled to one loop, the kernel. On other devices, and for codes that have no compiled version,
+torch performs them one by one. Both ways give the same bits.
 """
 
 import ctypes
@@ -22,28 +24,30 @@ from typing import TYPE_CHECKING, TypeAlias
 import torch
 from torch import Tensor
 
-from decentral.compression.block_levels import LEVELS, count_block
+from decentral.compression.block_levels import BlockLevels, count_block
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.fused import is_fusible
 
 if TYPE_CHECKING:
-    from decentral.compression.fusion.kernels import Kernel
+    from decentral.compression.fusion.kernels import Kernel, Operation
 
 Vector: TypeAlias = Tensor | int
-"""A tensor `(n,)`, or what `create_temporary` has returned."""
+"""An operand of a pass: a tensor `(n,)`, or the number of a temporary, as `create_temporary` returns it."""
 LEAST_THREAD_NUMBERS = 1 << 18
-"""Fewer numbers take less time than a thread takes to start."""
+"""The fewest numbers for which a further thread is started; fewer take less time than its start."""
 _thread = local()
 
 
 class FusedPass(ABC):
-    """Operations that have taken effect, in their order, once `run` has returned.
+    """A sequence of operations on vectors of one length. Read their results only after `run` has returned.
 
-    Tensors must be the same or not overlap. A message is uint8, and begins with n numbers as `BlockLevels` writes them.
+    Any two tensors must be the same or not overlap. A message is a tensor of uint8 that begins with n encoded numbers.
+    `bits` names the message's code, as a key of `CODES`.
     """
 
     @abstractmethod
     def create_temporary(self) -> Vector:
-        """Return a vector of zeros that lasts for this pass."""
+        """Return a vector of zeros that only the operations of this pass can use."""
 
     @abstractmethod
     def zero_(self, target: Vector) -> None:
@@ -59,35 +63,38 @@ class FusedPass(ABC):
 
     @abstractmethod
     def encode(self, bits: int, message: Tensor, source: Vector, reference: Tensor | None = None) -> None:
-        """Write the message of `source - reference`."""
+        """Encode `source - reference`, or `source` alone, into `message`."""
 
     @abstractmethod
     def add_decoded_(self, target: Vector, bits: int, messages: Sequence[Tensor], factor: float = 1.0) -> None:
-        """Compute `target += factor * decoded` for each message."""
+        """Decode each of the messages, and compute `target += factor * decoded`."""
 
     @abstractmethod
     def add_differences_(
         self, target: Vector, bits: int, message: Tensor, subtracted: Sequence[Tensor], factor: float = 1.0
     ) -> None:
-        """Do as `BlockLevels.add_difference_` for each of the messages in `subtracted`."""
+        """Compute `target += factor * (message - other)`, both decoded, for each other message in `subtracted`.
+
+        At 16 bits, differences that may be rounding alone count as 0; see `BlockLevels.add_difference_`.
+        """
 
     @abstractmethod
     def measure_norm(self, source: Vector) -> None:
-        """Let `run` return the norm that a vector has at this point."""
+        """Make `run` return the 2-norm that `source` has at this point of the sequence. Call it once at most."""
 
     @abstractmethod
     def run(self) -> float:
-        """End the pass; return the norm that was asked for, or 0."""
+        """Complete all operations, and return the result of `measure_norm`, or 0. Call it once, at the end."""
 
 
 def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
-    """Return a pass over vectors with the length, dtype and device of `like: (n,)`, for at most so many threads."""
+    """Return an empty pass for vectors with the length, dtype and device of `like`; it may use `threads` threads."""
     return _CompiledPass(like, threads) if is_fusible([like]) else _TorchPass(like)
 
 
 @contextmanager
 def compile_in_background() -> Iterator[None]:
-    """Let this thread's passes within the context use torch's operations until another thread has their kernel.
+    """Within the context, this thread does not wait for a kernel: another one compiles it, and torch stands in.
 
     Compiling takes a tenth of a second. Some kernels are first needed in the middle of a run, as when a node returns.
     """
@@ -99,7 +106,7 @@ def compile_in_background() -> Iterator[None]:
 
 
 def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
-    """Return the numbers `(size,)` of a message in main memory, as float32."""
+    """Decode a message in main memory, and return its numbers `(size,)` as float32."""
     numbers = torch.empty(size, dtype=torch.float32, device="cpu")
     fused = begin_pass(numbers)
     fused.zero_(numbers)
@@ -109,20 +116,27 @@ def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
 
 
 _Memory: TypeAlias = tuple[int, int, float]
-"""Of a vector, or of the scales or the codes of a message: the address, the bytes, and the bits for each number."""
+"""A vector, or the scales or the codes of a message: its address, its length in bytes, and its bits for each number.
+
+It is a plain tuple since each pass makes many, and a named one takes several times as long to make.
+"""
 
 
 class _CompiledPass(FusedPass):
-    """Records the operations, and runs their kernel; see `Kernel` for its arguments."""
+    """Records the operations, and performs them in `run` by a kernel. `Kernel` describes what a kernel is given.
+
+    A kernel refers to a vector by its place: its index in `_vectors`, or a negative number for a temporary. One turn of
+    a kernel's loop handles `kernel.length` numbers of each vector.
+    """
 
     def __init__(self, like: Tensor, threads: int) -> None:
         self._like = like
-        self._calls: list[tuple[str, tuple[object, ...]]] = []  # of the methods, for `_run_by_torch`
+        self._calls: list[tuple[str, tuple[object, ...]]] = []  # method and arguments, for `_run_by_torch`
         self._size = like.numel()
         self._dtype = like.dtype
         self._threads = threads
-        self._operations: list[tuple[str, tuple[int, ...], int]] = []
-        self._factors_and_messages = array("d")
+        self._operations: list[Operation] = []
+        self._factors_and_messages = array("d")  # the kernel's `arguments`
         self._vectors: list[_Memory] = []
         self._messages: list[_Memory] = []
         self._places: dict[int, int] = {}  # of the vectors, by address
@@ -130,6 +144,7 @@ class _CompiledPass(FusedPass):
         self._written: list[Tensor] = []
         self._written_addresses: set[int] = set()
         self._temporaries = 0
+        self._is_compilable = True  # until a message has a code that kernels cannot write or read
 
     def create_temporary(self) -> Vector:
         self._temporaries += 1
@@ -173,6 +188,9 @@ class _CompiledPass(FusedPass):
     def _record(
         self, name: str, vectors: tuple[int, ...], factor: float = 1.0, bits: int = 0, messages: Sequence[Tensor] = ()
     ) -> None:
+        if bits and type(CODES[bits]) is not BlockLevels:
+            self._is_compilable = False
+            return
         self._operations.append((name, vectors, bits))
         self._factors_and_messages.extend((factor, len(self._messages), len(messages)))
         for message in messages:
@@ -183,10 +201,12 @@ class _CompiledPass(FusedPass):
             assert message.is_contiguous()
             assert message.nbytes >= scale_bytes + code_bytes
             address = message.data_ptr()
-            self._messages += (address, scale_bytes, 16 / block), (address + scale_bytes, code_bytes, bits)
+            self._messages.append((address, scale_bytes, 16 / block))
+            self._messages.append((address + scale_bytes, code_bytes, bits))
             self._read.append(message)
 
     def _place(self, vector: Vector) -> int:
+        """Return the place of a vector, and give it one at its first use."""
         if isinstance(vector, int):
             return vector
         address = vector.data_ptr()
@@ -199,6 +219,7 @@ class _CompiledPass(FusedPass):
         return self._places[address]
 
     def _write(self, vector: Vector) -> int:
+        """Return the place of a vector, and note that the pass writes to it."""
         if not isinstance(vector, int):
             self._written.append(vector)
             self._written_addresses.add(vector.data_ptr())
@@ -207,10 +228,13 @@ class _CompiledPass(FusedPass):
     def run(self) -> float:
         from decentral.compression.fusion.kernels import compile_kernel, request_kernel  # LLVM takes long to load
 
+        if not self._is_compilable:
+            return self._run_by_torch()
         if not self._operations or not self._size:
             return 0.0
         find_kernel = request_kernel if getattr(_thread, "must_not_wait", False) else compile_kernel
-        if (kernel := find_kernel(tuple(self._operations), self._dtype.itemsize)) is None:
+        kernel = find_kernel(tuple(self._operations), self._dtype.itemsize)
+        if kernel is None:
             return self._run_by_torch()
         turns, rest = divmod(self._size, kernel.length)
         squares = self._run_whole_turns(kernel, turns) if turns else 0.0
@@ -222,13 +246,14 @@ class _CompiledPass(FusedPass):
     @torch.no_grad()
     def _run_by_torch(self) -> float:
         plain = _TorchPass(self._like)
-        for _ in range(self._temporaries):  # whose negative numbers count from the end there
+        for _ in range(self._temporaries):  # their negative numbers index the list of `plain` from its end
             plain.create_temporary()
         for name, arguments in self._calls:
             getattr(plain, name)(*arguments)
         return plain.run()
 
     def _run_whole_turns(self, kernel: "Kernel", turns: int) -> float:
+        """Run the first `turns` turns, divided among threads; return the sum of the measured squares."""
         addresses = array("q", [address for address, _, _ in (*self._vectors, *self._messages)]).tobytes()
         arguments = self._factors_and_messages.tobytes()
         parts = min(self._threads, self._size // LEAST_THREAD_NUMBERS)
@@ -237,8 +262,9 @@ class _CompiledPass(FusedPass):
         squares: list[float] = []
 
         def run_part(part: int, _tensors: object = None) -> None:
-            """A helper is given the tensors, so that an interrupt of its caller frees none under it."""
-            first, stop = turns * part // parts, turns * (part + 1) // parts
+            """Run one thread's turns. `_tensors` keeps the memory alive if the calling thread is interrupted."""
+            first = turns * part // parts
+            stop = turns * (part + 1) // parts
             squares.append(kernel.run(addresses, arguments, first, stop, kernel.length))
 
         helpers = [Thread(target=run_part, args=(part, self._read), daemon=True) for part in range(1, parts)]
@@ -255,22 +281,23 @@ class _CompiledPass(FusedPass):
         stride = kernel.length * self._dtype.itemsize
         padded = bytearray(stride * len(memories))
         first = ctypes.addressof(ctypes.c_char.from_buffer(padded))
-        copies: dict[int, tuple[int, int, int]] = {}  # by address: that of the copy, that of the end, and its bytes
+        copies: dict[int, tuple[int, int, int]] = {}  # by address, the arguments of memmove: target, source, bytes
         for address, nbytes, bits in memories:
             if address not in copies:
                 done = int(turns * kernel.length * bits) // 8
-                copies[address] = first + stride * len(copies), address + done, nbytes - done
+                copy = first + stride * len(copies)
+                copies[address] = (copy, address + done, nbytes - done)
                 ctypes.memmove(*copies[address])
         addresses = array("q", [copies[address][0] for address, _, _ in memories]).tobytes()
         squares = kernel.run(addresses, self._factors_and_messages.tobytes(), 0, 1, count)
         for address in self._written_addresses:
-            copy, end, nbytes = copies[address]
-            ctypes.memmove(end, copy, nbytes)
+            copy, original, nbytes = copies[address]
+            ctypes.memmove(original, copy, nbytes)
         return squares
 
 
 class _TorchPass(FusedPass):
-    """Performs each operation at once, and never waits for a device unless a norm is asked for."""
+    """Performs each operation at once, by torch. Only `measure_norm` makes the host wait for a GPU."""
 
     def __init__(self, like: Tensor) -> None:
         self._like = like
@@ -291,17 +318,17 @@ class _TorchPass(FusedPass):
         self._get(target).add_(self._get(source), alpha=factor)
 
     def encode(self, bits: int, message: Tensor, source: Vector, reference: Tensor | None = None) -> None:
-        LEVELS[bits].encode(self._get(source), message, reference)
+        CODES[bits].encode(self._get(source), message, reference)
 
     def add_decoded_(self, target: Vector, bits: int, messages: Sequence[Tensor], factor: float = 1.0) -> None:
         for message in messages:
-            LEVELS[bits].add_(self._get(target), message, factor)
+            CODES[bits].add_(self._get(target), message, factor)
 
     def add_differences_(
         self, target: Vector, bits: int, message: Tensor, subtracted: Sequence[Tensor], factor: float = 1.0
     ) -> None:
         for other in subtracted:
-            LEVELS[bits].add_difference_(self._get(target), message, other, factor)
+            CODES[bits].add_difference_(self._get(target), message, other, factor)
 
     def measure_norm(self, source: Vector) -> None:
         self._norm = float(torch.linalg.vector_norm(self._get(source)))

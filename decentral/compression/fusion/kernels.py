@@ -1,6 +1,8 @@
-"""Compiles a sequence of operations to one loop, which takes a few blocks of each vector through all of them.
+"""Compiles the operations of a `FusedPass` to one loop of machine code, by LLVM. Such a loop is called a kernel.
 
-A block stays in registers, so each vector is read and written once at most. A kernel does not hold the GIL.
+Each turn of the loop takes 64 or 256 numbers of every vector through all operations. These numbers stay in registers,
+so each vector is read and written once at most. A kernel does not hold the GIL, so any thread may run it while the
+training goes on.
 """
 
 import ctypes
@@ -20,9 +22,10 @@ from decentral.compression.fusion.level_codes import BlockAddresses, read_block,
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
 _MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)  # ones and then zeros, of which a mask is a slice
 _SUMS = 8  # lanes of the sum of squares
-_CACHE_LINE, _PREFETCH_BYTES = 64, 1536
+_CACHE_LINE = 64
+_PREFETCH_BYTES = 1536  # how far ahead a vector is loaded into the cache
 _kernels: dict[object, "Kernel"] = {}
-_requested: set[object] = set()  # of another thread
+_requested: set[object] = set()  # keys of the kernels that were left to a background thread
 _compiling = Lock()
 
 
@@ -34,11 +37,12 @@ class Kernel(NamedTuple):
     """A compiled loop.
 
     Attributes:
-        run: is called with `addresses`, `arguments`, `first`, `stop` and `count`. It takes the turns from `first` to
-            `stop`, in each of which the first `count` numbers exist, and returns the sum of the measured squares.
+        run: `run(addresses, arguments, first, stop, count)` performs the turns from `first` up to `stop`, and returns
+            the sum of the squares that `measure_norm` has asked for.
             `addresses` has an int64 for each vector, and then two for each message: of its scales and of its codes.
-            `arguments` has three float64 for each operation: its factor, the place of its first message's address
-            after those of the vectors, and the number of its messages.
+            `arguments` has three float64 for each operation: its factor, the index of its first message's address
+            among the addresses of messages, and the number of its messages.
+            `count` says how many numbers of a turn exist; it is less than `length` only at the end of the vectors.
         length: numbers in a turn of the loop.
     """
 
@@ -57,9 +61,10 @@ def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
 
 
 def request_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel | None:
-    """Return the kernel if it is compiled; otherwise None, and another thread compiles it."""
+    """Return the kernel if it is compiled already. Otherwise return None, and let a background thread compile it."""
     key = operations, itemsize
-    if key not in _kernels and key not in _requested and main_thread().is_alive():  # no exit must overtake LLVM
+    # The process must not exit while LLVM works. So the thread is no daemon, and none starts after the main one ends.
+    if key not in _kernels and key not in _requested and main_thread().is_alive():
         _requested.add(key)
         Thread(target=compile_kernel, args=key, name="decentral compiler", daemon=False).start()
     return _kernels.get(key)
@@ -83,12 +88,17 @@ def _compile(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
 
 
 class _LoopWriter:
-    """Emits the body of a kernel; it has a method for each operation."""
+    """Emits the LLVM instructions of a kernel. Its methods run once, at compile time.
+
+    The operation `name` is emitted by the method `_name`, which gets the places of the operation's vectors. Before
+    that, `write` sets `_bits`, `_factor`, `_message` (the place of the first message) and `_messages` (their number).
+    """
 
     def __init__(self, function: Any, length: int, itemsize: int) -> None:
         self._builder = ir.IRBuilder(function.append_basic_block())
         self._addresses, self._arguments, self._first, self._stop, self._count = function.args
-        self._length, self._itemsize = length, itemsize
+        self._length = length
+        self._itemsize = itemsize
         self._element = FLOAT32 if itemsize == 4 else FLOAT64
         self._zeros = Lanes.of_constants(self._builder, self._element, [0.0] * length)
         self._values: dict[int, Lanes] = {}  # by vector, as far as they are loaded or computed
@@ -100,9 +110,13 @@ class _LoopWriter:
         vectors = 1 + max(place for _, places, _ in operations for place in (-1, *places))
         arguments = [self._read_arguments(index, vectors) for index in range(len(operations))]
         self._squares = [Lanes.of_constants(builder, FLOAT32, [0.0] * _SUMS)]
-        with self._repeat(self._first, self._stop, self._squares) as self._turn:
-            for (name, places, self._bits), own in zip(operations, arguments, strict=True):
-                self._factor, self._message, self._messages = own
+        with self._repeat(self._first, self._stop, self._squares) as turn:
+            self._turn = turn
+            for (name, places, bits), (factor, message, messages) in zip(operations, arguments, strict=True):
+                self._bits = bits
+                self._factor = factor
+                self._message = message
+                self._messages = messages
                 getattr(self, f"_{name}")(*places)
             for vector in sorted(self._written):
                 self._values[vector].store(self._locate_vector(vector))
@@ -129,7 +143,8 @@ class _LoopWriter:
         length = count_block(self._bits)
         present = Lanes(self._builder, self._builder.bitcast(self._count, ir.VectorType(INT64, 1))).convert(FLOAT32)
         for index, block in enumerate(values.convert(FLOAT32).split(length)):
-            mask, count = self._load_mask(index * length, length), (present - index * length).minimum(length)
+            mask = self._load_mask(index * length, length)
+            count = (present - index * length).minimum(length)
             write_block(block, mask, count, self._bits, self._locate_block(self._message, index))
 
     def _add_decoded_(self, target: int) -> None:
@@ -156,6 +171,7 @@ class _LoopWriter:
         self._set(target, self._join(total))
 
     def _get(self, vector: int) -> Lanes:
+        """Return this turn's numbers of a vector, which are loaded at their first use. A temporary begins as zeros."""
         if vector >= 0 and vector not in self._values:
             address = self._locate_vector(vector)
             self._values[vector] = Lanes.load(self._builder, address, self._element, self._length)
@@ -174,7 +190,8 @@ class _LoopWriter:
 
     def _prefetch(self, address: Any) -> None:
         """Begin to load what a later turn reads of a vector: a turn is too long for the processor to look ahead."""
-        builder, pointer = self._builder, INT8.as_pointer()
+        builder = self._builder
+        pointer = INT8.as_pointer()
         signature = ir.FunctionType(ir.VoidType(), [pointer, INT32, INT32, INT32])
         prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], signature)
         for offset in range(0, self._length * self._itemsize, _CACHE_LINE):
@@ -182,8 +199,9 @@ class _LoopWriter:
             builder.call(prefetch, [line, INT32(0), INT32(3), INT32(1)])  # to read, into all caches, as data
 
     def _load_mask(self, first: int, length: int) -> Lanes:
-        """Return int32 for some lanes of a turn, with all bits set where the vectors have a number."""
-        builder, middle = self._builder, ctypes.addressof(_MASKS) + 4 * WIDE_BLOCK
+        """Return a mask of int32 for `length` lanes from `first` on: all ones before the vectors' end, then zeros."""
+        builder = self._builder
+        middle = ctypes.addressof(_MASKS) + 4 * WIDE_BLOCK
         address = builder.sub(INT64(middle + 4 * first), builder.mul(self._count, INT64(4)))
         return Lanes.load(builder, address, INT32, length)
 
@@ -192,12 +210,13 @@ class _LoopWriter:
 
     def _locate_block(self, place: Any, block: int) -> BlockAddresses:
         length = count_block(self._bits)
-        blocks, nbytes = self._length // length, length * self._bits // 8
+        blocks = self._length // length
+        nbytes = length * self._bits // 8
         codes = self._locate(self._builder.add(place, INT64(1)), blocks * nbytes, block * nbytes)
         return BlockAddresses(self._locate(place, blocks * 2, block * 2), codes)
 
     def _locate(self, place: Any, turn_bytes: int, offset: int) -> Any:
-        """Return the address at a place of the arguments, moved on to this turn and by `offset` bytes."""
+        """Return `addresses[place] + turn * turn_bytes + offset`."""
         builder = self._builder
         start = builder.load(builder.gep(builder.inttoptr(self._addresses, INT64.as_pointer()), [place]), align=1)
         return builder.add(start, builder.add(builder.mul(self._turn, INT64(turn_bytes)), INT64(offset)))
@@ -210,18 +229,24 @@ class _LoopWriter:
         return numbers.pick([0]).convert(self._element), builder.add(place, INT64(vectors)), count
 
     def _join(self, blocks: list[Lanes]) -> Lanes:
+        """Concatenate blocks, whose number is a power of two."""
         if len(blocks) == 1:
             return blocks[0]
         half = len(blocks) // 2
-        low, high = self._join(blocks[:half]), self._join(blocks[half:])
+        low = self._join(blocks[:half])
+        high = self._join(blocks[half:])
         order = Lanes.of_constants(self._builder, INT32, range(2 * len(low)))
         return Lanes(self._builder, self._builder.shuffle_vector(low.value, high.value, order.value))
 
     @contextmanager
     def _repeat(self, first: Any, stop: Any, carried: list[Lanes]) -> Iterator[Any]:
-        """Emit a loop of at least one turn, and yield its counter; the body may replace the items of `carried`."""
+        """Emit a loop from `first` to `stop`, whose body is what the context emits; yield its counter.
+
+        The body runs at least once. `carried` has the loop's variables: the body reads and replaces its items.
+        """
         builder = self._builder
-        before, body = builder.block, builder.append_basic_block()
+        before = builder.block
+        body = builder.append_basic_block()
         builder.branch(body)
         builder.position_at_end(body)
         initial = [first, *(lanes.value for lanes in carried)]

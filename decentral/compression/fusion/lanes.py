@@ -1,4 +1,7 @@
-"""Arithmetic that emits LLVM's instructions for vectors, which become the SIMD instructions of any processor.
+"""`Lanes` lets the compiler of kernels write arithmetic with Python's operators.
+
+An expression such as `a + b` computes nothing. It emits an LLVM instruction on vectors, which becomes SIMD instructions
+of the processor. A lane is one element of such a vector.
 
 Nothing is fused or reordered unless it is written so. Therefore all machines compute the same bits.
 """
@@ -16,8 +19,9 @@ Operand: TypeAlias = "Lanes | float"
 
 @dataclass(frozen=True)
 class Lanes:
-    """A vector in the function that is being built. A number, or a vector of one lane, stands for itself in each lane.
+    """A vector value in the LLVM function that `builder` is writing.
 
+    As the second operand, a Python number or a vector of one lane is broadcast to all lanes.
     Integers are compared and shifted as unsigned ones.
     """
 
@@ -53,7 +57,7 @@ class Lanes:
         return isinstance(self.element, ir.IntType)
 
     def pick(self, lanes: Sequence[int]) -> "Lanes":
-        """Return the vector of these lanes."""
+        """Return a vector of the lanes with the given indices, which may repeat."""
         order = ir.Constant(ir.VectorType(INT32, len(lanes)), list(lanes))
         return Lanes(self.builder, self.builder.shuffle_vector(self.value, self.value, order))
 
@@ -62,7 +66,7 @@ class Lanes:
         return [self.pick(range(first, first + length)) for first in range(0, len(self), length)]
 
     def fold(self, join: Callable[["Lanes", "Lanes"], "Lanes"]) -> "Lanes":
-        """Join the upper half with the lower one until one lane is left."""
+        """Reduce the vector to one lane, by applying `join` to its two halves again and again."""
         return self if len(self) == 1 else join(*self.split(len(self) // 2)).fold(join)
 
     def convert(self, element: Any) -> "Lanes":
@@ -126,7 +130,7 @@ class Lanes:
         return self._call("fma", factor, term)
 
     def where(self, condition: "Lanes", otherwise: Operand) -> "Lanes":
-        """Return these numbers where the condition holds, and others elsewhere."""
+        """Return this vector's numbers where `condition` holds, and those of `otherwise` elsewhere."""
         chosen = self.builder.select(condition._spread(len(self)), self.value, self._match(otherwise))
         return Lanes(self.builder, chosen)
 
@@ -146,6 +150,7 @@ class Lanes:
         return self.value if len(self) == count else self.pick([0] * count).value
 
     def _match(self, other: Operand) -> Any:
+        """Return an operand as an LLVM value with as many lanes as this vector."""
         if not isinstance(other, Lanes):
             other = Lanes.of_constants(self.builder, self.element, [other if self.is_integer else float(other)])
         return other._spread(len(self))
@@ -158,7 +163,8 @@ class Lanes:
         return Lanes(self.builder, compare(relation, self.value, self._match(other)))
 
     def _call(self, intrinsic: str, *others: Operand) -> "Lanes":
-        kind, module = self.value.type, self.builder.module
+        kind = self.value.type
+        module = self.builder.module
         name = f"llvm.{intrinsic}.v{len(self)}{self.element.intrinsic_name}"
         signature = ir.FunctionType(kind, [kind] * (1 + len(others)))
         function = module.globals.get(name) or ir.Function(module, signature, name)

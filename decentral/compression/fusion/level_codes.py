@@ -1,4 +1,7 @@
-"""Emits the code that writes and reads one block of a message of `BlockLevels`, whose file describes the format."""
+"""Emits the instructions of a kernel that write and read one block of a message of `BlockLevels`.
+
+`block_levels.py` describes the format, and has the same arithmetic in torch. Both must give the same bits.
+"""
 
 from operator import add
 from typing import Any, NamedTuple
@@ -10,26 +13,27 @@ _NAN = 0x7FC00000
 
 
 class BlockAddresses(NamedTuple):
-    """Where the scale and the codes of a block lie; each is an int64."""
+    """The addresses of a block's scale and of its codes, as LLVM values of int64."""
 
     scale: Any
     codes: Any
 
 
 def write_block(values: Lanes, mask: Lanes, count: Lanes, bits: int, at: BlockAddresses) -> None:
-    """Encode a block.
+    """Emit the instructions that encode a block, and store its scale and codes at the addresses `at`.
 
     Args:
-        values: float32.
+        values: the block's numbers, as float32.
         mask: int32, with all bits set in the lanes before the vector's end, and 0 in the others.
-        count: the number of those lanes, as float32.
+        count: the number of lanes before the vector's end, as float32.
     """
     values = (values.view(INT32) & mask).view(FLOAT32)
     if bits == 1:
         scale = _round_scale(abs(values).fold(add) / count * 2)
         levels = values.fill(0.5).where(values > 0, -0.5)
     elif bits == 2:
-        levels = _round_levels(values, _round_scale(_find_extreme(values) * TWO_BIT_UNIT)).maximum(-1).minimum(2)
+        estimate = _round_scale(_find_extreme(values) * TWO_BIT_UNIT)
+        levels = _round_levels(values, estimate).maximum(-1).minimum(2)
         scale = _round_scale((levels * values).fold(add) / (levels * levels).fold(add).maximum(1))
     else:
         largest = abs(values).view(INT32).fold(Lanes.maximum).view(FLOAT32)  # as integers, NaN is the largest
@@ -41,7 +45,7 @@ def write_block(values: Lanes, mask: Lanes, count: Lanes, bits: int, at: BlockAd
 
 
 def read_block(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lanes]:
-    """Return the numbers of a block, and its scale, as float32."""
+    """Emit the instructions that decode the block at `at`; return its numbers and its scale, as float32."""
     scale = (Lanes.load(builder, at.scale, INT16).convert(INT32) << 16).view(FLOAT32)
     length = count_block(bits)
     if bits >= 8:
@@ -49,12 +53,16 @@ def read_block(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lane
     else:
         words = Lanes.load(builder, at.codes, INT32, length * bits // 32)
         shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(length)])
-        codes = words.pick([lane * bits // 32 for lane in range(length)]) >> shifts & (1 << bits) - 1
+        word_of_lane = words.pick([lane * bits // 32 for lane in range(length)])
+        codes = (word_of_lane >> shifts) & ((1 << bits) - 1)
     return (codes.convert(FLOAT32) - OFFSETS[bits]) * scale, scale
 
 
 def _find_extreme(values: Lanes) -> Lanes:
-    """Return the number of the largest magnitude. The sign is rotated to the end, and integers are compared."""
+    """Return the number of the largest magnitude, with its sign.
+
+    With the sign rotated to the lowest bit, the bits of floats compare as their magnitudes do.
+    """
     keys = values.view(INT32)
     largest = (keys << 1 | keys >> 31).fold(Lanes.maximum)
     return (largest >> 1 | largest << 31).view(FLOAT32)
@@ -72,9 +80,10 @@ def _round_levels(values: Lanes, scale: Lanes) -> Lanes:
 
 
 def _pack(codes: Lanes, bits: int) -> Lanes:
+    """Pack integers of `bits` bits without gaps, the first one into the lowest bits."""
     codes = codes.convert(INT16 if bits == 16 else INT8)
     while bits < 8:  # each two bytes become one
         pairs = codes.view(INT16, len(codes) // 2)
-        codes = (pairs | pairs >> 8 - bits).convert(INT8)
+        codes = (pairs | (pairs >> (8 - bits))).convert(INT8)
         bits *= 2
     return codes

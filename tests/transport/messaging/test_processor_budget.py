@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion import kernels
 from decentral.compression.fusion.fused_pass import begin_pass, compile_in_background
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging import processor_budget
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
@@ -72,7 +72,7 @@ def test_a_responder_has_the_same_bits_while_its_kernel_is_compiled(monkeypatch:
 
     def run_pass() -> list[torch.Tensor]:
         x, anchor = torch.randn(2, 1000, generator=torch.Generator().manual_seed(0))
-        first, second = torch.zeros(2, LEVELS[4].count_bytes(1000), dtype=torch.uint8)
+        first, second = torch.zeros(2, CODES[4].count_bytes(1000), dtype=torch.uint8)
         fused = begin_pass(x)
         way, other = fused.create_temporary(), fused.create_temporary()
         fused.scale(way, x, 0.5)

@@ -11,7 +11,7 @@ from math import ceil
 from typing import NamedTuple
 
 from decentral.algorithms.mixers.streams.groups import Stream, color_streams
-from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, FRAGMENTS
+from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, FRAGMENTS, cut_fragments
 from decentral.errors import ConfigError
 
 
@@ -45,7 +45,7 @@ class FixedSchedule:
         self._turns = rate.denominator
         needed = max(len(self._colors) * ceil(rate * (delay + 1)), 1)
         length = fragment or min(max(ceil(size / FRAGMENTS), FEWEST_NUMBERS), max(size // needed, 1))
-        self.parts = [slice(start, min(start + length, size)) for start in range(0, size, length)]
+        self.parts = cut_fragments(size, length)
         if len(self.parts) < needed:
             raise ConfigError(
                 f"found {len(self.parts)} fragments of {length} numbers; required: {needed}, so that none is in flight "

@@ -13,8 +13,8 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.fixed_schedule import Booking
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
@@ -56,7 +56,7 @@ class Averaging:
         self._booking = booking
         self._options = options
         self._peer = peer
-        self._levels = LEVELS[options.streams[booking.stream].bits]
+        self._bits = options.streams[booking.stream].bits
         self._is_owner = booking.owner == peer.node
         self._size = booking.part.stop - booking.part.start
         reference = state.references.get(booking.stream)
@@ -87,7 +87,7 @@ class Averaging:
             messages = ExchangeMessages({}, tuple(partners), payload)
         else:
             offer = payload[0]
-            fused.encode(self._levels.bits, offer, values, self._reference)
+            fused.encode(self._bits, offer, values, self._reference)
             messages = ExchangeMessages.broadcast(payload, tuple(partners), ())
         fused.run()
         ticket = await Post(messages)
@@ -97,7 +97,7 @@ class Averaging:
         return begin_pass(like, torch.get_num_threads())  # the training waits meanwhile, so its cores are free
 
     def _build_payload(self, like: Tensor, stamp: int) -> Payload:
-        packed = like.new_zeros(self._levels.count_bytes(self._size), dtype=torch.uint8)
+        packed = like.new_zeros(CODES[self._bits].count_bytes(self._size), dtype=torch.uint8)
         return (packed, _to_tensor(stamp)) if self._has_stamps else (packed,)
 
     async def reply(self, flight: Flight) -> None:
@@ -127,7 +127,7 @@ class Averaging:
 
     def _average(self, flight: Flight, offers: list[Tensor], mean: Tensor) -> None:
         total = flight.offer
-        bits = self._levels.bits
+        bits = self._bits
         fused = self._begin_pass(total)
         fused.add_decoded_(total, bits, offers)
         fused.scale(total, total, 1 / (1 + len(offers)))
@@ -145,7 +145,7 @@ class Averaging:
         reply = received.get(booking.owner) if flight.partners else None
         has_strayed = reply is not None and self._has_stamps and not reply[1]
         fragment = x[booking.part]
-        bits = self._levels.bits
+        bits = self._bits
         momentum = self._state.momentum
         fused = self._begin_pass(fragment)
         change: Vector | None = flight.change

@@ -30,15 +30,15 @@ from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, OFFER_WIDTHS, WIDTHS
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import list_kinds, read_letters
+from decentral.algorithms.mixers.streams.messages import HEAD_BYTES, list_kinds, read_letters
 from decentral.algorithms.mixers.streams.prediction import count_host_vectors, predict_pass
 from decentral.algorithms.mixers.streams.responder import Moment, StreamResponder
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.algorithms.mixers.streams.statistics import read_choices, read_pass_statistics
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import decode_message
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Message, Payload, Peer
@@ -92,7 +92,7 @@ class Streams(PacingOptions, StreamMixer):
 
     def _rehearse(self, bits: int, dtype: torch.dtype) -> None:
         """Let two tiny models exchange a fragment, which compiles the kernels; later that would hold up the members."""
-        mixer = replace(self, streams=(Stream.build((0, 1), bits),), spares=None, fragment=None, window=None)  # type: ignore[arg-type]
+        mixer = replace(self, streams=(Stream.build((0, 1), bits),), spares=None, fragment=None, window=None)
         responders = {}
         messages = deque[tuple[int, int, Payload]]()
         for node in (0, 1):
@@ -147,7 +147,7 @@ class Streams(PacingOptions, StreamMixer):
         return cache(self._build_plan)
 
     def _build_plan(self, node: int, size: int) -> _Plan:
-        own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
+        own = self.find_streams(node)
         parts = self.split_model(size)
         shared = Counter(j for s in own.values() for j in s.members if j != node)
         window = self.choose_window(len(parts))
@@ -202,7 +202,7 @@ class Streams(PacingOptions, StreamMixer):
         decoded = []
         for head, packed in read_letters(payload)[0]:
             assert packed is not None
-            if head.bits not in LEVELS or LEVELS[head.bits].count_bytes(parts[0].stop) != len(packed):
+            if head.bits not in CODES or CODES[head.bits].count_bytes(parts[0].stop) != len(packed):
                 raise ValueError(f"its {len(packed)} bytes are not {parts[0].stop} numbers of {head.bits} bits")
             if head.fragment >= len(parts):
                 raise ValueError(f"it has fragment {head.fragment} of {len(parts)}")
@@ -222,6 +222,7 @@ class Streams(PacingOptions, StreamMixer):
         messages = []
         for stream in streams.values():
             share = len(parts) * (1 - 1 / len(stream.members))
-            request, numbers, *_ = list_kinds(parts[0].stop, {stream.bits})
+            request = (torch.empty(HEAD_BYTES, dtype=torch.uint8),)
+            numbers = (*request, torch.empty(CODES[stream.bits].count_bytes(parts[0].stop), dtype=torch.uint8))
             messages += [(share, request), (2 * share, numbers)]
         return messages

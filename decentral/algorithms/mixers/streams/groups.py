@@ -2,16 +2,22 @@
 
 from collections.abc import Mapping, Sequence
 from itertools import combinations, count, pairwise
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import networkx as nx
 
+from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.topology.topology import Topology
 
-Bits = Literal[16, 8, 4, 2, 1]
-Width = Literal[16, 8, 4, 2, 1, "auto"]
+# `Bits` is a key of the table of codes. `Width` is a value of the option `bits`: such a key, or "auto".
+if TYPE_CHECKING:
+    Bits = int
+    Width = int | Literal["auto"]
+else:
+    Bits = Literal[*CODES]
+    Width = Literal[*CODES, "auto"]
 
 
 class Group(Section):
@@ -35,6 +41,11 @@ class Stream(NamedTuple):
     def build(cls, members: Sequence[int], bits: Width) -> "Stream":
         """Return the stream of some nodes."""
         return cls(tuple(sorted(members)), 8, adapts=True) if bits == "auto" else cls(tuple(sorted(members)), bits)
+
+    @property
+    def has_reference(self) -> bool:
+        """Whether the members send differences to a reference, which is the stream's last mean of each fragment."""
+        return self.bits != FULL_BITS and len(self.members) > 1
 
 
 def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Width) -> tuple[Stream, ...]:

@@ -11,8 +11,8 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
+from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.interface.peer import Payload
 
 _HEAD = Struct("<3B?IIIIfdfIIIfB?")
@@ -113,9 +113,9 @@ Letter = tuple[Head, Tensor | None]
 def list_kinds(length: int, widths: set[int], bundles: bool = False) -> tuple[Payload, ...]:
     """Return an example of each payload, for fragments of `length` numbers in streams of these bits."""
     counts = BUNDLES if bundles else (1,)
-    sizes = [(count, bits) for bits in sorted(widths | {16}) for count in counts if count <= _count_most(bits)]
+    sizes = [(count, bits) for bits in sorted(widths | {FULL_BITS}) for count in counts if count <= _count_most(bits)]
     heads = {count: torch.empty(count * HEAD_BYTES, dtype=torch.uint8) for count in counts}
-    packed = dict.fromkeys((count, count * LEVELS[bits].count_bytes(length)) for count, bits in sizes)
+    packed = dict.fromkeys((count, count * CODES[bits].count_bytes(length)) for count, bits in sizes)
     return (
         *((each,) for each in heads.values()),
         *((heads[count], torch.empty(size, dtype=torch.uint8)) for count, size in packed),

@@ -6,15 +6,15 @@ from decentral.algorithms.mixers.streams.device_copies import BUFFER_SHARE
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.shadow import OFFSET_BITS
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
-from decentral.compression.block_levels import LEVELS
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.processor import PassConditions, PassPrediction
 
 
 def count_host_vectors(mixer: StreamMixer, node: int, size: int, window: int) -> float:
     """Return the main memory of a node's state, snapshots and changes, in models of `size` numbers."""
-    streams = [stream for stream in mixer.streams if node in stream.members]
-    references = sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
-    offsets = LEVELS[OFFSET_BITS].count_bytes(size) / (4 * size) if mixer.has_outer_step else 0.0
+    streams = mixer.find_streams(node).values()
+    references = sum(stream.has_reference for stream in streams)
+    offsets = CODES[OFFSET_BITS].count_bytes(size) / (4 * size) if mixer.has_outer_step else 0.0
     fragments = mixer.count_fragments(size)
     in_flight = window * sum(len(stream.members) - 1 for stream in streams)
     passing = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
@@ -29,7 +29,7 @@ def predict_pass(
     Args:
         window: exchanges that an owner has in flight; streams that adapt raise it, unless the user `fixes_window`.
     """
-    streams = [stream for stream in mixer.streams if node in stream.members]
+    streams = mixer.find_streams(node).values()
     widest_window = MOST_IN_FLIGHT if mixer.adapts and not fixes_window else window
     for chosen in reversed(WIDTHS):  # as the streams that adapt choose them
         widths = {stream: chosen if stream.adapts else stream.bits for stream in streams}
@@ -51,7 +51,7 @@ def _count_steps(
     sent_bytes = round_trips = processor_s = 0.0
     for stream, bits in widths.items():
         members = len(stream.members)
-        sent_bytes += 2 * (members - 1) / members * LEVELS[bits].count_bytes(parameters)
+        sent_bytes += 2 * (members - 1) / members * CODES[bits].count_bytes(parameters)
         round_trips = max(round_trips, fragments / members / window, 1)
         processor_s += compute_pass_s(parameters, fragments, members, bits)
     least_steps = len(widths) * fragments / count_room(fragments, parameters)

@@ -14,6 +14,7 @@ from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Act, Head
 from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.compression.stream_code_table import FULL_BITS
 
 SLOWER, SLOW_PERIODS = 12.0, 2
 """A member is slow if its quickest answer takes so many times as long as others', in so many periods in a row."""
@@ -65,7 +66,7 @@ def _number_pair(node: StreamingNode, other: int) -> int:
 
 def build_pair(node: StreamingNode, index: int) -> Stream:
     members = divmod(index - len(node.options.streams), node.peer.nodes)
-    return Stream.build(members, "auto" if node.options.adapts else 16)
+    return Stream.build(members, "auto" if node.options.adapts else FULL_BITS)
 
 
 def _list_equals(node: StreamingNode, index: int) -> list[int]:

@@ -21,8 +21,8 @@ from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
 from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, ScheduledState, StreamReference
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import decode_message
+from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
@@ -68,7 +68,9 @@ class ScheduledStreams(StreamMixer):
 
     @cached_property
     def _has_references(self) -> bool:
-        return any(stream.bits < 16 for stream in self.streams) if self.streams else self.bits not in (None, 16)
+        if not self.streams:  # the topology is not known yet
+            return self.bits not in (None, FULL_BITS)
+        return any(stream.bits != FULL_BITS for stream in self.streams)
 
     @cached_property
     def _find_schedule(self) -> Callable[[int], FixedSchedule]:
@@ -82,8 +84,8 @@ class ScheduledStreams(StreamMixer):
         fragments = len(self.split_model(len(x)))
         references = {
             index: StreamReference(x.clone(), [-1] * fragments)
-            for index, (members, bits, _) in enumerate(self.streams)
-            if peer.node in members and len(members) > 1 and bits < 16
+            for index, stream in self.find_streams(peer.node).items()
+            if stream.has_reference
         }
         return ScheduledState(self._start_momentum(x), references)
 
@@ -126,9 +128,9 @@ class ScheduledStreams(StreamMixer):
         if not payload or payload[0].dtype != torch.uint8:
             return payload
         parts = self.split_model(len(x))
-        widths = {bits for members, bits, _ in self.streams if peer.node in members}
+        widths = {stream.bits for stream in self.find_streams(peer.node).values()}
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
-        kinds = [(bits, n) for bits in widths for n in sizes if LEVELS[bits].count_bytes(n) == len(payload[0])]
+        kinds = [(bits, n) for bits in widths for n in sizes if CODES[bits].count_bytes(n) == len(payload[0])]
         if len(kinds) != 1:  # the bytes do not tell
             return payload
         ((bits, size),) = kinds

@@ -18,9 +18,9 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
 from decentral.algorithms.mixers.streams.device_copies import CopyEvent, DirectCopies, GPUCopies, Move
 from decentral.algorithms.mixers.streams.due_fragments import DueFragments
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.gpu_dispatch import is_on_gpu
+from decentral.compression.stream_code_table import CODES
 from decentral.interface.algorithm import Transient
 from decentral.interface.processor import Processor
 
@@ -54,7 +54,7 @@ class Shadow(Transient):
         has_side_stream = processor.is_concurrent and is_on_gpu(x)
         self._copies = GPUCopies(x, self._length) if has_side_stream else DirectCopies()
         self._pool = VectorPool(is_pinned=has_side_stream)
-        offset_bytes = LEVELS[OFFSET_BITS].count_bytes(self._length)
+        offset_bytes = CODES[OFFSET_BITS].count_bytes(self._length)
         self._offsets = create_zeros(len(parts) * offset_bytes, torch.uint8).view(len(parts), -1).unbind()
         self._has_offset: set[int] = set()  # the fragments that differ from the base
         self._snapshots: dict[int, _Snapshot] = {}

@@ -10,6 +10,7 @@ from pydantic import Field
 
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.streams.groups import Groups, Stream, Width, build_streams, color_streams
+from decentral.compression.stream_code_table import FULL_BITS
 from decentral.config.options import InFile, Internal
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -63,7 +64,7 @@ class StreamMixer(StreamOptions, Mixer):
 
     def for_topology(self, graph: Topology) -> Self:
         plan = graph.plan if self.groups == "cliques" and self.is_asynchronous else None
-        streams = build_streams(graph, self.groups, self.bits or (16 if plan is None else "auto"))
+        streams = build_streams(graph, self.groups, self.bits or (FULL_BITS if plan is None else "auto"))
         return replace(self, streams=streams, spares=None if plan is None else tuple(plan.spares))
 
     @cached_property
@@ -92,6 +93,10 @@ class StreamMixer(StreamOptions, Mixer):
         colors = color_streams(self.streams)
         return {index: color / len(colors) for color, by_node in enumerate(colors) for index in by_node.values()}
 
+    def find_streams(self, node: int) -> dict[int, Stream]:
+        """Return the streams of which a node is a member, by their index in `streams`."""
+        return {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
+
     def find_phase(self, stream: int) -> float:
         """Return the share of the model at which a stream's first pass begins.
 
@@ -119,5 +124,9 @@ class StreamMixer(StreamOptions, Mixer):
         length = -(-size // count)
         if length > _ALIGNMENT * count * FRAGMENTS:  # so that the last one is hardly shorter
             length += -length % _ALIGNMENT
-        length = self.fragment or length
-        return [slice(start, min(start + length, size)) for start in range(0, size, length)]
+        return cut_fragments(size, self.fragment or length)
+
+
+def cut_fragments(size: int, length: int) -> list[slice]:
+    """Return the slices that cut `size` numbers into fragments of `length`; the last one may be shorter."""
+    return [slice(start, min(start + length, size)) for start in range(0, size, length)]

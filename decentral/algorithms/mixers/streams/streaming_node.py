@@ -18,8 +18,8 @@ from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
-from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
+from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.interface.effects import FRAME_ROOM, Outgoing, lend_frame
 from decentral.interface.peer import Peer
 
@@ -94,7 +94,7 @@ class StreamingNode:
         """Begin a stream; without a common start, each fragment first travels in 16 bits."""
         reference = None
         tags = [0] * len(self.parts)
-        if stream.bits < 16 and len(stream.members) > 1:
+        if stream.has_reference:
             reference = create_zeros(len(self.shadow.base), self.shadow.base.dtype)
             if has_common_start:
                 reference.copy_(self.shadow.base)
@@ -164,12 +164,12 @@ class StreamingNode:
         self, fused: FusedPass, values: Vector, request: Head, reference: Tensor | None, *, is_wide: bool = False
     ) -> Numbers:
         """Encode a fragment as a request asks; in 16 bits if it `is_wide`, or has no reference."""
-        bits = 16 if is_wide or reference is None else request.width
-        nbytes = LEVELS[bits].count_bytes(self.parts[0].stop)
+        bits = FULL_BITS if is_wide or reference is None else request.width
+        nbytes = CODES[bits].count_bytes(self.parts[0].stop)
         memory = self.pool.allocate(FRAME_ROOM + nbytes + 7, torch.uint8)
         part = self.parts[request.fragment]
         # The last fragment may be shorter, and no message must show what its memory held before.
-        memory.numpy()[FRAME_ROOM + LEVELS[bits].count_bytes(part.stop - part.start) :] = 0
+        memory.numpy()[FRAME_ROOM + CODES[bits].count_bytes(part.stop - part.start) :] = 0
         packed = lend_frame(memory, nbytes)
         fused.encode(bits, packed, values, reference)
         return Numbers(bits, reference is not None, packed)
