@@ -107,6 +107,7 @@ def warm_up(
     from decentral.compression.top_k_selection import SAMPLE_SIZE
 
     x = torch.linspace(-1, 1, 3 * SAMPLE_SIZE, dtype=dtype, device=device)  # long enough for top-k to draw a sample
-    compressor, key = build_compressor(section, Space.of(x)), RandomKey(0, 0, 0)
+    compressor = build_compressor(section, Space.of(x))
+    key = RandomKey(0, 0, 0)
     message = compressor.encode_difference(x, torch.zeros_like(x), compressor.allocate_message(device), key)
     compressor.add(compressor.decode(message, x, key).to(sum_dtype or dtype), {0: 1.0}, {0: message}, key)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unfit, load_difference, magnitude_key, update_target
+from decentral.compression.compiled_passes import count_unsendable, load_difference, magnitude_key, update_target
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels, is_on_gpu
 from decentral.compression.random_key import RandomKey
@@ -134,13 +134,14 @@ class Float16(Cast):
 
 @jit
 def _to_bfloat16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
-    u, single = np.empty(CHUNK, x.dtype), np.empty(CHUNK, np.float32)
+    u = np.empty(CHUNK, x.dtype)
+    single = np.empty(CHUNK, np.float32)
     bits = single.view(np.uint32)
-    unfit = 0
+    unsendable = 0
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
         load_difference(u[:size], x, reference, start)
-        unfit += count_unfit(u[:size], limit)
+        unsendable += count_unsendable(u[:size], limit)
         part = out[start : start + size]
         for i in range(size):
             single[i] = u[i]
@@ -151,7 +152,7 @@ def _to_bfloat16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit
             for i in range(size):
                 bits[i] = np.uint32(part[i]) << np.uint32(16)
             update_target(target, start, step, single[:size], True)
-    return unfit
+    return unsendable
 
 
 @jit
@@ -167,14 +168,16 @@ def _from_bfloat16(patterns: Any, target: Any, weight: Any, adding: Any) -> None
 
 @jit
 def _to_float16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
-    u, single = np.empty(CHUNK, x.dtype), np.empty(CHUNK, np.float32)
-    bits, shifted = single.view(np.uint32), np.empty(CHUNK, np.float32)
+    u = np.empty(CHUNK, x.dtype)
+    single = np.empty(CHUNK, np.float32)
+    bits = single.view(np.uint32)
+    shifted = np.empty(CHUNK, np.float32)
     moved = shifted.view(np.uint32)
-    unfit = 0
+    unsendable = 0
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
         load_difference(u[:size], x, reference, start)
-        unfit += count_unfit(u[:size], limit)
+        unsendable += count_unsendable(u[:size], limit)
         part = out[start : start + size]
         for i in range(size):
             single[i] = u[i]
@@ -190,7 +193,7 @@ def _to_float16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit:
         if target.size:
             _widen(single[:size], part)
             update_target(target, start, step, single[:size], True)
-    return unfit
+    return unsendable
 
 
 @jit

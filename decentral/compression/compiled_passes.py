@@ -34,7 +34,8 @@ def mask_differences(_typing: Any, x: Any, _i: Any, y: Any, _k: Any, key_bits: A
 
     def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> Any:
         first, second = (_load_block(context, builder, x, *arguments[at : at + 2]) for at in (0, 2))
-        kept, least = _repeat(builder, arguments[4]), _repeat(builder, arguments[5])
+        kept = _repeat(builder, arguments[4])
+        least = _repeat(builder, arguments[5])
         keys = builder.and_(builder.bitcast(builder.fsub(first, second), kept.type), kept)
         return builder.bitcast(builder.icmp_unsigned(">=", keys, least), ir.IntType(64))
 
@@ -46,7 +47,8 @@ def prefetch_block(_typing: Any, array: Any, _start: Any) -> Any:
     """Begin to load `array[start : start + 64]` into the cache; it may lie past the end."""
 
     def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
-        pointer, number = ir.IntType(8).as_pointer(), ir.IntType(32)
+        pointer = ir.IntType(8).as_pointer()
+        number = ir.IntType(32)
         kind = ir.FunctionType(ir.VoidType(), [pointer, number, number, number])
         prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], kind)
         first = builder.bitcast(_locate(context, builder, array, *arguments), pointer)
@@ -114,19 +116,22 @@ def update_target(target: Any, start: Any, weight: Any, values: Any, adding: Any
 @jit
 def largest_key(values: Any, like: Any) -> Any:
     """Return the largest key: the bits of |value| as an unsigned integer of the dtype of `like`, ordered as |value|."""
-    number, bits = like.dtype.type, values.view(like.dtype)
-    magnitude, top = number(~number(0) >> number(1)), number(0)
+    number = like.dtype.type
+    bits = values.view(like.dtype)
+    magnitude = number(~number(0) >> number(1))
+    top = number(0)
     for i in range(bits.size):
         top = max(top, number(bits[i] & magnitude))
     return top
 
 
 @jit
-def count_unfit(values: Any, limit: Any) -> Any:
-    """Count the values with keys of `limit[0]` or more."""
+def count_unsendable(values: Any, limit: Any) -> Any:
+    """Count the values that a message cannot hold, such as NaN: those with keys of `limit[0]` or more."""
     count = 0
     if largest_key(values, limit) >= limit[0]:
-        number, bits = limit.dtype.type, values.view(limit.dtype)
+        number = limit.dtype.type
+        bits = values.view(limit.dtype)
         for i in range(bits.size):
             count += number(bits[i] & (~number(0) >> number(1))) >= limit[0]
     return count
@@ -171,7 +176,8 @@ def pack_signs(words: Any, values: Any, size: Any, like: Any) -> None:
     """Pack the sign bits of the first `size` values, 64 to a word, and set the rest of `values: (CHUNK,)` to zero."""
     for i in range(size, values.size):
         values[i] = 0
-    number, bits = like.dtype.type, values.view(like.dtype)
+    number = like.dtype.type
+    bits = values.view(like.dtype)
     top = number(number(1) << number(8 * like.itemsize - 1))
     for i in range(words.size):
         words[i] = mask_at_least(bits, 64 * i, top)
@@ -180,8 +186,11 @@ def pack_signs(words: Any, values: Any, size: Any, like: Any) -> None:
 @jit
 def apply_signs(values: Any, words: Any, like: Any) -> None:
     """Set the sign of each value from the bits of the words; `like` has the unsigned dtype of the values' width."""
-    number, bits, halves = like.dtype.type, values.view(like.dtype), words.view(np.uint32)
-    width, magnitude = number(8 * like.itemsize - 1), number(~number(0) >> number(1))
+    number = like.dtype.type
+    bits = values.view(like.dtype)
+    halves = words.view(np.uint32)
+    width = number(8 * like.itemsize - 1)
+    magnitude = number(~number(0) >> number(1))
     for h in range((values.size + 31) // 32):
         word = number(halves[h])
         part = bits[32 * h : min(32 * h + 32, values.size)]

@@ -206,7 +206,8 @@ class Compressor(ABC):
             self.load_kernels().decode(self.read(message.to(out.device), key), flat, 1.0, False, key)
             torch.autograd.graph.increment_version(out)
         elif not out.is_meta:
-            numbers, parts = self._to_array(out), self.read(message, key)
+            numbers = self._to_array(out)
+            parts = self.read(message, key)
             self._decode(parts, Sink(numbers, self.space.number_type(1), False), key)
             torch.autograd.graph.increment_version(out)
         return out
@@ -232,7 +233,8 @@ class Compressor(ABC):
             self.add(total, weights, messages, key)
             x.copy_(total)
             return
-        ordered, on_gpu = sorted(weights.items()), is_on_gpu(x)
+        ordered = sorted(weights.items())
+        on_gpu = is_on_gpu(x)
         if on_gpu:
             flat = flatten_for_kernels(x, self.space.size, self.space.dtype, torch.float64)
         else:
@@ -289,8 +291,8 @@ class Compressor(ABC):
         if self.needs_host(x):
             return self._encode_in_main_memory(x, reference, target, step, out, key, memory)
         if is_on_gpu(x):
-            unfit = self._encode_on_gpu(x, reference, target, step, out, key)
-            check_later(unfit, partial(self._divergence, key))
+            unsendable = self._encode_on_gpu(x, reference, target, step, out, key)
+            check_later(unsendable, partial(self._divergence, key))
         else:
             absent: Array = np.empty(0, self.space.number_type)
             h, target_array = (absent if vector is None else self._to_array(vector) for vector in (reference, target))
@@ -306,10 +308,10 @@ class Compressor(ABC):
                 torch.autograd.graph.increment_version(written)  # torch does not notice writes of compiled code
         return out
 
-    def _divergence(self, key: RandomKey, unfit: int) -> DivergedError:
+    def _divergence(self, key: RandomKey, unsendable: int) -> DivergedError:
         return DivergedError(
-            f"node {key.node} diverged in round {key.round}: {unfit} of the {self.space.size} numbers that it was "
-            "to send are not finite or too large to be sent; lower optimizer.lr or the consensus step"
+            f"node {key.node} diverged in round {key.round}: {unsendable} of the {self.space.size} numbers that it "
+            "was to send are not finite or too large to be sent; lower optimizer.lr or the consensus step"
         )
 
     def _encode_in_main_memory(
@@ -340,7 +342,8 @@ class Compressor(ABC):
     def _encode_on_gpu(
         self, x: Tensor, reference: Tensor | None, target: Tensor | None, step: float, out: Tensor, key: RandomKey
     ) -> Tensor:
-        size, dtype = self.space.size, self.space.dtype
+        size = self.space.size
+        dtype = self.space.dtype
         h, flat_target = (None if v is None else flatten_for_kernels(v, size, dtype) for v in (reference, target))
         message = _check_message(out, self.message_bytes)
         return self.load_kernels().encode(flatten_for_kernels(x, size, dtype), h, flat_target, step, message, key)
@@ -368,7 +371,8 @@ class Compressor(ABC):
         return parsed.parts
 
     def _to_array(self, vector: Tensor, wider: torch.dtype | None = None) -> Array:
-        flat, allowed_dtypes = vector.detach(), (self.space.dtype, wider)
+        flat = vector.detach()
+        allowed_dtypes = (self.space.dtype, wider)
         if not is_fusible([flat]) or flat.dtype not in allowed_dtypes or flat.numel() != self.space.size:
             raise ValueError(
                 f"found {flat.numel()} numbers of {flat.dtype} on {flat.device}; {type(self).__name__} was made for "

@@ -126,11 +126,13 @@ def count_steps(share: float, nodes: int) -> int:
 
 
 def _run_trials(gossip: "_Gossip") -> Iterator[Trial]:
-    best, without_improvement = Trial(0.0, (1.0,)), 0
+    best = Trial(0.0, (1.0,))
+    without_improvement = 0
     for gamma in reversed(GRID):
         yield (trial := gossip.run_trial(gamma, best))
         if trial.rate < best.rate:
-            best, without_improvement = trial, 0
+            best = trial
+            without_improvement = 0
         elif best.gamma:
             without_improvement += 1
         if without_improvement == PATIENCE:
@@ -141,7 +143,9 @@ class _Gossip:
     """CHOCO-Gossip of all nodes in one process. No message is decoded, since encoding adds the same values to h."""
 
     def __init__(self, graph: Topology, compressor: Compressor, steps: int) -> None:
-        self._compressor, self._number, self._steps = compressor, compressor.space.number_type, steps
+        self._compressor = compressor
+        self._number = compressor.space.number_type
+        self._steps = steps
         self._nodes = graph.nodes
         turns = min(graph.schedule.period or steps, steps)
         self._mixings = [_to_fast_matrix(graph.schedule.matrix(turn).sparse, self._number) for turn in range(turns)]
@@ -152,17 +156,19 @@ class _Gossip:
 
     def run_trial(self, gamma: float, best: Trial) -> Trial:
         """Run the trial of one gamma, and stop it if it diverges or falls behind the best."""
-        x, h = self._starts.copy(), np.zeros_like(self._starts)
+        x = self._starts.copy()
+        h = np.zeros_like(self._starts)
         nodes = [Source(x[i], h[i], h[i], self._number(1)) for i in range(self._nodes)]
         memories = [self._compressor.init_memory(RandomKey(0, 0, i)) for i in range(self._nodes)]
-        initial_error, errors = _error(x, h), [1.0]
+        initial_error = _error(x, h)
+        errors = [1.0]
         with np.errstate(over="ignore", invalid="ignore"):
             for step in range(self._steps):
-                unfit = sum(self._send(node, RandomKey(0, step, i), memories[i]) for i, node in enumerate(nodes))
+                unsendable = sum(self._send(node, RandomKey(0, step, i), memories[i]) for i, node in enumerate(nodes))
                 x += self._number(gamma) * (self._mixings[step % len(self._mixings)] @ h - h)
-                if (step + 1) % _CHECK_INTERVAL == 0 or unfit:
+                if (step + 1) % _CHECK_INTERVAL == 0 or unsendable:
                     errors.append(_error(x, h) / initial_error)
-                    if unfit or not errors[-1] <= max(_IGNORED_ERROR, _MAX_GROWTH * min(errors)):
+                    if unsendable or not errors[-1] <= max(_IGNORED_ERROR, _MAX_GROWTH * min(errors)):
                         return Trial(gamma, tuple(errors[1:]), "diverges")
                     if self._is_behind(errors[1:], best):
                         return Trial(gamma, tuple(errors[1:]), f"is behind after {step + 1} steps")
@@ -183,13 +189,14 @@ class _Gossip:
         if isinstance(compressor, Sparsifier) and isinstance(compressor.values, Identity) and not compressor.unbiased:
             selection = compressor.selector.select(node, key)  # the same result without a message, in half the time
             node.target[selection.indices] += selection.values
-            return selection.unfit
+            return selection.unsendable
         return compressor._encode(node, self._message, key, memory)
 
 
 def _error(x: Array, h: Array) -> float:
     """Compute E."""
-    disagreement, copy_error = x - x.mean(axis=0), x - h
+    disagreement = x - x.mean(axis=0)
+    copy_error = x - h
     return float(np.vdot(disagreement, disagreement)) + float(np.vdot(copy_error, copy_error))
 
 

@@ -72,7 +72,8 @@ def _write(indices: Any, lows: Any, words: Any, shift: Any) -> None:
 
 @jit
 def _read(indices: Any, lows: Any, words: Any, shift: Any, size: Any) -> Any:
-    found, last = 0, np.int64(-1)
+    found = 0
+    last = np.int64(-1)
     for number in range(words.size):
         word = words[number]
         while word:
@@ -83,6 +84,7 @@ def _read(indices: Any, lows: Any, words: Any, shift: Any, size: Any) -> Any:
             if index <= last or index >= size:
                 return False
             indices[found] = index
-            last, found = index, found + 1
+            last = index
+            found = found + 1
             word &= word - np.uint64(1)
     return found == indices.size

@@ -92,10 +92,10 @@ class LevelQuantizer(Compressor):
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
         scales = np.zeros(len(self.groups), self.space.number_type)
         limit = infinity_key(self.space.number_type)
-        unfit = compute_norms(source.x, source.reference, self._ends, self.norm == "inf", scales, limit)
-        unfit = unfit or np.count_nonzero(~np.isfinite(scales))
-        if unfit:
-            return int(unfit)
+        unsendable = compute_norms(source.x, source.reference, self._ends, self.norm == "inf", scales, limit)
+        unsendable = unsendable or np.count_nonzero(~np.isfinite(scales))
+        if unsendable:
+            return int(unsendable)
         words = np.zeros(-(-self._code_bytes // 8), np.uint64)
         grouping = (self._ends, self._units, scales)
         _encode(*source, *grouping, words, self.levels, self.bits, *halves(key.node_stream))

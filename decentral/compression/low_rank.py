@@ -71,7 +71,8 @@ class LowRank(Compressor):
     def _build_slices(self, layout: Any) -> Iterator[TensorSlice]:
         message_start = 0
         for block in layout:
-            rows, columns = (block.shape[0] if block.shape else 1), int(np.prod(block.shape[1:], dtype=np.int64))
+            rows = block.shape[0] if block.shape else 1
+            columns = int(np.prod(block.shape[1:], dtype=np.int64))
             rank = min(self.rank, rows, columns)
             is_smaller = len(block.shape) > 1 and rank * (rows + columns) < rows * columns
             piece = TensorSlice(block.start, rows, columns, rank if is_smaller else 0, message_start)
@@ -94,11 +95,12 @@ class LowRank(Compressor):
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:
         u = source.x - source.reference if source.reference.size else source.x
-        unfit = int(np.count_nonzero(~np.isfinite(u)))
-        if unfit:
-            return unfit
+        unsendable = int(np.count_nonzero(~np.isfinite(u)))
+        if unsendable:
+            return unsendable
         initial_factors = (self.init_memory(key) if memory is None else memory).numpy()
-        numbers, start = out.view(self.space.number_type), 0
+        numbers = out.view(self.space.number_type)
+        start = 0
         for piece in self.slices:
             part = u[piece.start : piece.start + piece.size]
             if piece.rank:
@@ -108,10 +110,10 @@ class LowRank(Compressor):
                 start = end
             else:
                 numbers[piece.message_start : piece.message_start + piece.message_size] = part
-        unfit = int(np.count_nonzero(~np.isfinite(numbers)))
-        if not unfit and source.target.size:
+        unsendable = int(np.count_nonzero(~np.isfinite(numbers)))
+        if not unsendable and source.target.size:
             self._decode(numbers, Sink(source.target, source.step, True), key)
-        return unfit
+        return unsendable
 
     def _parse(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
         return read_numbers(message, self.space)

@@ -15,7 +15,7 @@ from torch import Tensor
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import (
     apply_signs,
-    count_unfit,
+    count_unsendable,
     infinity_key,
     load_difference,
     pack_signs,
@@ -59,9 +59,9 @@ class Natural(Compressor):
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
         words = np.empty(-(-self.space.size // 64), np.uint64)
         exponents = out[: -self._bit_bytes].view(self._exponent_type)
-        unfit = _encode(*source, exponents, words, infinity_key(self.space.number_type), *halves(key.node_stream))
+        unsendable = _encode(*source, exponents, words, infinity_key(self.space.number_type), *halves(key.node_stream))
         out[-self._bit_bytes :] = words.view(np.uint8)[: self._bit_bytes]
-        return int(unfit)
+        return int(unsendable)
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
         exponents = message[: -self._bit_bytes].view(self._exponent_type)
@@ -80,15 +80,18 @@ class Natural(Compressor):
 def _encode(
     x: Any, reference: Any, target: Any, step: Any, exponents: Any, words: Any, limit: Any, low: Any, high: Any
 ) -> Any:
-    u, number = np.empty(CHUNK, x.dtype), limit.dtype.type
-    bits, magnitude = u.view(limit.dtype), ~number(0) >> number(1)
+    u = np.empty(CHUNK, x.dtype)
+    number = limit.dtype.type
+    bits = u.view(limit.dtype)
+    magnitude = ~number(0) >> number(1)
     mantissa = number(52 if limit.itemsize == 8 else 23)
-    unfit = 0
+    unsendable = 0
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
         load_difference(u[:size], x, reference, start)
-        unfit += count_unfit(u[:size], limit)
-        part, topmost = exponents[start : start + size], (limit[0] >> mantissa) - number(1)
+        unsendable += count_unsendable(u[:size], limit)
+        part = exponents[start : start + size]
+        topmost = (limit[0] >> mantissa) - number(1)
         for i in range(size):
             # as many random bits as the significand's 23; in float64 only the upper 32 of 52
             noise = random_bits(low, high, np.uint32(start + i))
@@ -102,7 +105,7 @@ def _encode(
         if target.size:
             _decode_values(u[:size], part, signs, limit)
             update_target(target, start, step, u[:size], True)
-    return unfit
+    return unsendable
 
 
 @jit

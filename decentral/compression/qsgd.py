@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import LANES, add_squares, count_unfit, drain_lanes, load_difference
+from decentral.compression.compiled_passes import LANES, add_squares, count_unsendable, drain_lanes, load_difference
 from decentral.interface.fused_loops import CHUNK
 
 
@@ -35,13 +35,13 @@ def compute_norms(x: Any, reference: Any, ends: Any, by_maximum: Any, norms: Any
     """
     chunk = np.empty(CHUNK, x.dtype)
     lanes = np.zeros(LANES)
-    unfit = 0
+    unsendable = 0
     begin = 0
     for group in range(ends.size):
         for start in range(begin, ends[group], CHUNK):
             size = min(CHUNK, ends[group] - start)
             load_difference(chunk[:size], x, reference, start)
-            unfit += count_unfit(chunk[:size], limit)
+            unsendable += count_unsendable(chunk[:size], limit)
             if by_maximum:
                 for i in range(size):
                     norms[group] = max(norms[group], abs(chunk[i]))
@@ -50,4 +50,4 @@ def compute_norms(x: Any, reference: Any, ends: Any, by_maximum: Any, norms: Any
         if not by_maximum:
             norms[group] = np.sqrt(drain_lanes(lanes))
         begin = ends[group]
-    return unfit
+    return unsendable

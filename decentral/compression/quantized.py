@@ -21,7 +21,7 @@ from torch import Tensor
 
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import (
-    count_unfit,
+    count_unsendable,
     infinity_key,
     largest_key,
     load_difference,
@@ -119,15 +119,15 @@ class Quantizer(Compressor):
         scales = np.zeros(self._block_count, self.space.number_type)
         limit = infinity_key(self.space.number_type)
         if self.norm == "l2":
-            unfit = compute_norms(source.x, source.reference, self._ends, False, scales, limit)
-            unfit = unfit or np.count_nonzero(~np.isfinite(scales))
-            if unfit:
-                return int(unfit)
+            unsendable = compute_norms(source.x, source.reference, self._ends, False, scales, limit)
+            unsendable = unsendable or np.count_nonzero(~np.isfinite(scales))
+            if unsendable:
+                return int(unsendable)
         stream = halves(key.node_stream)
         parameters = (self.levels, self.bits, self._block_size, self.norm == "inf", self.stochastic)
-        unfit = _encode(*source, scales, out[: self._code_bytes], limit, self._unit, *parameters, *stream)
+        unsendable = _encode(*source, scales, out[: self._code_bytes], limit, self._unit, *parameters, *stream)
         out[self._code_bytes :] = scales.view(np.uint8)
-        return int(unfit)
+        return int(unsendable)
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
         codes = message[: self._code_bytes]
@@ -161,7 +161,7 @@ def _encode(
     u = np.empty(CHUNK, x.dtype)
     ints = np.empty(CHUNK, np.int32)
     largest = np.empty(1, limit.dtype)  # the bits of a block's largest magnitude
-    unfit = 0
+    unsendable = 0
     for block in range(scales.size):
         begin = block * span
         end = min((block + 1) * span, x.size)
@@ -172,7 +172,7 @@ def _encode(
                 load_difference(u[:size], x, reference, start)
                 key = largest_key(u[:size], limit)
                 if key >= limit[0]:
-                    unfit += count_unfit(u[:size], limit)
+                    unsendable += count_unsendable(u[:size], limit)
                 largest[0] = max(largest[0], key)
             scales[block] = largest.view(x.dtype)[0]
         inverse = _invert_scale(scales, block, levels)
@@ -190,7 +190,7 @@ def _encode(
                 for i in range(size):
                     u[i] = x.dtype.type(ints[i]) * worth
                 update_target(target, start, step, u[:size], True)
-    return unfit
+    return unsendable
 
 
 @jit

@@ -115,13 +115,14 @@ def _draw(indices: Any, size: Any, low: Any, high: Any) -> None:
 @jit
 def _pick(x: Any, reference: Any, indices: Any, values: Any, limit: Any) -> Any:
     """Copy the numbers at the indices to `values`, and return how many numbers are not finite."""
-    bits, magnitude = x.view(limit.dtype), ~(limit.dtype.type(1) << limit.dtype.type(8 * limit.itemsize - 1))
-    unfit = 0
+    bits = x.view(limit.dtype)
+    magnitude = ~(limit.dtype.type(1) << limit.dtype.type(8 * limit.itemsize - 1))
+    unsendable = 0
     for i in range(x.size):
-        unfit += (bits[i] & magnitude) >= limit[0]
+        unsendable += (bits[i] & magnitude) >= limit[0]
     beyond = 0
     for i in range(indices.size):
         place = indices[i]
         values[i] = x[place] - reference[place] if reference.size else x[place]
         beyond += not np.isfinite(values[i])
-    return unfit or beyond
+    return unsendable or beyond

@@ -123,7 +123,9 @@ def _reduce_low_rank(section: Any, compressor: LowRank, numbers: int) -> Reduced
     if not pieces:
         return ReducedCompression(config.NoCompression(name="none"), Space(numbers, dtype), 1.0)
     least = min(pieces, key=lambda piece: _estimate_low_rank_share(piece.rank, piece.rows, piece.columns))
-    rows, columns, rank = least.rows, least.columns, least.rank
+    rows = least.rows
+    columns = least.columns
+    rank = least.rank
     share = _estimate_low_rank_share(rank, rows, columns)
     if rows * columns > numbers:
         rank = 1

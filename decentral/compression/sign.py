@@ -18,7 +18,7 @@ from decentral.compression.compiled_passes import (
     LANES,
     add_magnitudes,
     apply_signs,
-    count_unfit,
+    count_unsendable,
     drain_lanes,
     infinity_key,
     load_difference,
@@ -78,11 +78,12 @@ class Sign(Compressor):
         return SignKernels(self.space.size, tuple(self.tensor_ends.tolist()))
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        words, limit = np.empty(-(-self.space.size // 64), np.uint64), infinity_key(self.space.number_type)
+        words = np.empty(-(-self.space.size // 64), np.uint64)
+        limit = infinity_key(self.space.number_type)
         scales = np.empty(len(self.tensor_ends), self.space.number_type)
-        unfit = _encode(source.x, source.reference, self.tensor_ends, words, scales, limit)
-        if unfit:
-            return int(unfit)
+        unsendable = _encode(source.x, source.reference, self.tensor_ends, words, scales, limit)
+        if unsendable:
+            return int(unsendable)
         out[: self._bit_bytes] = words.view(np.uint8)[: self._bit_bytes]
         out[self._bit_bytes :] = scales.view(np.uint8)
         if source.target.size:
@@ -99,12 +100,15 @@ class Sign(Compressor):
 
 @jit
 def _encode(x: Any, reference: Any, ends: Any, words: Any, scales: Any, limit: Any) -> Any:
-    u, lanes = np.empty(CHUNK, x.dtype), np.zeros(LANES)
-    unfit, tensor, begin = 0, 0, 0
+    u = np.empty(CHUNK, x.dtype)
+    lanes = np.zeros(LANES)
+    unsendable = 0
+    tensor = 0
+    begin = 0
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
         load_difference(u[:size], x, reference, start)
-        unfit += count_unfit(u[:size], limit)
+        unsendable += count_unsendable(u[:size], limit)
         pack_signs(words[start // 64 : (start + size + 63) // 64], u, size, limit)
         done = 0
         while done < size:  # a chunk may hold the ends of several tensors
@@ -115,7 +119,7 @@ def _encode(x: Any, reference: Any, ends: Any, words: Any, scales: Any, limit: A
                 scales[tensor] = drain_lanes(lanes) / (ends[tensor] - begin)
                 begin = ends[tensor]
                 tensor += 1
-    return unfit
+    return unsendable
 
 
 @jit

@@ -16,7 +16,7 @@ import numpy as np
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unfit, infinity_key, load_difference, update_target
+from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.message_checks import read_numbers
 from decentral.compression.random_k import check_stream
@@ -64,14 +64,14 @@ class Sketch(Compressor):
         sums = out[:-8].view(self.space.number_type)
         stream = halves(key.shared_stream)
         sums[:] = 0
-        unfit = int(_encode_sums(source.x, source.reference, sums, infinity_key(self.space.number_type), *stream))
+        unsendable = int(_encode_sums(source.x, source.reference, sums, infinity_key(self.space.number_type), *stream))
         if not self.unbiased:
             sums /= -(-(self.space.size - np.arange(self.sums)) // self.sums).astype(self.space.number_type)
-        unfit = unfit or int(np.count_nonzero(~np.isfinite(sums)))
+        unsendable = unsendable or int(np.count_nonzero(~np.isfinite(sums)))
         out[-8:] = np.array([key.shared_stream], np.uint64).view(np.uint8)
-        if not unfit and source.target.size:
+        if not unsendable and source.target.size:
             _decode_sums(sums, infinity_key(self.space.number_type), source.target, source.step, True, *stream)
-        return unfit
+        return unsendable
 
     def _parse(self, message: Array, key: RandomKey) -> Array:
         check_stream(int.from_bytes(message[-8:].tobytes(), "little"), key)
@@ -84,18 +84,19 @@ class Sketch(Compressor):
 @jit
 def _encode_sums(x: Any, reference: Any, sums: Any, limit: Any, low: Any, high: Any) -> Any:
     u = np.empty(CHUNK, x.dtype)
-    unfit, word = 0, 0
+    unsendable = 0
+    word = 0
     for first in range(0, x.size, sums.size):
         row = min(sums.size, x.size - first)
         for start in range(0, row, CHUNK):
             size = min(CHUNK, row - start)
             load_difference(u[:size], x, reference, first + start)
-            unfit += count_unfit(u[:size], limit)
+            unsendable += count_unsendable(u[:size], limit)
             word = _flip_signs(u[:size], limit, low, high, word)
             part = sums[start : start + size]
             for i in range(size):
                 part[i] += u[i]
-    return unfit
+    return unsendable
 
 
 @jit
@@ -116,7 +117,8 @@ def _decode_sums(sums: Any, like: Any, target: Any, weight: Any, adding: Any, lo
 @jit
 def _flip_signs(values: Any, like: Any, low: Any, high: Any, word: Any) -> Any:
     """Flip signs by the stream's bits, from its 32-bit number `word` on, and return the index of the next number."""
-    bits, number = values.view(like.dtype), like.dtype.type
+    bits = values.view(like.dtype)
+    number = like.dtype.type
     width = number(8 * like.itemsize - 1)
     for begin in range(0, values.size, 32):
         drawn_bits = number(random_bits(low, high, np.uint32(word)))

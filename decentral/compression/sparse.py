@@ -138,17 +138,18 @@ class Sparsifier(Compressor):
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
         selection = self.selector.select(source, key)
-        if selection.unfit:
-            return selection.unfit
+        if selection.unsendable:
+            return selection.unsendable
         values = selection.values
         if self.unbiased:
             values = values * self.selector.inverse_probabilities.astype(self.space.number_type)
-        value_message, index_message = out[: self.values.message_bytes], out[self.values.message_bytes :]
-        unfit = self.values._encode(
+        value_message = out[: self.values.message_bytes]
+        index_message = out[self.values.message_bytes :]
+        unsendable = self.values._encode(
             Source(values, values[:0], values[:0], self.space.number_type(1)), value_message, key, None
         )
-        if unfit:
-            return unfit
+        if unsendable:
+            return unsendable
         self.selector.write(selection.indices, index_message, key)
         if source.target.size:
             values = self._decode_values(self.values._parse(value_message, key), key)

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unfit, infinity_key, load_difference
+from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference
 from decentral.compression.compressor import Array, MalformedMessageError, Source, Space
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.index_encoding import EliasFanoEncoding
@@ -81,7 +81,7 @@ class TopK(EliasFanoSelector):
             return found[0]
         indices = [selection.indices + np.uint32(part.start) for selection, part in zip(found, self.parts, strict=True)]
         values = np.concatenate([selection.values for selection in found])
-        return Selection(np.concatenate(indices), values, sum(selection.unfit for selection in found))
+        return Selection(np.concatenate(indices), values, sum(selection.unsendable for selection in found))
 
     def read(self, message: Array, key: RandomKey) -> Array:
         indices = super().read(message, key)
@@ -139,10 +139,10 @@ class BlockTopK(Selector):
 
     def select(self, source: Source, key: RandomKey) -> Selection:  # noqa: ARG002
         selection = Selection(np.empty(self.count, np.uint32), np.empty(self.count, self.space.number_type), 0)
-        unfit = _select(
+        unsendable = _select(
             source.x, source.reference, self.block, self.keep, *selection[:2], infinity_key(self.space.number_type)
         )
-        return selection._replace(unfit=int(unfit))
+        return selection._replace(unsendable=int(unsendable))
 
     def _block_starts(self) -> Array:
         """Return the start of the block of each number sent."""
@@ -164,19 +164,23 @@ class BlockTopK(Selector):
 
 @jit
 def _select(x: Any, reference: Any, block: Any, keep: Any, indices: Any, values: Any, limit: Any) -> Any:
-    u, keys = np.empty(block, x.dtype), np.empty(block, limit.dtype)
+    u = np.empty(block, x.dtype)
+    keys = np.empty(block, limit.dtype)
     one = limit.dtype.type(1)
-    bits, magnitude = u.view(limit.dtype), limit.dtype.type(~limit.dtype.type(0) >> one)
-    unfit, sent = 0, 0
+    bits = u.view(limit.dtype)
+    magnitude = limit.dtype.type(~limit.dtype.type(0) >> one)
+    unsendable = 0
+    sent = 0
     for start in range(0, x.size, block):
         size = min(block, x.size - start)
         load_difference(u[:size], x, reference, start)
-        unfit += count_unfit(u[:size], limit)
+        unsendable += count_unsendable(u[:size], limit)
         for i in range(size):  # above 0, which marks chosen numbers
             keys[i] = (bits[i] & magnitude) + one
         count = min(keep, indices.size - sent)
         for n in range(count):
-            top, best = one, 0
+            top = one
+            best = 0
             for i in range(size):
                 top = max(top, keys[i])
             while keys[best] != top:
@@ -188,4 +192,4 @@ def _select(x: Any, reference: Any, block: Any, keep: Any, indices: Any, values:
                 place -= 1
             indices[place], values[place] = start + best, u[best]
         sent += count
-    return unfit
+    return unsendable

@@ -22,7 +22,7 @@ _DIGIT = 11
 class Selection(NamedTuple):
     indices: Array  # (k,) uint32, ascending
     values: Array  # (k,), of x - reference
-    unfit: int  # numbers of x - reference that are not finite; if any, the rest is undefined
+    unsendable: int  # numbers of x - reference that are not finite; if any, the rest is undefined
 
 
 def select_largest(source: Source, k: int, mask: Array) -> Selection:
@@ -33,7 +33,9 @@ def select_largest(source: Source, k: int, mask: Array) -> Selection:
         k: how many to select.
         mask: `(1,)`, of the keys' dtype: the bits of a number that form its key.
     """
-    x, reference, size = source.x, source.reference, source.x.size
+    x = source.x
+    reference = source.reference
+    size = source.x.size
     sample = min(size, SAMPLE_SIZE)
     expected = k / size * sample
     rank = ceil(expected + 3.3 * sqrt(expected)) + 4
@@ -45,7 +47,7 @@ def select_largest(source: Source, k: int, mask: Array) -> Selection:
         threshold[0], _ = _find_kth_largest(keys, rank)
         capacity = min(size, int((rank + 6 * sqrt(rank) + 16) / sample * size) + 64)
     selection, count = _gather_candidates(source, threshold, capacity, size, mask)
-    if selection.unfit:
+    if selection.unsendable:
         return selection
     if not k <= count <= capacity:
         keys = np.empty(size, mask.dtype)
@@ -60,9 +62,10 @@ def select_largest(source: Source, k: int, mask: Array) -> Selection:
 def _gather_candidates(
     source: Source, threshold: Array, capacity: int, ties: int, mask: Array
 ) -> tuple[Selection, int]:
-    indices, values = np.empty(capacity, np.uint32), np.empty(capacity, source.x.dtype)
-    count, unfit = _gather(source.x, source.reference, threshold, ties, mask, indices, values)
-    return Selection(indices, values, int(unfit)), int(count)
+    indices = np.empty(capacity, np.uint32)
+    values = np.empty(capacity, source.x.dtype)
+    count, unsendable = _gather(source.x, source.reference, threshold, ties, mask, indices, values)
+    return Selection(indices, values, int(unsendable)), int(count)
 
 
 @jit
@@ -93,13 +96,17 @@ def _compute_keys(x: Any, reference: Any, keys: Any, mask: Any) -> None:
 def _find_kth_largest(keys: Any, k: Any) -> Any:
     """Return the k-th largest key, and how many keys are larger."""
     number = keys.dtype.type
-    remaining, above, prefix, shift = k, 0, number(0), 8 * keys.itemsize
+    remaining = k
+    above = 0
+    prefix = number(0)
+    shift = 8 * keys.itemsize
     counts = np.empty(1 << _DIGIT, np.int64)
     while shift > 0:
         width = min(_DIGIT, shift)
         shift -= width
         counts[:] = 0
-        low, digit = number(shift), number((1 << width) - 1)
+        low = number(shift)
+        digit = number((1 << width) - 1)
         for i in range(keys.size):
             rest = keys[i] >> low
             if rest >> number(width) == prefix:
@@ -116,12 +123,21 @@ def _find_kth_largest(keys: Any, k: Any) -> Any:
 @jit
 def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indices: Any, values: Any) -> Any:
     """Gather numbers with keys above the threshold, and up to `ties` at it; the count includes those without room."""
-    number, zeros, rest = mask.dtype.type, np.zeros(64, x.dtype), np.zeros(64, x.dtype)
-    words, value = np.empty(CHUNK // 64, np.uint64), np.empty(1, x.dtype)
-    bits, room, count, unfit = value.view(mask.dtype), indices.size, 0, 0
-    infinity, key_bits = number(0x7FF0000000000000 if mask.itemsize == 8 else 0x7F800000), mask[0]
+    number = mask.dtype.type
+    zeros = np.zeros(64, x.dtype)
+    rest = np.zeros(64, x.dtype)
+    words = np.empty(CHUNK // 64, np.uint64)
+    value = np.empty(1, x.dtype)
+    bits = value.view(mask.dtype)
+    room = indices.size
+    count = 0
+    unsendable = 0
+    infinity = number(0x7FF0000000000000 if mask.itemsize == 8 else 0x7F800000)
+    key_bits = mask[0]
     least = min(threshold[0], infinity)  # so the numbers that are not finite are looked at
-    whole, other, stride = x.size - x.size % 64, reference if reference.size else zeros, 1 if reference.size else 0
+    whole = x.size - x.size % 64
+    other = reference if reference.size else zeros
+    stride = 1 if reference.size else 0
     load_difference(rest[: x.size - whole], x, reference, whole)
     for start in range(0, x.size, CHUNK):
         stop = min(start + CHUNK, x.size)
@@ -139,7 +155,7 @@ def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indice
                 word &= word - np.uint64(1)
                 value[0] = x[i] - other[stride * i]
                 key = bits[0] & key_bits
-                unfit += key >= infinity
+                unsendable += key >= infinity
                 if key == least:
                     if ties == 0:
                         continue
@@ -147,7 +163,7 @@ def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indice
                 if count < room:
                     indices[count], values[count] = i, value[0]
                 count += 1
-    return count, unfit
+    return count, unsendable
 
 
 @jit
@@ -158,10 +174,12 @@ def _keep_largest(indices: Any, values: Any, count: Any, k: Any, mask: Any) -> N
     for i in range(count):
         keys[i] = bits[i] & mask[0]
     least, above = _find_kth_largest(keys, k)
-    ties, kept = k - above, 0
+    ties = k - above
+    kept = 0
     for i in range(count):  # writes always, since a branch would often be mispredicted
         taken = keys[i] > least
         if keys[i] == least and ties > 0:
-            taken, ties = True, ties - 1
+            taken = True
+            ties = ties - 1
         indices[kept], values[kept] = indices[i], values[i]
         kept += taken

@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unfit, infinity_key, load_difference, update_target
+from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.message_checks import read_numbers
@@ -53,13 +53,13 @@ class Identity(Compressor):
 
 @jit
 def _copy(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
-    unfit = 0
+    unsendable = 0
     for start in range(0, x.size, CHUNK):
         u = out[start : min(start + CHUNK, x.size)]
         load_difference(u, x, reference, start)
-        unfit += count_unfit(u, limit)
+        unsendable += count_unsendable(u, limit)
         update_target(target, start, step, u, True)
-    return unfit
+    return unsendable
 
 
 @jit

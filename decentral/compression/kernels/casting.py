@@ -7,7 +7,12 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
-from decentral.compression.kernels.device_functions import count_unfit, load_difference, magnitude_keys, update_target
+from decentral.compression.kernels.device_functions import (
+    count_unsendable,
+    load_difference,
+    magnitude_keys,
+    update_target,
+)
 from decentral.compression.kernels.launch import TILE, align, float64_bits, kernel, launch, tl
 from decentral.compression.random_key import RandomKey
 
@@ -36,15 +41,16 @@ class CastKernels:
         out: Tensor,
         key: RandomKey,  # noqa: ARG002
     ) -> Tensor:
-        unfit, content = torch.zeros(1, dtype=torch.int64, device=x.device), align(out)
+        unsendable = torch.zeros(1, dtype=torch.int64, device=x.device)
+        content = align(out)
         vectors = (x, x if reference is None else reference, x if target is None else target, float64_bits(step))
         present = {"HAS_REFERENCE": reference is not None, "HAS_TARGET": target is not None}
         patterns = content.view(_FORMATS[self.format][0])
         constants = {"LIMIT": self.limit, "FORMAT": self.format, "TILE": TILE}
-        launch(_encode, self._tiles, x.device, *vectors, patterns, unfit, self.size, **present, **constants)
+        launch(_encode, self._tiles, x.device, *vectors, patterns, unsendable, self.size, **present, **constants)
         if content is not out:
             out.copy_(content)
-        return unfit
+        return unsendable
 
     def parse(self, message: Tensor, key: RandomKey) -> Parsed:  # noqa: ARG002
         integers, infinity = _FORMATS[self.format]
@@ -71,7 +77,8 @@ class CastKernels:
 
 def adopt_rounded_(vector: Tensor, rounded: Tensor, *, keeps_remainder: bool) -> None:
     """Do what the functions of `remainders` do, for vectors `(n,)` of float32 and of bfloat16."""
-    size, patterns = len(vector), rounded.view(torch.int16)
+    size = len(vector)
+    patterns = rounded.view(torch.int16)
     launch(_adopt, -(-size // TILE), vector.device, vector, patterns, size, KEEPS_REMAINDER=keeps_remainder, TILE=TILE)
 
 
@@ -120,7 +127,7 @@ def _encode(
     target: tl.tensor,
     weight: tl.tensor,
     out: tl.tensor,
-    unfit: tl.tensor,
+    unsendable: tl.tensor,
     size: tl.tensor,
     HAS_REFERENCE: tl.constexpr,
     HAS_TARGET: tl.constexpr,
@@ -131,7 +138,7 @@ def _encode(
     at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
     inside = at < size
     u = load_difference(x, reference, at, inside, HAS_REFERENCE)
-    count_unfit(unfit, magnitude_keys(u), LIMIT)
+    count_unsendable(unsendable, magnitude_keys(u), LIMIT)
     patterns = _to_patterns(u, FORMAT)
     tl.store(out + at, patterns, mask=inside)
     if HAS_TARGET:
@@ -149,7 +156,7 @@ def _count_infinite(
 ) -> None:
     at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
     keys = tl.load(patterns + at, mask=at < size, other=0).to(tl.int32) & highest
-    count_unfit(beyond, keys, INFINITY)
+    count_unsendable(beyond, keys, INFINITY)
 
 
 @kernel

@@ -21,11 +21,11 @@ def magnitude_keys(u: tl.tensor) -> tl.tensor:
 
 
 @kernel
-def count_unfit(unfit: tl.tensor, keys: tl.tensor, LIMIT: tl.constexpr) -> None:
-    """Add the number of keys that are LIMIT or more to `unfit: (1,)`."""
+def count_unsendable(unsendable: tl.tensor, keys: tl.tensor, LIMIT: tl.constexpr) -> None:
+    """Add the number of keys that are LIMIT or more to `unsendable: (1,)`."""
     count = tl.sum((keys >= LIMIT).to(tl.int32))
     if count > 0:
-        tl.atomic_add(unfit, count.to(tl.int64))
+        tl.atomic_add(unsendable, count.to(tl.int64))
 
 
 @kernel

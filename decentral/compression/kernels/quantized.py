@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
 from decentral.compression.kernels.device_functions import (
-    count_unfit,
+    count_unsendable,
     load_difference,
     magnitude_keys,
     random_bits_16,
@@ -47,12 +47,12 @@ class QuantizedKernels:
     def encode(
         self, x: Tensor, reference: Tensor | None, target: Tensor | None, step: float, out: Tensor, key: RandomKey
     ) -> Tensor:
-        unfit = torch.zeros(1, dtype=torch.int64, device=x.device)
+        unsendable = torch.zeros(1, dtype=torch.int64, device=x.device)
         scales = torch.zeros(self._blocks, device=x.device)
         compared = x if reference is None else reference
         present = {"HAS_REFERENCE": reference is not None, "SPAN": self.span}
         shape = {**present, "HAS_TARGET": target is not None, "RANDOM": self.stochastic}
-        vectors = (x, compared, x if target is None else target, float64_bits(step), scales, out, unfit, self.size)
+        vectors = (x, compared, x if target is None else target, float64_bits(step), scales, out, unsendable, self.size)
         rest = (self.unit, *(to_int32(half) for half in halves(key.node_stream)))
         if self.span <= MAX_BLOCK:
             width = 1 << (self.span - 1).bit_length()
@@ -67,10 +67,11 @@ class QuantizedKernels:
             # Scales that are too small to divide by are sent as zeros, as in main memory.
             scales.masked_fill_(scales * 2.0**120 < 1, 0)
         out[self.size :] = scales.view(torch.uint8)
-        return unfit
+        return unsendable
 
     def parse(self, message: Tensor, key: RandomKey) -> Parsed:  # noqa: ARG002
-        codes, scales = message[: self.size].view(torch.int8), message[self.size :].clone().view(torch.float32)
+        codes = message[: self.size].view(torch.int8)
+        scales = message[self.size :].clone().view(torch.float32)
         lowest = torch.zeros(1, dtype=torch.int64, device=message.device)
         launch(_count_lowest, self._tiles, message.device, codes, lowest, self.size, TILE=TILE)
         flaw = "found the level -128, or a scale that is negative or not finite"
@@ -130,7 +131,7 @@ def _encode_blocks(
     weight: tl.tensor,
     scales: tl.tensor,
     codes: tl.tensor,
-    unfit: tl.tensor,
+    unsendable: tl.tensor,
     size: tl.tensor,
     unit: tl.tensor,
     low: tl.tensor,
@@ -148,7 +149,7 @@ def _encode_blocks(
     inside = (column < SPAN) & (at < size)
     u = load_difference(x, reference, at, inside, HAS_REFERENCE)
     keys = magnitude_keys(u)
-    count_unfit(unfit, keys, 0x7F800000)
+    count_unsendable(unsendable, keys, 0x7F800000)
     scale = _scale_of(tl.max(keys, axis=1))
     tl.store(scales + block, scale, mask=block * SPAN < size)
     spread = tl.broadcast_to(scale[:, None], (ROWS, WIDTH))
@@ -167,7 +168,8 @@ def _compute_maxima(
     TILE: tl.constexpr,
 ) -> None:
     program = tl.program_id(0).to(tl.int64)
-    block, inner = program // parts, (program % parts) * TILE + tl.arange(0, TILE)
+    block = program // parts
+    inner = (program % parts) * TILE + tl.arange(0, TILE)
     at = block * SPAN + inner
     u = load_difference(x, reference, at, (inner < SPAN) & (at < size), HAS_REFERENCE)
     tl.atomic_max(maxima + block, tl.max(magnitude_keys(u)))
@@ -189,7 +191,7 @@ def _encode_tiles(
     weight: tl.tensor,
     scales: tl.tensor,
     codes: tl.tensor,
-    unfit: tl.tensor,
+    unsendable: tl.tensor,
     size: tl.tensor,
     unit: tl.tensor,
     low: tl.tensor,
@@ -204,7 +206,7 @@ def _encode_tiles(
     at = tile * TILE + tl.arange(0, TILE)
     inside = at < size
     u = load_difference(x, reference, at, inside, HAS_REFERENCE)
-    count_unfit(unfit, magnitude_keys(u), 0x7F800000)
+    count_unsendable(unsendable, magnitude_keys(u), 0x7F800000)
     scale = _scale_of(
         tl.load(scales + _block_indices(tile, SPAN, TILE), mask=inside, other=0.0).to(tl.int32, bitcast=True)
     )
@@ -215,7 +217,7 @@ def _encode_tiles(
 def _count_lowest(codes: tl.tensor, lowest: tl.tensor, size: tl.tensor, TILE: tl.constexpr) -> None:
     at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
     levels = tl.load(codes + at, mask=at < size, other=0).to(tl.int32)
-    count_unfit(lowest, -levels, 128)
+    count_unsendable(lowest, -levels, 128)
 
 
 @kernel

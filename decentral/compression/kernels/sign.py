@@ -13,7 +13,12 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import Parsed
-from decentral.compression.kernels.device_functions import count_unfit, load_difference, magnitude_keys, update_target
+from decentral.compression.kernels.device_functions import (
+    count_unsendable,
+    load_difference,
+    magnitude_keys,
+    update_target,
+)
 from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
 from decentral.compression.random_key import RandomKey
 
@@ -54,20 +59,22 @@ class SignKernels:
         out: Tensor,
         key: RandomKey,
     ) -> Tensor:
-        places, tensors = self._bounds_on(x.device), len(self.ends)
-        unfit = torch.zeros(1, dtype=torch.int64, device=x.device)
+        places = self._bounds_on(x.device)
+        tensors = len(self.ends)
+        unsendable = torch.zeros(1, dtype=torch.int64, device=x.device)
         sums = torch.empty(self._tiles + tensors, dtype=torch.float64, device=x.device)
         scales = torch.empty(tensors, device=x.device)
-        inputs = (x, x if reference is None else reference, self.size, *places, out, sums, unfit)
+        inputs = (x, x if reference is None else reference, self.size, *places, out, sums, unsendable)
         launch(_encode, self._tiles, x.device, *inputs, HAS_REFERENCE=reference is not None, TILE=TILE)
         launch(_compute_norms, tensors, x.device, sums, places.starts, scales, TILE=TILE, LANES=1024)
         out[self._bit_bytes :] = scales.view(torch.uint8)
         if target is not None:
             self.decode(Parts(out[: self._bit_bytes], scales), target, step, True, key)
-        return unfit
+        return unsendable
 
     def parse(self, message: Tensor, key: RandomKey) -> Parsed:  # noqa: ARG002
-        bits, scales = message[: self._bit_bytes], message[self._bit_bytes :].clone().view(torch.float32)
+        bits = message[: self._bit_bytes]
+        scales = message[self._bit_bytes :].clone().view(torch.float32)
         behind = bits[-1:] >> (self.size % 8) if self.size % 8 else torch.zeros_like(bits[-1:])
         flaw = "found bits behind the last sign, or a scale that is negative or not finite"
         return Parsed(Parts(bits, scales), behind.any() | has_invalid_scale(scales), flaw)
@@ -102,7 +109,7 @@ def _encode(
     last: tl.tensor,
     out: tl.tensor,
     sums: tl.tensor,
-    unfit: tl.tensor,
+    unsendable: tl.tensor,
     HAS_REFERENCE: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
@@ -112,7 +119,7 @@ def _encode(
     at = byte[:, None] * 8 + bit
     inside = at < size
     u = load_difference(x, reference, at, inside, HAS_REFERENCE)
-    count_unfit(unfit, magnitude_keys(u), 0x7F800000)
+    count_unsendable(unsendable, magnitude_keys(u), 0x7F800000)
     signs = (u.to(tl.uint32, bitcast=True) >> 31) << bit.to(tl.uint32)
     tl.store(out + byte, tl.sum(signs, axis=1).to(tl.uint8), mask=byte * 8 < size)
     magnitudes = tl.abs(u).to(tl.float64)
@@ -127,8 +134,10 @@ def _compute_norms(
     sums: tl.tensor, starts: tl.tensor, scales: tl.tensor, TILE: tl.constexpr, LANES: tl.constexpr
 ) -> None:
     tensor = tl.program_id(0)
-    begin, end = tl.load(starts + tensor), tl.load(starts + tensor + 1)
-    first, behind = begin // TILE + tensor, (end - 1) // TILE + tensor + 1
+    begin = tl.load(starts + tensor)
+    end = tl.load(starts + tensor + 1)
+    first = begin // TILE + tensor
+    behind = (end - 1) // TILE + tensor + 1
     total = tl.zeros((LANES,), tl.float64)
     for start in range(first, behind, LANES):
         at = start + tl.arange(0, LANES)

@@ -13,7 +13,12 @@ import torch
 from torch import Tensor
 
 from decentral.compression.gpu_dispatch import GPUKernels, Parsed
-from decentral.compression.kernels.device_functions import count_unfit, load_difference, magnitude_keys, update_target
+from decentral.compression.kernels.device_functions import (
+    count_unsendable,
+    load_difference,
+    magnitude_keys,
+    update_target,
+)
 from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
 from decentral.compression.random_key import RandomKey
 from decentral.compression.sparse import Part
@@ -27,7 +32,7 @@ class Parts(NamedTuple):
 class _Selected(NamedTuple):
     indices: Tensor  # (k,) int64, ascending
     values: Tensor  # (k,)
-    unfit: Tensor  # (1,), how many numbers of the whole vector are not finite
+    unsendable: Tensor  # (1,), how many numbers of the whole vector are not finite
 
 
 @dataclass(frozen=True)
@@ -59,12 +64,12 @@ class SparseKernels:
     ) -> Tensor:
         chosen = self._select_largest(x, reference)
         of_values = torch.empty(self.value_bytes, dtype=torch.uint8, device=x.device)
-        unfit = self.values.encode(chosen.values, None, None, 1.0, of_values, key)
+        unsendable = self.values.encode(chosen.values, None, None, 1.0, of_values, key)
         out[: self.value_bytes] = of_values
         self._write_indices(chosen.indices, out[self.value_bytes :])
         if target is not None:
             self.decode(Parts(chosen.indices, self.values.parse(of_values, key).parts), target, step, True, key)
-        return torch.where(chosen.unfit > 0, chosen.unfit, unfit)
+        return torch.where(chosen.unsendable > 0, chosen.unsendable, unsendable)
 
     def parse(self, message: Tensor, key: RandomKey) -> Parsed:
         values = self.values.parse(message[: self.value_bytes].clone(), key)
@@ -89,23 +94,25 @@ class SparseKernels:
             found.append(selected._replace(indices=selected.indices + start))
         if len(found) == 1:
             return found[0]
-        indices, values, unfit = (torch.cat(each) for each in zip(*found, strict=True))
-        return _Selected(indices, values, unfit.sum(0, keepdim=True))
+        indices, values, unsendable = (torch.cat(each) for each in zip(*found, strict=True))
+        return _Selected(indices, values, unsendable.sum(0, keepdim=True))
 
     def _select_of_part(self, x: Tensor, reference: Tensor | None, k: int) -> _Selected:
-        size, u = x.numel(), x if reference is None else x - reference
+        size = x.numel()
+        u = x if reference is None else x - reference
         least = (u.view(torch.int32) & self.mask).topk(k, sorted=False).values.min()
-        tiles, compared = -(-size // TILE), x if reference is None else reference
+        tiles = -(-size // TILE)
+        compared = x if reference is None else reference
         above, equal = torch.empty((2, tiles), dtype=torch.int64, device=x.device)
-        unfit = torch.zeros(1, dtype=torch.int64, device=x.device)
+        unsendable = torch.zeros(1, dtype=torch.int64, device=x.device)
         given = {"HAS_REFERENCE": reference is not None, "MASK": self.mask, "TILE": TILE}
-        launch(_count, tiles, x.device, x, compared, least, above, equal, unfit, size, **given)
+        launch(_count, tiles, x.device, x, compared, least, above, equal, unsendable, size, **given)
         indices = torch.zeros(k, dtype=torch.int64, device=x.device)
         values = torch.zeros(k, device=x.device)
         missing = k - above.sum()  # how many of the equal ones are kept
         before = above.cumsum(0) - above, equal.cumsum(0) - equal
         launch(_gather, tiles, x.device, x, compared, least, *before, missing, indices, values, size, **given)
-        return _Selected(indices, values, unfit)
+        return _Selected(indices, values, unsendable)
 
     def _bounds(self, device: torch.device) -> tuple[Tensor, Tensor]:
         """Return the start and the end of the part of each index, `(k,)`."""
@@ -148,7 +155,7 @@ def _count(
     least: tl.tensor,
     above: tl.tensor,
     equal: tl.tensor,
-    unfit: tl.tensor,
+    unsendable: tl.tensor,
     size: tl.tensor,
     HAS_REFERENCE: tl.constexpr,
     MASK: tl.constexpr,
@@ -157,7 +164,7 @@ def _count(
     tile = tl.program_id(0).to(tl.int64)
     at = tile * TILE + tl.arange(0, TILE)
     keys = magnitude_keys(load_difference(x, reference, at, at < size, HAS_REFERENCE))
-    count_unfit(unfit, keys, 0x7F800000)
+    count_unsendable(unsendable, keys, 0x7F800000)
     threshold = tl.load(least)
     is_above = ((keys & MASK) > threshold) & (at < size)
     is_equal = ((keys & MASK) == threshold) & (at < size)
@@ -183,7 +190,9 @@ def _gather(
     tile = tl.program_id(0).to(tl.int64)
     at = tile * TILE + tl.arange(0, TILE)
     u = load_difference(x, reference, at, at < size, HAS_REFERENCE)
-    keys, threshold, room = magnitude_keys(u) & MASK, tl.load(least), tl.load(missing)
+    keys = magnitude_keys(u) & MASK
+    threshold = tl.load(least)
+    room = tl.load(missing)
     is_above = ((keys > threshold) & (at < size)).to(tl.int32)
     is_equal = ((keys == threshold) & (at < size)).to(tl.int32)
     larger = tl.load(above_before + tile) + tl.cumsum(is_above, axis=0) - is_above
