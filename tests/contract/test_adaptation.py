@@ -12,7 +12,7 @@ import torch
 
 from decentral.algorithms.gossip.streaming import Streaming
 from decentral.algorithms.mixers.streams.adaptation import Adaptation
-from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters, list_kinds, read_letters
+from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_packets, list_kinds, read_packets
 from decentral.algorithms.mixers.streams.pace import LATE, LEAST_PATIENCE, Pace
 from decentral.compression.stream_code_table import CODES
 from decentral.interface.peer import Peer
@@ -175,15 +175,15 @@ def test_a_spare_link_joins_what_a_death_would_part(spares: list[list[int]], mos
 
 @pytest.mark.parametrize("bundles", [False, True])
 def test_messages_keep_the_order_of_their_letters(bundles: bool) -> None:
-    random, letters = Random(0), []
-    while len(letters) < 300:
+    random, packets = Random(0), []
+    while len(packets) < 300:
         act, bits = random.choice([(Act.REQUEST, 0), (Act.DECLINE, 0), *((Act.REPLY, bits) for bits in (2, 4, 16))])
         for _ in range(random.randint(1, 5)):
-            head = Head(act, bits, stream=len(letters) // 9, number=len(letters) + 1)
-            packed = torch.from_numpy(np.full(CODES[bits].count_bytes(70), len(letters) % 256, "u1")) if bits else None
-            letters.append((head, packed))
-    messages, kinds = [*bundle_letters(letters, bundles)], list_kinds(70, {2, 4}, bundles)
-    read = [each for own, rides in map(read_letters, messages) for each in [*own, *((head, None) for head in rides)]]
-    assert [head for head, _ in read] == [head for head, _ in letters]
-    assert all(a is b is None or torch.equal(a, b) for (_, a), (_, b) in zip(read, letters, strict=True))
+            head = Head(act, bits, stream=len(packets) // 9, number=len(packets) + 1)
+            packed = torch.from_numpy(np.full(CODES[bits].count_bytes(70), len(packets) % 256, "u1")) if bits else None
+            packets.append((head, packed))
+    messages, kinds = [*bundle_packets(packets, bundles)], list_kinds(70, {2, 4}, bundles)
+    read = [each for own, rides in map(read_packets, messages) for each in [*own, *((head, None) for head in rides)]]
+    assert [head for head, _ in read] == [head for head, _ in packets]
+    assert all(a is b is None or torch.equal(a, b) for (_, a), (_, b) in zip(read, packets, strict=True))
     assert {tuple(map(len, message)) for message in messages} == {tuple(map(len, kind)) for kind in kinds}

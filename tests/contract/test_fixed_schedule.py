@@ -125,10 +125,10 @@ def test_no_fragment_is_in_flight_twice_and_no_stream_starves() -> None:
         for node in range(topology.nodes):
             free_from: dict[int, int] = {}
             for turn in range(int(len(schedule.parts) / rate) + 20):
-                for booking in filter(None, schedule.list_bookings(turn, node)):
-                    assert turn >= free_from.get(booking.fragment, 0)
-                    free_from[booking.fragment] = turn + delay + 1
-                    begun[booking.stream, booking.fragment] += 1
+                for exchange in filter(None, schedule.list_exchanges(turn, node)):
+                    assert turn >= free_from.get(exchange.fragment, 0)
+                    free_from[exchange.fragment] = turn + delay + 1
+                    begun[exchange.stream, exchange.fragment] += 1
         assert len(begun) == len(streams) * len(schedule.parts)
 
 

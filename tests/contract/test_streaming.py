@@ -15,7 +15,7 @@ import torch
 from decentral.algorithms import STREAMING_METHODS
 from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.groups import build_streams
-from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters
+from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_packets
 from decentral.compression.stream_code_table import CODES
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
@@ -255,7 +255,7 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     values, peer = torch.full((DIMENSION,), torch.nan), peer_at(topology, 0, LAYOUTS["one block"])
     packed = torch.empty(CODES[16].count_bytes(DIMENSION), dtype=torch.uint8)
     CODES[16].encode(values, packed)
-    (payload,) = bundle_letters([(Head(Act.OFFER, 16), packed)], bundles=False)
+    (payload,) = bundle_packets([(Head(Act.OFFER, 16), packed)], bundles=False)
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
     with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
         method.decode_payload((payload[0], payload[1][:-1]), values, peer)
@@ -266,7 +266,7 @@ def test_it_sees_those_of_a_last_fragment_with_fewer_scales() -> None:
     method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=600).for_topology(topology)
     packed = torch.zeros(CODES[16].count_bytes(600), dtype=torch.uint8)
     CODES[16].encode(x[600:], packed)
-    last, beyond = (next(bundle_letters([(Head(Act.OFFER, 16, fragment=k), packed)], bundles=False)) for k in (1, 2))
+    last, beyond = (next(bundle_packets([(Head(Act.OFFER, 16, fragment=k), packed)], bundles=False)) for k in (1, 2))
     peer = peer_at(topology, 0, LAYOUTS["one block"])
     torch.testing.assert_close(method.decode_payload(last, x, peer)[0], x[600:], rtol=0, atol=1e-3)
     with pytest.raises(ValueError, match="fragment 2 of 2"):

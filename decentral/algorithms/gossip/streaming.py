@@ -16,6 +16,8 @@ in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups; Douillard
 fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
 """
 
+# This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `mixers/streams/`.
+
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated, Any
@@ -50,12 +52,16 @@ class Streaming(StreamingMethod):
 
     @cached_property
     def _moves_momentum(self) -> bool:
+        """Whether the outer momentum replaces the optimizer's own, which is then switched off."""
         return not self.keep_optimizer and self.outer_momentum != 0 and has_known_momentum(self.local.example)
 
     @property
     def _momentum(self) -> float:
-        if self.outer_momentum is not None or not self._moves_momentum:
-            return self.outer_momentum or 0.0
+        """The outer momentum mu: the option if it is given, or else the default for the optimizer."""
+        if self.outer_momentum is not None:
+            return self.outer_momentum
+        if not self._moves_momentum:
+            return 0.0
         return SGD_OUTER_MOMENTUM if isinstance(self.local.example, SGD) else OUTER_MOMENTUM
 
     def build_rule(self) -> UpdateRule:
@@ -68,7 +74,8 @@ class Streaming(StreamingMethod):
         optimizer = self.local.example
         kind = type(optimizer).__name__
         if self._moves_momentum:
-            factor = compute_inner_settings({**optimizer.param_groups[0], "lr": 1}, self._momentum, nodes)["lr"]
+            settings_at_rate_one = {**optimizer.param_groups[0], "lr": 1}
+            factor = compute_inner_settings(settings_at_rate_one, self._momentum, nodes)["lr"]
             return (
                 f"{name} steps {kind} without momentum and at {factor:.3g} times its learning rate, below an outer "
                 f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone"

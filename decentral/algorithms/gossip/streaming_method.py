@@ -1,4 +1,4 @@
-"""Base of the methods that stream."""
+"""The base class of `streaming` and `streaming-diloco`. It chooses between the two stream mixers, and labels runs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -14,7 +14,7 @@ from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
 
 ALL_REDUCE = "all-reduce"
-"""What labels call one group of all nodes."""
+"""The word for one group of all nodes in the label of a run."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +29,7 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     every transport, NCCL included. By default each stream runs as fast as its links."""
 
     def build_mixer(self, **options: Any) -> Mixer:
-        """Build the mixer that `schedule` chooses; `options` take the place of the method's."""
+        """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
         if self.schedule is None:
             return self.build_part(self.mixer_class, **options)
         for option in fields(PacingOptions):
@@ -39,12 +39,13 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
-        fixed = options.schedule and f"{options.schedule.fragments_per_step:g}/step delay={options.schedule.delay}"
-        return [options.name, cls.describe_groups(options, graph), *given(options, "bits"), fixed or ""]
+        schedule = options.schedule
+        pace = f"{schedule.fragments_per_step:g}/step delay={schedule.delay}" if schedule else ""
+        return [options.name, cls.describe_groups(options, graph), *given(options, "bits"), pace]
 
     @classmethod
     def describe_groups(cls, options: Any, graph: str) -> str:
-        """Return a label's words for the groups of a section, given those for its topology."""
+        """Return the words for the groups in a run's label; `graph` has the label's words for the topology."""
         if not isinstance(options.groups, str):
             return ALL_REDUCE if len(options.groups) == 1 else f"{len(options.groups)} groups"
         if options.groups == "edges":

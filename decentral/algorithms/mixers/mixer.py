@@ -21,8 +21,9 @@ LOCAL_STEP = -1
 class Mixer(ABC):
     """Changes a model `x: (d,)` in place, by what neighbors send in a turn of the topology's schedule.
 
-    A round either calls `mix_`, or overlaps: `start`, the gradient, `wait`, the local step, `apply_`. Members without a
-    docstring are as in `Algorithm`, with the mixer's state.
+    A mixer must have `start` and `apply_`; all else has a default. A round either calls `mix_`, or overlaps the mixing
+    with the step: `start`, the gradient, `wait`, the local step, `apply_`. Attributes and functions that `Algorithm`
+    has too are described there in full. `Gossip` passes them on to its mixer, with the mixer's own state.
     """
 
     guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS
@@ -42,6 +43,7 @@ class Mixer(ABC):
 
     @property
     def never_waits(self) -> bool:
+        """Whether nodes go on stepping while one of them does something else; only for asynchronous mixers."""
         return False
 
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
@@ -57,7 +59,7 @@ class Mixer(ABC):
         return pending
 
     def has_jumped(self, pending: Any) -> bool:  # noqa: ARG002
-        """Tell by what `wait` has returned whether it has replaced x, so that a node that was behind catches up."""
+        """Return whether `wait` has moved x far, as when a node catches up; `pending` is what `wait` returned."""
         return False
 
     @abstractmethod
@@ -70,49 +72,58 @@ class Mixer(ABC):
         await self.apply_(state, x, await self.wait(state, x, pending, peer, turn), peer, turn)
 
     async def serve(self, state: Any, x: Tensor, peer: Peer) -> None:  # noqa: B027
-        pass
+        """Answer other nodes after this node's last step, until all are done; only for asynchronous mixers."""
 
     def forget(self, state: Any, neighbor: int) -> None:  # noqa: B027
-        pass
+        """Drop what the state holds of a neighbor that is lost. It is called between two rounds."""
 
     def resume(self, state: Any, peer: Peer) -> None:  # noqa: B027
-        pass
+        """Prepare the state, which may come from a checkpoint, for a further segment of an asynchronous run."""
 
     def come_back(self, state: Any) -> None:  # noqa: B027
-        pass
+        """Drop from the state of a node that comes back what the others have given up meanwhile."""
 
     def follow_jump(self, state: Any) -> None:  # noqa: B027
-        pass
+        """Adapt the state of an asynchronous mixer to other weights in x: loaded ones, or a neighbor's."""
 
     def weigh_model(self, state: Any) -> float | None:  # noqa: ARG002
         """Return the node's weight in the averaged model; None if all nodes always weigh the same."""
         return None
 
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
+        """Return how often the node used information that was 0, 1, 2, ... steps old."""
         return []
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
+        """Return how many vectors like x the state gets after `init`, for the prediction of memory."""
         return 0
 
     def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
+        """Return what `decentral explain` predicts of a node's free-running streams; None for other mixers."""
         return None
 
     def read_statistics(self, state: Any, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
+        """Return further keys for `decentral.stats`."""
         return {}
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
+        """Return the numbers that a neighbor's payload encodes, so that they can be checked."""
         return payload
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        """Return the topology as this mixer uses it, and a warning for the user if that is a different one."""
         return graph, ""
 
     def for_topology(self, graph: Topology) -> Self:  # noqa: ARG002
+        """Return this mixer configured for the run's topology."""
         return self
 
     def describe_traffic(self) -> str:
+        """Return the end of the note on an asynchronous mixer's predicted bytes."""
         return ""
 
     def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]] | None:  # noqa: ARG002
+        """Return how many of which payloads a node sends in a mean step; None if a dry run shows that."""
         return None
 
 

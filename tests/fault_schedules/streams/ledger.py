@@ -1,4 +1,4 @@
-"""What each model must be, by the letters that are sent and read; and who has been averaged with whom.
+"""What each model must be, by the packets that are sent and read; and who has been averaged with whom.
 
 A reply m to an offer q moves m - q from the owner, when it is sent, to the member, when it is read. So the sum of all
 models changes by nothing but steps, outer steps, copies, and replies that a death keeps from being read.
@@ -58,9 +58,9 @@ class Ledger:
 
     def see_snapshot(self, node: StreamingNode, fused: FusedPass, fragment: int, taken: Snapshot) -> None:
         """Note a snapshot, whose numbers are known once its pass has run."""
-        (snapshot, leap, copies), account, part = taken, self.accounts[node.peer.node], self.parts[fragment]
-        if leap is not None:
-            fused.add_(account.model[part], leap)
+        (snapshot, outer_step, copies), account, part = taken, self.accounts[node.peer.node], self.parts[fragment]
+        if outer_step is not None:
+            fused.add_(account.model[part], outer_step)
         for key, (head, _) in [*account.sent.items()]:
             if head.act == Act.COPY and head.fragment == fragment:  # a node copies once
                 del account.sent[key]
@@ -74,10 +74,10 @@ class Ledger:
             fused.scale(kept, snapshot)
             self._snapshots[len(node.queued)] = Outdated(kept, references)
 
-    def see_sent(self, node: int, letters: list[tuple[int, Head, Numbers | None]]) -> None:
+    def see_sent(self, node: int, packets: list[tuple[int, Head, Numbers | None]]) -> None:
         account, outdated = self.accounts[node], None
         copied: dict[int, tuple[Outdated, list[Encoded]]] = {}
-        for position, (to, head, numbers) in enumerate(letters):
+        for position, (to, head, numbers) in enumerate(packets):
             self.counts["moves"] += head.act == Act.MOVE
             sent: Any = numbers and numbers.packed
             outdated = self._snapshots.get(position, outdated)

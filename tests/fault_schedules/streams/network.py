@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import Act, Head, read_letters
+from decentral.algorithms.mixers.streams.messages import Act, Head, read_packets
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Responder
 from decentral.interface.peer import Peer
@@ -105,7 +105,7 @@ class Network:
         if node.flush is not None:
             node.flush()
         for to, payload in outgoing:
-            head = read_letters(payload)[0][0][0]
+            head = read_packets(payload)[0][0][0]
             require(
                 [*map(len, payload)] in [[*map(len, kind)] for kind in node.responder.kinds], "a message of no kind"
             )
@@ -143,8 +143,8 @@ class Network:
             message, head = node.inbox.popleft()
             if head is not None:
                 node.unread[message.sender] -= 1
-                for letter in read_letters(message.payload)[0]:
-                    self.ledger.see_read(node.number, message.sender, *letter)
+                for packet in read_packets(message.payload)[0]:
+                    self.ledger.see_read(node.number, message.sender, *packet)
             else:
                 node.lost.add(message.sender)
                 self.ledger.see_loss(node.number, message.sender)

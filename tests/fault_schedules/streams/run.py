@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from decentral.algorithms.mixers.streams import costs
-from decentral.algorithms.mixers.streams.rearrangement import take_judgment
+from decentral.algorithms.mixers.streams.rearrangement import leave_group
 from decentral.algorithms.mixers.streams.state import Hold
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
@@ -109,7 +109,7 @@ class Run(Network):
         if is_planned and self.now_s < self.schedule.calm_s and self.random.random() < 3 / self.schedule.calm_s:
             streams = self.schedule.mixer.streams
             index = self.random.choice([index for index, each in enumerate(streams) if node.number in each.members])
-            take_judgment(node.responder.node, -1, index)  # type: ignore[union-attr]
+            leave_group(node.responder.node, -1, index)  # type: ignore[union-attr]
             self._send(node, node.responder.respond(None, self.now_s - self.origin_s))  # type: ignore[union-attr]
 
     def _check_bounds(self, number: int, x: Any) -> None:
@@ -234,15 +234,15 @@ def run_schedule(seed: int) -> Counter[str]:
         run.ledger.see_snapshot(node, fused, hold.request.fragment, taken)
         return taken
 
-    def watch_letters(node: StreamingNode) -> Any:
+    def watch_packets(node: StreamingNode) -> Any:
         run.ledger.see_sent(node.peer.node, node.queued)
-        return take_outgoing(node)
+        return pop_outgoing(node)
 
-    take_outgoing = StreamingNode.take_outgoing
+    pop_outgoing = StreamingNode.pop_outgoing
     room = 0 if run.schedule.has_little_room else costs.ROOM_NUMBERS
     with (
         patch.object(StreamingNode, "take_snapshot", watch_snapshot),
-        patch.object(StreamingNode, "take_outgoing", watch_letters),
+        patch.object(StreamingNode, "pop_outgoing", watch_packets),
         patch.object(costs, "ROOM_NUMBERS", room),
     ):
         run.finish()

@@ -1,4 +1,4 @@
-"""Main memory for the vectors of streams."""
+"""Allocates main memory for the shadow, the snapshots and the messages of free-running streams."""
 
 from collections import defaultdict
 from typing import Any
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 LEAST_BYTES = 1 << 15
-"""The C library keeps smaller blocks itself, and gives them out faster than a pool could."""
+"""The smallest vector that a pool reuses, unless it is pinned. The C library is faster for smaller ones."""
 _CACHE_LINE = 64
 
 
@@ -30,12 +30,12 @@ def _allocate_bytes(size: int) -> Any:
 
 
 class VectorPool:
-    """Takes the memory of a vector back when its last view is gone, and gives it out again first.
+    """Gives out vectors, and reuses a vector's memory once no tensor refers to it. Callers need not free anything.
 
-    That memory is likely still in the cache. The C library would return it to the kernel, and pay for each page again.
+    Reused memory is likely still in the cache. The C library would return it to the system, and fault it in again.
 
     Args:
-        is_pinned: whether a GPU can copy the vectors by itself.
+        is_pinned: whether to pin the memory, so that a GPU can copy it while the host goes on.
     """
 
     def __init__(self, *, is_pinned: bool = False) -> None:
@@ -43,7 +43,7 @@ class VectorPool:
         self._free: dict[int, list[Any]] = defaultdict(list)  # arrays of bytes, by their size
 
     def allocate(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Return a vector `(size,)` with any content."""
+        """Return a vector `(size,)` that is not initialized."""
         nbytes = size * dtype.itemsize
         if nbytes < LEAST_BYTES and not self._is_pinned:
             return torch.empty(size, dtype=dtype, device="cpu")
@@ -54,6 +54,6 @@ class VectorPool:
             memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
         else:
             memory = _allocate_bytes(nbytes)
-        lent = memory[:]
+        lent = memory[:]  # a view that lives as long as the tensors on it
         finalize(lent, free.append, memory).atexit = False
         return torch.frombuffer(lent, dtype=dtype)

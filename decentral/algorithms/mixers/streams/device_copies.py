@@ -1,6 +1,7 @@
-"""How fragments get from the model to main memory, and changes back. Only the node's own thread calls this.
+"""Copies snapshots from the model to main memory, and adds changes to the model, for the shadow of streams.
 
-A GPU only copies and adds. Both ways lead through a slot of a small buffer, since the next kernel may use the model:
+Only the node's own thread calls this. In this file a stream is a CUDA stream. On a GPU both directions lead through a
+slot of a small buffer, since the training's next kernel may use the model while the slow copy is under way:
 
     a change       main memory --side stream--> slot --computation's stream--> added to the model
     a snapshot     model --computation's stream--> slot --side stream--> main memory
@@ -33,20 +34,21 @@ class CopyEvent(Protocol):
 
 
 class Move(NamedTuple):
-    """A vector `(n,)` of main memory, whose change is added to one fragment, and which then gets one's snapshot."""
+    """Two jobs for one vector in main memory: add it to a part of the model, then fill it with a snapshot."""
 
-    memory: Tensor
-    changed: Tensor | None
-    fetched: Tensor | None
+    memory: Tensor  # (n,)
+    changed: Tensor | None  # the view of the model to which `memory` is added, if any
+    fetched: Tensor | None  # the view of the model that is then copied to `memory`, if any
 
 
 class DirectCopies:
     """Copies that are complete when the call returns: in main memory, in a simulator, and on other accelerators."""
 
     def perform_(self, moves: Sequence[Move]) -> list[CopyEvent | None]:
-        """Perform some moves, none of which fetches what a later one changes; return the event of each snapshot.
+        """Perform the moves in order. No move may fetch a fragment that a later one changes.
 
-        That is None if the snapshot is there already.
+        Returns:
+            For each move, the event that tells when its snapshot has arrived; None if there is nothing to wait for.
         """
         for memory, changed, fetched in moves:
             is_large = len(memory) >= _LEAST_FUSED
@@ -85,9 +87,8 @@ class GPUCopies:
         buffer.record_stream(self._side)  # or torch could give it away while a copy is under way
         allocated = _record_event(torch.cuda.current_stream(x.device))
         self._slots = deque(_Slot(memory, allocated) for memory in buffer)
-        self._in_use: deque[tuple[CopyEvent, Tensor]] = (
-            deque()
-        )  # main memory that must not be used for other things yet
+        # Vectors in main memory that a copy still uses. The reference keeps their pool from giving them out again.
+        self._in_use: deque[tuple[CopyEvent, Tensor]] = deque()
         finalize(self, _wait_for_copies, self._side, self._in_use).atexit = False
 
     def perform_(self, moves: Sequence[Move]) -> list[CopyEvent | None]:
@@ -101,7 +102,8 @@ class GPUCopies:
         computation = torch.cuda.current_stream(self._device)
         slot = self._take_slot(self._side)
         memory = slot.memory[: len(change)]
-        computation.wait_event(self._copy_aside(memory, change, change))
+        arrival = self._copy_aside(memory, change, on_host=change)
+        computation.wait_event(arrival)
         fragment.add_(memory)
         slot.last_use = _record_event(computation)
 
@@ -111,7 +113,7 @@ class GPUCopies:
         memory = slot.memory[: len(snapshot)]
         memory.copy_(fragment)
         self._side.wait_event(_record_event(computation))
-        arrival: CopyEvent = self._copy_aside(snapshot, memory, snapshot)
+        arrival: CopyEvent = self._copy_aside(snapshot, memory, on_host=snapshot)
         slot.last_use = arrival
         return arrival
 
@@ -123,7 +125,7 @@ class GPUCopies:
         return slot
 
     def _copy_aside(self, target: Tensor, source: Tensor, on_host: Tensor) -> Any:
-        """Copy on the side stream, and return the event behind that; `on_host` is the one of both in main memory."""
+        """Begin a copy on the side stream, and return its event. `on_host` is whichever tensor is in main memory."""
         with torch.cuda.stream(self._side):
             target.copy_(source, non_blocking=True)
         done = _record_event(self._side)
@@ -134,7 +136,7 @@ class GPUCopies:
 
 
 def _wait_for_copies(side: Any, in_use: deque[tuple[CopyEvent, Tensor]]) -> None:
-    """Keep main memory until the GPU has done with it, when a segment has ended or the model was replaced."""
+    """Wait for all copies, then release their main memory. It runs when a `GPUCopies` is garbage collected."""
     side.synchronize()
     in_use.clear()
 

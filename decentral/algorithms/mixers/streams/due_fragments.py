@@ -1,7 +1,7 @@
-"""Predicts the fragments that a node will be asked for before its next step, so that this step can copy them.
+"""Predicts which fragments a node will be asked for before its next step, so that this step can take their snapshots.
 
-Each owner goes round its fragments in a fixed order. So the next ones are those that it has not asked for longest, and
-there will be about as many of them as in the last steps.
+Each owner cycles through its fragments in a fixed order. So the next ones are those that it has not asked for the
+longest, and there will be about as many as in the last steps. `list_owned` also defines who owns which fragment.
 """
 
 from collections.abc import Iterable, Sequence
@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 MARGIN = 1.25
-"""How many times more fragments are due than are expected. One that is missing holds up its exchange for a step."""
-_DECAY, _IDLE_DECAY = 0.7, 0.97  # of the expectation, in a step with fewer exchanges; in one with none
+"""Snapshots taken for each one that is expected to be needed. A missing one holds up its exchange for a step."""
+_DECAY = 0.7  # factor on the expected exchanges, after a step that had fewer
+_IDLE_DECAY = 0.97  # the factor after a step that had none
 
 
 def list_owned(
@@ -19,7 +20,8 @@ def list_owned(
     """Return the fragments of an owner, the next one first: its share, and a share of those of absent members.
 
     Args:
-        stream: its index.
+        present: the members that are neither late nor dead.
+        stream: the stream's index.
         phase: the share of the model at which the stream's first pass begins.
         turns_s: by fragment, the time of its last exchange in the stream.
     """
@@ -35,35 +37,35 @@ def list_owned(
 
 
 @dataclass(slots=True)
-class _Round:
-    """The fragments of one owner in one stream."""
+class _Cycle:
+    """One owner's cycle through its fragments in one stream."""
 
-    order: dict[int, None]  # the next one first
+    order: dict[int, None]  # an ordered set of the fragments, the next one first
     expected: float  # exchanges from one of the node's steps to the next
-    count: int = 0  # since the last step
+    count: int = 0  # exchanges since the last step
 
 
 @dataclass(slots=True)
 class DueFragments:
-    """The prediction of one node.
+    """One node's record of what each owner has asked for, from which it predicts the next requests.
 
     Attributes:
-        rounds: by stream and owner.
-        missed: the fragments for which an exchange waits.
+        rounds: each owner's cycle, by stream and then by owner.
+        missed: an ordered set of the fragments for whose snapshot an exchange is waiting.
     """
 
-    rounds: dict[int, dict[int, _Round]] = field(default_factory=dict)
+    rounds: dict[int, dict[int, _Cycle]] = field(default_factory=dict)
     missed: dict[int, None] = field(default_factory=dict)
 
     def add_stream(self, stream: int, members: Sequence[int], phase: float, turns_s: Sequence[float]) -> None:
-        """Begin to follow a stream, of whose pace nothing is known."""
+        """Begin to track a stream. Its pace is unknown, so a whole pass is expected in the first step."""
         orders = {owner: list_owned(owner, members, members, stream, phase, turns_s) for owner in members}
-        self.rounds[stream] = {owner: _Round(dict.fromkeys(order), len(order)) for owner, order in orders.items()}
+        self.rounds[stream] = {owner: _Cycle(dict.fromkeys(order), len(order)) for owner, order in orders.items()}
 
     def record_exchange(self, stream: int, owner: int, fragment: int) -> None:
         """Record that the node has offered a fragment to an owner, who may be itself."""
         rounds = self.rounds[stream]
-        if fragment not in rounds[owner].order:  # it has changed hands
+        if fragment not in rounds[owner].order:  # the fragment has a new owner
             for other in rounds.values():
                 other.order.pop(fragment, None)
         rounds[owner].order.pop(fragment, None)
@@ -71,21 +73,21 @@ class DueFragments:
         rounds[owner].count += 1
 
     def end_step(self, begun: Iterable[int], room: int) -> list[int]:
-        """Return the fragments to copy now, the most urgent first.
+        """Return the fragments of which to take snapshots now, the most urgent first. Call it once a step.
 
         Args:
-            begun: those of exchanges that the node owns, and will offer once the members have answered.
-            room: how many to return at most, unless more are needed for every owner to go on.
+            begun: the fragments of exchanges that the node owns and has begun; it needs them when the answers are in.
+            room: how many to return at most. Begun and missed fragments and each owner's next one may exceed this.
         """
         due = dict.fromkeys(begun) | self.missed
         self.missed = {}
-        predicted: list[tuple[float, int]] = []  # the part of the next step after which each is needed
+        predicted: list[tuple[float, int]] = []  # when a fragment is needed, as a share of a step; the fragment
         for rounds in self.rounds.values():
-            for each in rounds.values():
-                each.expected = max(each.count, each.expected * (_DECAY if each.count else _IDLE_DECAY))
-                each.count = 0
-                count = int(MARGIN * each.expected) + 1
-                upcoming = islice((fragment for fragment in each.order if fragment not in due), count)
+            for cycle in rounds.values():
+                cycle.expected = max(cycle.count, cycle.expected * (_DECAY if cycle.count else _IDLE_DECAY))
+                cycle.count = 0
+                count = int(MARGIN * cycle.expected) + 1
+                upcoming = islice((fragment for fragment in cycle.order if fragment not in due), count)
                 predicted += [(place / count, fragment) for place, fragment in enumerate(upcoming)]
         for time, fragment in sorted(predicted):
             if time > 0 and len(due) >= room:

@@ -1,9 +1,11 @@
-"""Which fragment a stream begins in which turn, and who owns it; all nodes compute the same.
+"""The timetable of `ScheduledStreams`: which fragment a stream begins in which turn, and which member owns it.
+
+All nodes compute the same timetable, so it takes no messages.
 
 Streams that share a node get different colors. With F fragments, C colors and f fragments a turn, the n-th fragment of
 a stream of color c is (n + floor(c F / C)) mod F, and begins in the turn t with floor(f t) <= n < floor(f (t + 1)). So
-the colors follow each other through the model, F / C apart. If that is more than begin in delay + 1 turns, no node has
-a fragment in flight twice, and no stream ever waits.
+the colors follow each other through the model, F / C apart. If fewer fragments than that begin in delay + 1 turns, no
+node has a fragment in flight twice, and no stream ever waits.
 """
 
 from fractions import Fraction
@@ -15,10 +17,10 @@ from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, F
 from decentral.errors import ConfigError
 
 
-class Booking(NamedTuple):
-    """One fragment in one stream."""
+class ScheduledExchange(NamedTuple):
+    """One average of one fragment in one stream."""
 
-    number: int  # among those of all colors, in the order in which they begin
+    number: int  # counts the exchanges of all colors, in the order in which they begin
     stream: int
     fragment: int
     part: slice
@@ -26,10 +28,12 @@ class Booking(NamedTuple):
 
 
 class FixedSchedule:
-    """The bookings of all streams, for a model of `size` numbers.
+    """The exchanges of all streams, for a model of `size` numbers.
 
     Args:
-        fragment: numbers in a fragment; by default as for FRAGMENTS of them, or for as many as the schedule needs.
+        fragment: numbers in a fragment. By default the model has about `FRAGMENTS`, or more if the schedule needs them.
+        per_step: fragments that each stream begins in a turn.
+        delay: turns from the snapshot of a fragment to its change.
 
     Raises:
         ConfigError: there are too few fragments to keep the streams of a node apart.
@@ -41,7 +45,7 @@ class FixedSchedule:
         self._streams = streams
         self._colors = color_streams(streams)
         rate = Fraction(per_step).limit_denominator(10**6)
-        self._begun = rate.numerator
+        self._begun = rate.numerator  # so many fragments begin in `_turns` turns
         self._turns = rate.denominator
         needed = max(len(self._colors) * ceil(rate * (delay + 1)), 1)
         length = fragment or min(max(ceil(size / FRAGMENTS), FEWEST_NUMBERS), max(size // needed, 1))
@@ -53,14 +57,17 @@ class FixedSchedule:
                 + (", or `fragment`" if length > 1 else "")
             )
 
-    def list_bookings(self, turn: int, node: int) -> list[Booking | None]:
-        """Return what begins in a turn, as many at each node; None for a color in which the node has no stream."""
+    def list_exchanges(self, turn: int, node: int) -> list[ScheduledExchange | None]:
+        """Return the exchanges that a node begins in a turn.
+
+        The list is equally long at all nodes: it has None for each color in which the node has no stream.
+        """
         if turn < 0:
             return []
         begun = range(turn * self._begun // self._turns, (turn + 1) * self._begun // self._turns)
-        return [self._book(n, color, node) for n in begun for color in range(len(self._colors))]
+        return [self._build_exchange(n, color, node) for n in begun for color in range(len(self._colors))]
 
-    def _book(self, n: int, color: int, node: int) -> Booking | None:
+    def _build_exchange(self, n: int, color: int, node: int) -> ScheduledExchange | None:
         if (stream := self._colors[color].get(node)) is None:
             return None
         fragments = len(self.parts)
@@ -69,4 +76,4 @@ class FixedSchedule:
         lap, fragment = divmod(n + color * fragments // colors, fragments)
         # The owner changes with each pass: others then average a dead node's fragments, without having to agree.
         owner = members[(fragment + lap) % len(members)]
-        return Booking(n * colors + color, stream, fragment, self.parts[fragment], owner)
+        return ScheduledExchange(n * colors + color, stream, fragment, self.parts[fragment], owner)

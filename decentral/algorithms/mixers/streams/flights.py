@@ -1,8 +1,11 @@
-"""One node's part in the average of a fragment on a fixed schedule: two exchanges, each collected some turns later.
+"""One node's part in the average of a fragment on a fixed schedule. `ScheduledStreams` calls its three stages.
 
-If the run survives failures, a node may miss a mean, and then has another reference than the others. So each offer has
-a stamp, the number of the booking that changed its reference last. The owner averages the offers with its own stamp,
-and sends the other members its reference, exactly, in a third exchange.
+The offers and the mean are each posted in one turn, and collected in a later one.
+
+If the run survives failures, a node may miss a mean. Its reference, the stream's last mean to which differences are
+sent, then differs from the others': it has strayed. To detect that, each offer has a stamp, the number of the exchange
+that last changed its reference. The owner averages only the offers that have its own stamp. Afterwards it sends its
+exact reference to the other members.
 """
 
 from dataclasses import dataclass, field
@@ -10,7 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.fixed_schedule import Booking
+from decentral.algorithms.mixers.streams.fixed_schedule import ScheduledExchange
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
@@ -23,62 +26,66 @@ NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
 
 @dataclass(slots=True)
 class Flight:
-    """A fragment in flight at a node."""
+    """What a node keeps of an exchange between its stages. Checkpoints store these fields by name."""
 
-    partners: list[int]  # the others, at the owner; else the owner. Only those whose link has lasted since the offer
-    ticket: Ticket
-    offer: Tensor  # q: (n,) at the owner, else packed
-    leap: Tensor | None  # (n,) the outer step
-    mean: Tensor | None = None  # m at the owner, packed
-    change: Tensor | None = None  # (n,) by averaging, at the owner
+    partners: list[int]  # the owner's other members, or a member's owner; without those lost since the offer
+    ticket: Ticket  # of the messages that the next stage collects
+    offer: Tensor  # `(n,)` exact numbers at the owner, and the encoded message at a member
+    leap: Tensor | None  # (n,) the outer step, if the node takes one
+    mean: Tensor | None = None  # the encoded mean, once the node has it
+    change: Tensor | None = None  # (n,) the owner's change by averaging; None at a member
     strayed: list[int] = field(default_factory=list)  # the partners that are to get the owner's reference
 
 
 @dataclass(slots=True)
 class StreamReference:
-    values: Tensor  # (d,) r
-    stamps: list[int]  # by fragment
+    """A stream's last mean of each fragment, to which the members send differences."""
+
+    values: Tensor  # (d,)
+    stamps: list[int]  # by fragment, the number of the exchange that changed it last
 
 
 @dataclass(slots=True)
 class ScheduledState:
+    """The state of the mixer `ScheduledStreams` at one node."""
+
     momentum: OuterMomentum | None
-    references: dict[int, StreamReference]  # by stream, below 16 bits
-    flights: dict[int, Flight] = field(default_factory=dict)  # by the number of their booking
-    next_turn: int = 0
+    references: dict[int, StreamReference]  # by stream; streams of 16 bits have none
+    flights: dict[int, Flight] = field(default_factory=dict)  # by the number of their exchange
+    next_turn: int = 0  # any other turn means that the node has been left out of some
 
 
 class Averaging:
-    """The stages of one booking at a node."""
+    """The stages `offer`, `reply` and `finish` of one exchange. It is built anew for each; `Flight` lasts."""
 
-    def __init__(self, state: ScheduledState, booking: Booking, options: StreamMixer, peer: Peer) -> None:
+    def __init__(self, state: ScheduledState, exchange: ScheduledExchange, options: StreamMixer, peer: Peer) -> None:
         self._state = state
-        self._booking = booking
+        self._exchange = exchange
         self._options = options
         self._peer = peer
-        self._bits = options.streams[booking.stream].bits
-        self._is_owner = booking.owner == peer.node
-        self._size = booking.part.stop - booking.part.start
-        reference = state.references.get(booking.stream)
-        self._reference = None if reference is None else reference.values[booking.part]
+        self._bits = options.streams[exchange.stream].bits
+        self._is_owner = exchange.owner == peer.node
+        self._size = exchange.part.stop - exchange.part.start
+        reference = state.references.get(exchange.stream)
+        self._reference = None if reference is None else reference.values[exchange.part]
         self._stamps = [] if reference is None else reference.stamps
         self._has_stamps = peer.survives and reference is not None
 
     async def offer(self, x: Tensor, members: tuple[int, ...]) -> None:
-        """Take the snapshot of `x: (d,)` and the outer step, and send their sum to the owner."""
-        booking = self._booking
+        """Take a snapshot of the model `x: (d,)` and the outer step. Members post the sum to the owner."""
+        exchange = self._exchange
         peer = self._peer
-        linked = members if self._is_owner else (booking.owner,)
+        linked = members if self._is_owner else (exchange.owner,)
         partners = [j for j in linked if j != peer.node and j not in peer.lost]
-        payload = self._build_payload(x, self._stamps[booking.fragment] if self._stamps else 0)
-        snapshot = x[booking.part]
+        payload = self._build_payload(x, self._stamps[exchange.fragment] if self._stamps else 0)
+        snapshot = x[exchange.part]
         fused = self._begin_pass(snapshot)
         values: Vector = snapshot
-        leap = None
+        outer_step = None
         if self._state.momentum is not None:
-            leap = torch.empty_like(snapshot)
-            fused.scale(leap, snapshot)
-            values = self._state.momentum.step(fused, booking.part, leap, self._options)
+            outer_step = torch.empty_like(snapshot)
+            fused.scale(outer_step, snapshot)
+            values = self._state.momentum.step(fused, exchange.part, outer_step, self._options)
         if self._is_owner:
             offer = torch.empty_like(snapshot)
             fused.scale(offer, values)
@@ -91,17 +98,18 @@ class Averaging:
             messages = ExchangeMessages.broadcast(payload, tuple(partners), ())
         fused.run()
         ticket = await Post(messages)
-        self._state.flights[booking.number] = Flight(partners, ticket, offer, leap)
+        self._state.flights[exchange.number] = Flight(partners, ticket, offer, outer_step)
 
     def _begin_pass(self, like: Tensor) -> FusedPass:
         return begin_pass(like, torch.get_num_threads())  # the training waits meanwhile, so its cores are free
 
     def _build_payload(self, like: Tensor, stamp: int) -> Payload:
+        """Return a message of zeros on the device of `like`, followed by the stamp if the stream needs stamps."""
         packed = like.new_zeros(CODES[self._bits].count_bytes(self._size), dtype=torch.uint8)
         return (packed, _to_tensor(stamp)) if self._has_stamps else (packed,)
 
     async def reply(self, flight: Flight) -> None:
-        """Send the mean of the offers to the members, or begin to receive it."""
+        """At the owner, collect the offers and post their mean. At a member, begin to receive the mean."""
         received = await self._peer.collect(flight.ticket)
         if not self._is_owner:
             like = self._build_payload(flight.offer, 0)
@@ -110,22 +118,25 @@ class Averaging:
         flight.partners = [j for j in flight.partners if j in received and j not in self._peer.lost]
         if self._has_stamps:
             self._find_strayed(flight, {j: int(received[j][1]) for j in flight.partners})
-        payload = self._build_payload(flight.offer, 1)  # in a reply, 0 says that the owner's reference follows
+        payload = self._build_payload(flight.offer, 1)  # a reply's stamp is 1, or 0 for a member that has strayed
         if flight.partners:
             self._average(flight, [received[j][0] for j in flight.partners if j not in flight.strayed], payload[0])
-        to = {j: (payload[0], _to_tensor(0)) if j in flight.strayed else payload for j in flight.partners}
-        flight.ticket = await Post(ExchangeMessages(to, (), payload))
+        replies = {j: (payload[0], _to_tensor(0)) if j in flight.strayed else payload for j in flight.partners}
+        flight.ticket = await Post(ExchangeMessages(replies, (), payload))
 
     def _find_strayed(self, flight: Flight, stamps: dict[int, int]) -> None:
-        own = self._stamps[self._booking.fragment]
-        flight.strayed = [j for j, stamp in stamps.items() if stamp != own]
-        if any(stamp > own for stamp in stamps.values()):  # an old reference is far from the models
+        """Note the members whose stamp is not the owner's. If the owner itself has missed a mean, those are all."""
+        own_stamp = self._stamps[self._exchange.fragment]
+        flight.strayed = [j for j, stamp in stamps.items() if stamp != own_stamp]
+        if any(stamp > own_stamp for stamp in stamps.values()):
+            # The owner's old reference is far from all models, so its offer becomes the new one.
             assert self._reference is not None
             self._reference.add_(flight.offer)
             flight.offer.zero_()
             flight.strayed = [*stamps]
 
     def _average(self, flight: Flight, offers: list[Tensor], mean: Tensor) -> None:
+        """Encode the mean of all offers into `mean`, and compute the owner's change: minus the members' changes."""
         total = flight.offer
         bits = self._bits
         fused = self._begin_pass(total)
@@ -138,13 +149,17 @@ class Averaging:
         flight.mean = mean
         flight.change = total
 
-    async def land(self, flight: Flight, x: Tensor) -> Exchange:
-        """Add the changes to `x: (d,)`; return the exchange of references that must follow if nodes can fail."""
-        booking = self._booking
+    async def finish(self, flight: Flight, x: Tensor) -> Exchange:
+        """Add the outer step and the change by averaging to the model `x: (d,)`.
+
+        Returns:
+            The effect that brings the owner's reference to members that have strayed. Await it if nodes can fail.
+        """
+        exchange = self._exchange
         received = await self._peer.collect(flight.ticket)
-        reply = received.get(booking.owner) if flight.partners else None
+        reply = received.get(exchange.owner) if flight.partners else None
         has_strayed = reply is not None and self._has_stamps and not reply[1]
-        fragment = x[booking.part]
+        fragment = x[exchange.part]
         bits = self._bits
         momentum = self._state.momentum
         fused = self._begin_pass(fragment)
@@ -154,25 +169,26 @@ class Averaging:
             change = fused.create_temporary()
             fused.add_differences_(change, bits, flight.mean, [flight.offer])
         if momentum is not None and change is not None:
-            momentum.follow(fused, booking.stream, booking.part, change, self._options, has_stepped=True)
-        with self._peer.written.record(x, [booking.part]):
+            momentum.follow(fused, exchange.stream, exchange.part, change, self._options, has_stepped=True)
+        with self._peer.written.record(x, [exchange.part]):
             for term in (flight.leap, change):
                 if term is not None:
                     fused.add_(fragment, term)
             if self._reference is not None and flight.mean is not None:
                 fused.add_decoded_(self._reference, bits, [flight.mean])
-                self._stamps[booking.fragment] = booking.number
+                self._stamps[exchange.fragment] = exchange.number
             fused.run()
         if self._reference is None:
             return NO_MESSAGES
         strayed = tuple(j for j in flight.strayed if j in flight.partners)
-        return Exchange(ExchangeMessages.broadcast((self._reference,), strayed, (booking.owner,) * has_strayed))
+        senders = (exchange.owner,) if has_strayed else ()
+        return Exchange(ExchangeMessages.broadcast((self._reference,), strayed, senders))
 
-    def take_reference(self, payload: Payload) -> None:
+    def replace_reference(self, payload: Payload) -> None:
         """Replace the fragment's reference by the owner's."""
         assert self._reference is not None
         self._reference.copy_(payload[0])
-        self._stamps[self._booking.fragment] = self._booking.number
+        self._stamps[self._exchange.fragment] = self._exchange.number
 
 
 def _to_tensor(stamp: int) -> Tensor:

@@ -1,18 +1,21 @@
-"""Streams that run as fast as their links allow, while the nodes compute; `streaming` has the equations.
+"""The mixer `Streams`, whose streams run as fast as their links allow while the nodes compute.
 
-Each fragment of a stream has an owner, which runs its exchanges, a window of them at a time:
+`gossip/streaming.py` has the equations. Each fragment of a stream has an owner, which runs the fragment's exchanges.
+An owner has a few exchanges under way at a time, its window. An exchange has three messages:
 
     owner -> members    request
-    member -> owner     offer of a snapshot; or it wishes to copy; or it declines
+    member -> owner     offer of a snapshot; or the wish to copy the others' mean; or a refusal
     owner -> members    reply with the mean
 
-A node has a fragment in flight in one exchange at a time, besides one whose owner is late. So each exchange is a plain
-average of some nodes, whatever the order or delay of messages. A request for a fragment in flight waits or is declined.
+A node has a fragment in one exchange at a time, besides one whose owner is late. So each exchange is a plain average of
+some nodes, whatever the order or delay of messages. A request for a fragment in flight waits or is declined.
 
-No exchange depends on an agreement. An owner goes on without members that take much longer than usual, and asks them
-again once they have answered. Meanwhile it owns a share of their fragments. If two nodes own one, both are right.
+Nodes need not agree on who takes part. An owner goes on without members that take much longer than usual, and asks
+them again once they have answered. Meanwhile it owns a share of their fragments. If two nodes both think that they own
+a fragment, both exchanges are valid averages.
 
-Threads do all this on a shadow of the model. Between two steps the model itself is the user's.
+This class runs in the node's own thread, and hands a `StreamResponder` to the driver after each step. The driver's
+threads then run the exchanges on the shadow, a copy in main memory. So between two steps the model is the user's.
 """
 
 from collections import Counter, deque
@@ -30,7 +33,7 @@ from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, OFFER_WIDTHS, WIDTHS
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import HEAD_BYTES, list_kinds, read_letters
+from decentral.algorithms.mixers.streams.messages import HEAD_BYTES, list_kinds, read_packets
 from decentral.algorithms.mixers.streams.prediction import count_host_vectors, predict_pass
 from decentral.algorithms.mixers.streams.responder import Moment, StreamResponder
 from decentral.algorithms.mixers.streams.state import StreamsState
@@ -46,12 +49,13 @@ from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.topology.topology import Topology
 
 
-def _have_no_row(turn: int) -> NoReturn:
+def _refuse_mixing_weights(turn: int) -> NoReturn:
+    """Stand in for the mixing weights of a `Peer` in the rehearsal."""
     raise AssertionError(f"streams use no mixing matrix, but asked for that of turn {turn}")
 
 
 class _Plan(NamedTuple):
-    """What never changes at a node."""
+    """What stays the same at a node during a run. `StreamingNode` and `Responder` describe the fields."""
 
     streams: dict[int, Stream]
     parts: list[slice]
@@ -65,7 +69,7 @@ class _Plan(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PacingOptions:
-    """Options of the mixer, and of `streaming`."""
+    """Options that set the pace of free-running streams; the method `streaming` has them too."""
 
     window: Annotated[int | None, Field(ge=1)] = None
     """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own,
@@ -86,25 +90,25 @@ class Streams(PacingOptions, StreamMixer):
 
     def init(self, x: Tensor, peer: Peer) -> StreamsState:
         if peer.processor.is_concurrent:
-            for bits in {width for stream in self.streams for width in (WIDTHS if stream.adapts else [stream.bits])}:
+            widths = {bits for stream in self.streams for bits in (WIDTHS if stream.adapts else [stream.bits])}
+            for bits in widths:
                 self._rehearse(bits, x.dtype)
         return StreamsState([], {})
 
     def _rehearse(self, bits: int, dtype: torch.dtype) -> None:
-        """Let two tiny models exchange a fragment, which compiles the kernels; later that would hold up the members."""
+        """Let two tiny models exchange a fragment, to compile the kernels now and not while members wait."""
         mixer = replace(self, streams=(Stream.build((0, 1), bits),), spares=None, fragment=None, window=None)
         responders = {}
         messages = deque[tuple[int, int, Payload]]()
         for node in (0, 1):
             x = torch.zeros(2, dtype=dtype, device="cpu")
-            peer = Peer(node, 2, _have_no_row)
+            peer = Peer(node, 2, _refuse_mixing_weights)
             responders[node] = mixer.build_responder(StreamsState([], {}), x, peer, Moment.STEP)
             messages += [(node, to, payload) for to, payload in responders[node].settle(0.0)]
         while messages:
             sender, node, payload = messages.popleft()
-            messages += [
-                (node, to, answer) for to, answer in responders[node].respond(Message(sender, 0, payload), 0.0)
-            ]
+            answers = responders[node].respond(Message(sender, 0, payload), 0.0)
+            messages += [(node, to, answer) for to, answer in answers]
 
     async def start(self, state: StreamsState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
         if state.is_replaced or state.shadow is None:
@@ -130,11 +134,19 @@ class Streams(PacingOptions, StreamMixer):
         await peer.respond(responder, flush=responder.flush)
 
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, moment: Moment) -> StreamResponder:
-        """Return the responder of a node, which is to settle now."""
+        """Return the responder that `peer.respond` hands to the driver, which calls its `settle` at once."""
         plan = self._plan(peer.node, len(x))
         budget = 1.0 if moment is Moment.END else self.budget  # no step is left from which messages could take time
-        is_fixed = self.window is not None, self.fragment is not None
-        return StreamResponder(self._build_node(state, x, peer), x, moment, plan.kinds, plan.depth, budget, *is_fixed)
+        return StreamResponder(
+            self._build_node(state, x, peer),
+            x,
+            moment,
+            plan.kinds,
+            plan.depth,
+            budget,
+            fixes_window=self.window is not None,
+            fixes_fragment=self.fragment is not None,
+        )
 
     def _build_node(self, state: StreamsState, x: Tensor, peer: Peer) -> StreamingNode:
         plan = self._plan(peer.node, len(x))
@@ -144,32 +156,51 @@ class Streams(PacingOptions, StreamMixer):
 
     @cached_property
     def _plan(self) -> Callable[[int, int], _Plan]:
+        """`_build_plan` with a cache; it takes a node and the size of the model."""
         return cache(self._build_plan)
 
     def _build_plan(self, node: int, size: int) -> _Plan:
-        own = self.find_streams(node)
+        streams = self.find_streams(node)
         parts = self.split_model(size)
-        shared = Counter(j for s in own.values() for j in s.members if j != node)
         window = self.choose_window(len(parts))
-        widths = {stream.bits for stream in self.streams}.union(WIDTHS + OFFER_WIDTHS if self.adapts else ())
-        spares = {
-            other: {j for stream in self.streams if other in stream.members for j in stream.members} & shared.keys()
-            for other in (sum(link) - node for link in self.spares or () if node in link)
-        }
-        # A window each of requests, offers and replies; a probe, a ping, their answers, and the news of the last step.
-        most = max(min(len(parts), MOST_IN_FLIGHT), window) if self.adapts and self.window is None else window
-        depth = 3 * most * max(shared.values(), default=0) + 5 + 3 * self.adapts * (window + 2)
+        # By neighbor, the number of streams that it shares with the node.
+        shared = Counter(j for stream in streams.values() for j in stream.members if j != node)
+        spares = {}
+        for link in self.spares or ():
+            if node in link:
+                other = link[0] if link[1] == node else link[1]
+                members = {j for stream in self.find_streams(other).values() for j in stream.members}
+                spares[other] = members & shared.keys()
+        widths = {stream.bits for stream in self.streams}
+        if self.adapts:
+            widths.update(WIDTHS, OFFER_WIDTHS)
         kinds = list_kinds(parts[0].stop, widths, self.adapts)
-        return _Plan(own, parts, window, {*shared, *spares}, spares, kinds, depth, VectorPool())
+        depth = self._count_depth(len(parts), window, max(shared.values(), default=0))
+        return _Plan(streams, parts, window, {*shared, *spares}, spares, kinds, depth, VectorPool())
+
+    def _count_depth(self, fragments: int, window: int, shared_streams: int) -> int:
+        """Return how many messages can be under way at once to a neighbor that shares so many streams with the node."""
+        largest_window = window
+        if self.adapts and self.window is None:
+            largest_window = max(min(fragments, MOST_IN_FLIGHT), window)
+        # A window each of requests, offers and replies; a probe, a ping, their answers, and the news of the last step.
+        depth = 3 * largest_window * shared_streams + 5
+        if self.adapts:  # a pair may open on the same link
+            depth += 3 * (window + 2)
+        return depth
 
     def choose_window(self, fragments: int) -> int:
-        """Return how many exchanges an owner has in flight in a stream; one that adapts adds more for latency."""
-        return self.window or (2 if fragments >= (16 if self.adapts else 8) * self.largest_group else 1)
+        """Return how many exchanges an owner has under way in a stream. A stream that adapts may add more later."""
+        if self.window:
+            return self.window
+        owned_for_two = 16 if self.adapts else 8
+        return 2 if fragments >= owned_for_two * self.largest_group else 1
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done = False
         state.pace.stepped_s = -inf
-        state.shadow = None  # the model may have been written to; and a run goes on as one that was resumed does
+        # The user may have written to the model. A new shadow also makes this run equal to one from a checkpoint.
+        state.shadow = None
         for stream in state.streams.values():
             stream.tried.clear()
         for neighbor in state.pace.neighbors.values():
@@ -200,7 +231,7 @@ class Streams(PacingOptions, StreamMixer):
             return payload
         parts = self._plan(peer.node, len(x)).parts
         decoded = []
-        for head, packed in read_letters(payload)[0]:
+        for head, packed in read_packets(payload)[0]:
             assert packed is not None
             if head.bits not in CODES or CODES[head.bits].count_bytes(parts[0].stop) != len(packed):
                 raise ValueError(f"its {len(packed)} bytes are not {parts[0].stop} numbers of {head.bits} bits")
@@ -218,11 +249,13 @@ class Streams(PacingOptions, StreamMixer):
         return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"
 
     def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]]:  # noqa: ARG002
-        streams, parts, *_ = self._plan(node, len(x))
+        plan = self._plan(node, len(x))
+        parts = plan.parts
         messages = []
-        for stream in streams.values():
-            share = len(parts) * (1 - 1 / len(stream.members))
+        for stream in plan.streams.values():
+            # In a pass the node sends this many each of requests, offers and replies.
+            count = len(parts) * (1 - 1 / len(stream.members))
             request = (torch.empty(HEAD_BYTES, dtype=torch.uint8),)
             numbers = (*request, torch.empty(CODES[stream.bits].count_bytes(parts[0].stop), dtype=torch.uint8))
-            messages += [(share, request), (2 * share, numbers)]
+            messages += [(count, request), (2 * count, numbers)]
         return messages

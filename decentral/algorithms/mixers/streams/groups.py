@@ -1,4 +1,4 @@
-"""The streams of a graph: groups of nodes that are all neighbors."""
+"""Turns a topology and the option `groups` into streams. A stream is a group of nodes that are all neighbors."""
 
 from collections.abc import Mapping, Sequence
 from itertools import combinations, count, pairwise
@@ -33,14 +33,18 @@ Groups = Literal["cliques", "edges"] | list[list[int] | Group]
 
 
 class Stream(NamedTuple):
+    """A group of nodes that average the model together, and the code of their messages."""
+
     members: tuple[int, ...]  # ascending
     bits: Bits
-    adapts: bool = False  # whether owners choose the bits, of which `bits` are the most
+    adapts: bool = False  # whether owners choose the bits during the run; `bits` is then the upper limit
 
     @classmethod
     def build(cls, members: Sequence[int], bits: Width) -> "Stream":
-        """Return the stream of some nodes."""
-        return cls(tuple(sorted(members)), 8, adapts=True) if bits == "auto" else cls(tuple(sorted(members)), bits)
+        """Return the stream of `members`, given a value of the option `bits`."""
+        if bits == "auto":
+            return cls(tuple(sorted(members)), 8, adapts=True)
+        return cls(tuple(sorted(members)), bits)
 
     @property
     def has_reference(self) -> bool:
@@ -57,13 +61,13 @@ def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Width) 
     if groups == "cliques" and topology.plan is not None:
         return tuple(Stream.build(group.nodes, group.bits or bits) for group in topology.plan.groups)
     if isinstance(groups, str):
-        found = topology.edges if groups == "edges" else cover_with_cliques(topology)
-        return tuple(Stream.build(members, bits) for members in found or [(0,)])
+        cliques = topology.edges if groups == "edges" else cover_with_cliques(topology)
+        return tuple(Stream.build(members, bits) for members in cliques or [(0,)])  # a single node has no edges
     sections = [Group.model_validate(group) if isinstance(group, Mapping) else group for group in groups]
     listed: list[tuple[Any, Width]] = [
         (group.nodes, group.bits) if isinstance(group, Group) else (group, bits) for group in sections
     ]
-    streams = tuple(Stream.build(nodes, own_bits) for nodes, own_bits in listed)
+    streams = tuple(Stream.build(nodes, group_bits) for nodes, group_bits in listed)
     for stream in streams:
         _check_members(stream.members, topology)
     _check_connected(streams, topology.nodes)
@@ -71,29 +75,39 @@ def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Width) 
 
 
 def cover_with_cliques(topology: Topology) -> list[tuple[int, ...]]:
-    """Return cliques that contain every edge; each grows from the first edge that is left, by those that add most."""
-    left = set(topology.edges)
+    """Return cliques that together contain every edge of the graph.
+
+    Each clique begins as the first edge that is not covered yet. It then grows greedily, by the common neighbor that
+    covers the most further edges.
+    """
+    uncovered = set(topology.edges)
     cliques = []
     for edge in topology.edges:
-        if edge not in left:
+        if edge not in uncovered:
             continue
         clique = [*edge]
         candidates = {*topology.neighbors(edge[0])} & {*topology.neighbors(edge[1])}
-        gains = {j: sum((min(i, j), max(i, j)) in left for i in clique) for j in sorted(candidates)}
+        gains = {j: sum((min(i, j), max(i, j)) in uncovered for i in clique) for j in sorted(candidates)}
         while gains:
             best = max(gains, key=gains.__getitem__)
             if not gains[best]:
                 break
             clique.append(best)
             neighbors = {*topology.neighbors(best)}
-            gains = {j: gain + ((min(best, j), max(best, j)) in left) for j, gain in gains.items() if j in neighbors}
+            gains = {
+                j: gain + ((min(best, j), max(best, j)) in uncovered) for j, gain in gains.items() if j in neighbors
+            }
         cliques.append(tuple(sorted(clique)))
-        left -= {*combinations(cliques[-1], 2)}
+        uncovered -= {*combinations(cliques[-1], 2)}
     return cliques
 
 
 def color_streams(streams: Sequence[Stream]) -> list[dict[int, int]]:
-    """Return for each color the index of each node's stream, if it has one; a stream takes the first free color."""
+    """Color the streams greedily, so that streams with a common member have different colors.
+
+    Returns:
+        For each color, a dict from each node to the index of its stream of that color. Nodes without one are left out.
+    """
     colors: dict[int, dict[int, int]] = {}
     for index, stream in enumerate(streams):
         color = next(c for c in count() if colors.get(c, {}).keys().isdisjoint(stream.members))

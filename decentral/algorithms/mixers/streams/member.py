@@ -1,4 +1,7 @@
-"""A member's part of an exchange: it answers the owner's request with a snapshot, and takes the reply."""
+"""A member's side of an exchange of free-running streams: it answers the owner's request, and applies the reply.
+
+`StreamResponder` calls these functions, in whichever thread holds the driver's lock. They never touch the model.
+"""
 
 from math import inf
 
@@ -10,16 +13,17 @@ from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
 
 
-def take_request(node: StreamingNode, owner: int, head: Head) -> None:
-    """Keep a request for its answer; decline one of a stream that the node does not take part in now."""
+def queue_request(node: StreamingNode, owner: int, head: Head) -> None:
+    """Queue a request for `answer_requests`, or decline it if the node is not in the request's stream now."""
     if head.stream in node.state.streams and head.stream not in node.closing:
         node.state.waiting.append(Hold(owner, head, node.now_s, node.state.pace.steps))
     else:
-        node.send(owner, head._replace(act=Act.DECLINE, tag=~head.tag % (1 << 32), turn_s=inf))
+        other_tag = ~head.tag % (1 << 32)  # tells the owner that the node does not have its reference
+        node.send(owner, head._replace(act=Act.DECLINE, tag=other_tag, turn_s=inf))
 
 
 def answer_requests(node: StreamingNode) -> None:
-    """Answer the requests that need not wait."""
+    """Go through the queued requests in their order: make an offer, decline, or let the request wait on."""
     state = node.state
     requests = sorted(state.waiting, key=lambda request: request.rank)
     state.waiting = []
@@ -29,10 +33,10 @@ def answer_requests(node: StreamingNode) -> None:
         if holder is None and node.check_ready(head.stream, request.owner, head.fragment):
             _offer(node, request)
         elif holder is None and node.now_s < state.pace.outrun_s and not state.is_replaced:
-            state.waiting.append(request)
+            state.waiting.append(request)  # the next step will bring a snapshot
         elif holder is None or node.is_absent(holder.owner):
             _decline(node, request, turn_s=inf)
-        # An exchange waits only for one that comes after it in one order of all, so there is no cycle.
+        # All nodes rank exchanges alike. A request waits only for an exchange of a later rank, so none wait in a cycle.
         elif request.rank < holder.rank:
             state.waiting.append(request)
         else:
@@ -40,10 +44,13 @@ def answer_requests(node: StreamingNode) -> None:
 
 
 def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
-    """Return the exchange that has a fragment in flight; or free the fragment, if it waits for a late owner."""
+    """Return the exchange that has a fragment in flight at this node, or None if the fragment is free.
+
+    If the fragment only waits for the reply of an owner that is late or dead, this frees it: the offer becomes overdue.
+    """
     state = node.state
     hold = state.holds.get(fragment)
-    # Only once: several late replies could add up to a divergence.
+    # A fragment has one overdue offer at most: several late replies could add up to a divergence.
     if isinstance(hold, Offer) and fragment not in state.overdue and node.is_absent(hold.owner):
         state.overdue[fragment] = hold
         del state.holds[fragment]
@@ -52,25 +59,38 @@ def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
 
 
 def _offer(node: StreamingNode, request: Hold) -> None:
+    """Answer a request with the fragment's snapshot, or with the wish to copy if the fragment is out of date."""
     head = request.request
     state = node.state
     fused = node.shadow.begin_pass(head.fragment)
-    offer, leap, copies = node.take_snapshot(fused, request)
-    numbers = node.encode(fused, offer, head, None if copies else node.get_reference(head))
+    offer, outer_step, copies = node.take_snapshot(fused, request)
+    reference = None if copies else node.get_reference(head)
+    numbers = node.encode(fused, offer, head, reference)
     fused.run()
-    state.holds[head.fragment] = Offer(request.owner, head, node.now_s, state.pace.steps, numbers, leap, copies)
-    node.send(request.owner, head._replace(act=Act.COPY if copies else Act.OFFER), None if copies else numbers)
+    state.holds[head.fragment] = Offer(request.owner, head, node.now_s, state.pace.steps, numbers, outer_step, copies)
+    if copies:
+        node.send(request.owner, head._replace(act=Act.COPY))
+    else:
+        node.send(request.owner, head._replace(act=Act.OFFER), numbers)
 
 
 def _decline(node: StreamingNode, request: Hold, turn_s: float) -> None:
-    """The tag says whether the node can follow the reference; a finite turn, that an earlier place would help."""
+    """Decline a request. The answer has the node's own tag: if that is the owner's, the node still gets the mean.
+
+    Args:
+        turn_s: the request's own value if it lost to an exchange of an earlier rank, so that the owner keeps the
+            fragment's place in the order. Infinite if an earlier rank would not have helped.
+    """
     head = request.request
     tag = node.state.streams[head.stream].tags[head.fragment]
     node.send(request.owner, head._replace(act=Act.DECLINE, tag=tag, turn_s=turn_s))
 
 
-def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:
-    """End an exchange: the model gets the mean minus what the node has offered."""
+def handle_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:
+    """End an exchange at a member: the mean minus the node's offer becomes a pending change of the model.
+
+    The mean also updates the stream's reference, even if the node has declined the exchange.
+    """
     state = node.state
     fragment = head.fragment
     mean = None if packed is None else Numbers(head.bits, bool(head.is_relative), packed)
@@ -98,7 +118,7 @@ def _pop_offer(state: StreamsState, owner: int, reply: Head) -> Offer | None:
 
 
 def end_offer(node: StreamingNode, fused: FusedPass, offer: Offer, mean: Numbers | None) -> None:
-    """End a pass with the change that follows from an offer; without a mean, that is only the outer step."""
+    """Record the change that follows from an offer, and run `fused`. Without a mean, it is the outer step alone."""
     if offer.is_void:
         fused.run()
     elif mean is None:
@@ -110,6 +130,11 @@ def end_offer(node: StreamingNode, fused: FusedPass, offer: Offer, mean: Numbers
 
 
 def _move_reference(node: StreamingNode, fused: FusedPass, owner: int, head: Head, mean: Numbers) -> None:
+    """Make the mean of an exchange the stream's reference of its fragment.
+
+    Nothing changes if another exchange of this stream is using the reference, or if the mean is a difference to a
+    reference that the node does not have.
+    """
     stream = node.state.streams[head.stream]
     holder = node.state.holds.get(head.fragment)
     if stream.reference is None or (holder is not None and holder.request.stream == head.stream):

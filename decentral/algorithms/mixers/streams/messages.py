@@ -1,4 +1,9 @@
-"""The messages of free-running streams: a short head, and in offers and replies the numbers of a fragment."""
+"""The format of the messages of free-running streams.
+
+A packet is a head of fixed size, and in offers and replies also the encoded numbers of a fragment. A message carries
+one packet, or under `bits: auto` a bundle of two or four. Its payload is a tensor with the heads, followed by a tensor
+with the numbers if there are any.
+"""
 
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -15,52 +20,61 @@ from decentral.compression.fusion.fused_pass import FusedPass, Vector
 from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.interface.peer import Payload
 
-_HEAD = Struct("<3B?IIIIfdfIIIfB?")
+_HEAD = Struct("<3B?IIIIfdfIIIfB?")  # the fields of `Head`, in their order
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
 BUNDLES = (1, 2, 4)
-"""How many heads a message may have; each has as many numbers."""
+"""How many packets a message may carry. All packets of one message have equally many bytes."""
 
 
 class Act(IntEnum):
-    """What a message does. A request gets one of the next three; an offer or a wish to copy, one of the next two."""
+    """The kind of a packet."""
 
-    REQUEST = 0
-    OFFER = 1
-    COPY = 2  # the member has stood still, and takes the others' mean
-    DECLINE = 3
-    REPLY = 4  # without numbers: nothing was averaged
-    NO_LEADER = 5  # all who took part wished to copy
-    NEWS = 6  # only the sender's pace
-    PROBE = 7  # of a silent neighbor, which echoes it at once
-    ECHO = 8
-    PING = 9  # the same, to measure the round trip
-    PONG = 10
-    SLOW = 11  # the receiver holds up the stream
-    MOVE = 12  # the sender has left the stream for a pair with the node `number`; or is back, if that is its own
+    REQUEST = 0  # the owner asks a member for a fragment
+
+    # A member's answers to REQUEST:
+    OFFER = 1  # here is the member's snapshot
+    COPY = 2  # the member is out of date, so it sends no numbers and wants the others' mean
+    DECLINE = 3  # the member takes no part in this exchange
+
+    # The owner's answers to OFFER and COPY:
+    REPLY = 4  # here is the mean; if the packet has no numbers, nothing was averaged
+    NO_LEADER = 5  # there is no mean, since all who took part asked to copy
+
+    # Packets outside of exchanges:
+    NEWS = 6  # tells only the sender's pace
+    PROBE = 7  # asks a silent neighbor for a sign of life
+    ECHO = 8  # answers PROBE at once
+    PING = 9  # measures the round trip
+    PONG = 10  # answers PING at once
+    SLOW = 11  # tells the receiver that it holds up the stream
+    MOVE = 12  # the sender has left the group for a pair with the node `number`; its own number says that it is back
 
 
 class Head(NamedTuple):
+    """The part that every packet has. An answer is a copy of its request's head, with some fields replaced."""
+
     act: int
-    bits: int = 0  # of the numbers; 0 if there are none
-    is_relative: int = False  # whether they are differences to the stream's reference
+    bits: int = 0  # the code of the packet's numbers; 0 if there are none
+    is_relative: int = False  # whether the numbers are differences to the stream's reference
     is_done: bool = False  # whether the sender has taken its last step of the segment
     stream: int = 0
     fragment: int = 0
     number: int = 0  # of the exchange, as its owner counts
     tag: int = 0  # names the owner's reference of the fragment
-    turn_s: float = 0.0  # when the fragment last had its turn in this stream, by the owner's clock
-    active_s: float = 0.0  # that the sender has spent in steps
-    step_s: float = 0.0  # duration of one
-    next_fragment: int = 0  # these four are those of a request that rides along, unless its number is 0
+    turn_s: float = 0.0  # when the fragment was last exchanged in this stream, by the owner's clock
+    active_s: float = 0.0  # the time that the sender has spent in steps
+    step_s: float = 0.0  # the usual duration of the sender's step
+    # A head can carry a further request in these four fields. It carries none if `next_number` is 0.
+    next_fragment: int = 0
     next_number: int = 0
     next_tag: int = 0
     next_turn_s: float = 0.0
-    width: int = 0  # bits that the request asks for, also one that rides along
+    width: int = 0  # the bits in which the request, or the carried request, wants the offers
     is_held_back: bool = False  # whether the sender's processor allows it no more exchanges
 
     def carry(self, request: Self) -> Self:
-        """Return this head with a request of the same stream, which so takes no message of its own."""
+        """Return this head with `request`, of the same stream, added to it. That saves the request a message."""
         return self._replace(
             next_fragment=request.fragment,
             next_number=request.number,
@@ -70,7 +84,7 @@ class Head(NamedTuple):
         )
 
     def split(self) -> tuple[Self, Self | None]:
-        """Return this head without the request that it carries, and then that."""
+        """Undo `carry`: return this head alone, and the request that it carries, or None."""
         if not self.next_number:
             return self, None
         alone = self._replace(next_fragment=0, next_number=0, next_tag=0, next_turn_s=0.0)
@@ -78,20 +92,20 @@ class Head(NamedTuple):
         return alone, request._replace(number=self.next_number, tag=self.next_tag, turn_s=self.next_turn_s)
 
     def derive_tag(self, owner: int) -> int:
-        """Return the tag of the reference after this exchange."""
+        """Return the tag that the fragment's reference has after this exchange; all members compute the same."""
         return crc32(_TAG.pack(self.tag, owner, self.number))
 
 
 class Numbers(NamedTuple):
     """An encoded fragment."""
 
-    bits: int
-    is_relative: bool
+    bits: int  # the key of the code
+    is_relative: bool  # whether the stream's reference was subtracted before encoding
     packed: Tensor  # (bytes,) uint8
 
 
 def add_differences_(fused: FusedPass, target: Vector, mean: Numbers, offers: Sequence[Numbers], factor: float) -> None:
-    """Add `factor * (mean - offer)` to a vector for each offer; at 16 bits, what may be rounding alone counts as 0."""
+    """Add `factor * (mean - offer)` to `target` for each offer. At 16 bits, mere rounding errors count as 0."""
     for bits, messages in group_by_bits(offers).items():
         if bits == mean.bits:
             fused.add_differences_(target, bits, mean.packed, messages, factor)
@@ -101,65 +115,92 @@ def add_differences_(fused: FusedPass, target: Vector, mean: Numbers, offers: Se
 
 
 def group_by_bits(numbers: Sequence[Numbers]) -> dict[int, list[Tensor]]:
-    """Return the packed numbers of each width, the narrowest first."""
-    widths = sorted({each.bits for each in numbers})
-    return {bits: [each.packed for each in numbers if each.bits == bits] for bits in widths}
+    """Return the packed tensors of some encoded fragments by their bits, in ascending order of bits."""
+    widths = sorted({encoded.bits for encoded in numbers})
+    return {bits: [encoded.packed for encoded in numbers if encoded.bits == bits] for bits in widths}
 
 
-Letter = tuple[Head, Tensor | None]
-"""A head, and the packed numbers that belong to it."""
+Packet = tuple[Head, Tensor | None]
+"""A head, and the packed numbers that belong to it, if any."""
 
 
 def list_kinds(length: int, widths: set[int], bundles: bool = False) -> tuple[Payload, ...]:
-    """Return an example of each payload, for fragments of `length` numbers in streams of these bits."""
+    """Return an empty payload of each shape that a message can have. The transport accepts only these shapes.
+
+    Args:
+        length: numbers in a fragment.
+        widths: the bits that the streams use; 16 is always added.
+        bundles: whether a message may carry several packets.
+    """
     counts = BUNDLES if bundles else (1,)
-    sizes = [(count, bits) for bits in sorted(widths | {FULL_BITS}) for count in counts if count <= _count_most(bits)]
     heads = {count: torch.empty(count * HEAD_BYTES, dtype=torch.uint8) for count in counts}
-    packed = dict.fromkeys((count, count * CODES[bits].count_bytes(length)) for count, bits in sizes)
-    return (
-        *((each,) for each in heads.values()),
-        *((heads[count], torch.empty(size, dtype=torch.uint8)) for count, size in packed),
+    shapes = dict.fromkeys(  # packets, and bytes of their numbers; two codes may give the same shape
+        (count, count * CODES[bits].count_bytes(length))
+        for bits in sorted(widths | {FULL_BITS})
+        for count in counts
+        if count <= _find_largest_bundle(bits)
     )
+    without_numbers = [(head_bytes,) for head_bytes in heads.values()]
+    with_numbers = [(heads[count], torch.empty(size, dtype=torch.uint8)) for count, size in shapes]
+    return (*without_numbers, *with_numbers)
 
 
-def _count_most(bits: int) -> int:
+def _find_largest_bundle(bits: int) -> int:
+    """Return how many packets may share a message: as many as take the room of one fragment at 8 bits."""
     return min(max(8 // (bits or 1), 1), BUNDLES[-1])
 
 
-def bundle_letters(letters: Sequence[Letter], bundles: bool) -> Iterator[Payload]:
-    """Yield the messages for the letters to one node, whose order stays.
+def bundle_packets(packets: Sequence[Packet], bundles: bool) -> Iterator[Payload]:
+    """Yield the payloads that take some packets to one node, in their order.
 
-    A request rides on a letter of its stream before it. With `bundles`, like letters in a row share a message.
+    A request is carried by the packet before it, if both are of the same stream. With `bundles`, consecutive packets
+    of the same stream and bits share a message.
     """
-    left = deque(letters)
-    while left:
-        first = left[0][0]
-        count = 1
-        while bundles and 2 * count <= min(_count_most(first.bits), len(left)):
-            if any(_sort(head) != _sort(first) for head, _ in islice(left, count, 2 * count)):
+    unsent = deque(packets)
+    while unsent:
+        count = _count_bundled(unsent) if bundles else 1
+        bundle = [unsent.popleft() for _ in range(count)]
+        heads = [head for head, _ in bundle]
+        numbers = [packed for _, packed in bundle if packed is not None]
+        for position, head in enumerate(heads):
+            if not unsent:
                 break
-            count *= 2
-        taken = [left.popleft() for _ in range(count)]
-        heads = [head for head, _ in taken]
-        numbers = [packed for _, packed in taken if packed is not None]
-        for place, head in enumerate(heads):
-            if left and left[0][0].act == Act.REQUEST and left[0][0].stream == head.stream:
-                heads[place] = head.carry(left.popleft()[0])
-        written = torch.frombuffer(bytearray(b"".join(_HEAD.pack(*head) for head in heads)), dtype=torch.uint8)
-        if first.bits:
-            yield written, numbers[0] if count == 1 else torch.cat(numbers)
+            following, _ = unsent[0]
+            if following.act == Act.REQUEST and following.stream == head.stream:
+                heads[position] = head.carry(following)
+                unsent.popleft()
+        head_bytes = torch.frombuffer(bytearray(b"".join(_HEAD.pack(*head) for head in heads)), dtype=torch.uint8)
+        if heads[0].bits:
+            yield head_bytes, numbers[0] if count == 1 else torch.cat(numbers)
         else:
-            yield (written,)
+            yield (head_bytes,)
 
 
-def _sort(head: Head) -> tuple[int, int, bool]:
-    return head.bits, head.stream, head.act == Act.REQUEST
+def _count_bundled(packets: deque[Packet]) -> int:
+    """Return how many of the first packets can share a message: 1, 2 or 4."""
+    first, _ = packets[0]
+    limit = min(_find_largest_bundle(first.bits), len(packets))
+    count = 1
+    while 2 * count <= limit and all(_can_bundle(first, head) for head, _ in islice(packets, count, 2 * count)):
+        count *= 2
+    return count
 
 
-def read_letters(payload: Payload) -> tuple[list[Letter], list[Head]]:
-    """Return the letters of a message, and the requests that ride on them, which come after all."""
-    split = [Head._make(fields).split() for fields in _HEAD.iter_unpack(payload[0].numpy().data)]
-    numbers: Sequence[Tensor | None] = payload[1:] if len(split) == 1 else [*payload[-1].chunk(len(split))]
-    numbers = numbers if len(payload) > 1 else [None] * len(split)
-    letters = [(head, packed) for (head, _), packed in zip(split, numbers, strict=True)]
-    return letters, [request for _, request in split if request is not None]
+def _can_bundle(head: Head, other: Head) -> bool:
+    if head.bits != other.bits or head.stream != other.stream:
+        return False
+    return (head.act == Act.REQUEST) == (other.act == Act.REQUEST)
+
+
+def read_packets(payload: Payload) -> tuple[list[Packet], list[Head]]:
+    """Return the packets of a message, and the requests that their heads carry. Handle the requests last."""
+    split_heads = [Head._make(fields).split() for fields in _HEAD.iter_unpack(payload[0].numpy().data)]
+    numbers: Sequence[Tensor | None]
+    if len(payload) == 1:
+        numbers = [None] * len(split_heads)
+    elif len(split_heads) == 1:
+        numbers = payload[1:]
+    else:
+        numbers = payload[-1].chunk(len(split_heads))
+    packets = [(head, packed) for (head, _), packed in zip(split_heads, numbers, strict=True)]
+    return packets, [request for _, request in split_heads if request is not None]

@@ -1,4 +1,7 @@
-"""Fits a loaded state of free-running streams to this run: to main memory, and to today's fragments."""
+"""Converts a loaded state of free-running streams for this run, at the beginning of a segment.
+
+A checkpoint of an earlier release may have its vectors on a GPU, or may cut the model into other fragments.
+"""
 
 from collections.abc import Sequence
 from zlib import crc32
@@ -9,18 +12,20 @@ from decentral.algorithms.mixers.streams.state import StreamsState
 
 
 def adopt_state(state: StreamsState, parts: Sequence[slice]) -> None:
-    """Make a state between two segments one for these fragments, in main memory."""
+    """Move a state to main memory, and convert it to the fragments `parts`. Nothing may be in flight."""
     _move_to_host(state)
     length = parts[0].stop
     if state.fragment not in (0, length):
         _split_anew(state, parts, state.fragment)
-    elif not _fits(state, parts):  # release 0.2 saved no length, so the state has that of the one which it has replaced
-        _split_anew(state, parts, -(-parts[-1].stop // len(state.averaged_s)))
+    elif not _fits(state, parts):
+        # Release 0.2 did not save `fragment`, so loading has left that field as it was. Infer it from the count.
+        saved_length = -(-parts[-1].stop // len(state.averaged_s))
+        _split_anew(state, parts, saved_length)
     state.fragment = length
 
 
 def _fits(state: StreamsState, parts: Sequence[slice]) -> bool:
-    """Return whether nothing in a state shows other fragments than these."""
+    """Return whether the state's lists, outer steps and pending changes all agree with the fragments `parts`."""
     if len(state.averaged_s) != len(parts):
         return False
     stepped = state.momentum.steps if state.momentum else ()
@@ -29,7 +34,7 @@ def _fits(state: StreamsState, parts: Sequence[slice]) -> bool:
 
 
 def _move_to_host(state: StreamsState) -> None:
-    """Release 0.2 kept all on the model's device, and a state that was saved on a CPU is loaded to there."""
+    """Move the state's vectors to main memory. Release 0.2 kept them on the model's device, and so may loading."""
     if (momentum := state.momentum) is not None:
         momentum.anchor = momentum.anchor.cpu()
         momentum.velocity = None if momentum.velocity is None else momentum.velocity.cpu()
@@ -39,19 +44,23 @@ def _move_to_host(state: StreamsState) -> None:
 
 
 def _split_anew(state: StreamsState, parts: Sequence[slice], saved_length: int) -> None:
-    """Give each fragment the oldest time, and the fewest outer steps, of the saved ones that it overlaps."""
+    """Convert a state whose fragments had `saved_length` numbers to the fragments `parts`.
+
+    Each new fragment gets the oldest time, and the fewest outer steps, of the saved fragments that it overlaps.
+    """
     overlaps = [range(part.start // saved_length, (part.stop - 1) // saved_length + 1) for part in parts]
-    state.averaged_s = [min(state.averaged_s[saved] for saved in each) for each in overlaps]
+    state.averaged_s = [min(state.averaged_s[saved] for saved in overlap) for overlap in overlaps]
     for stream in state.streams.values():
         # Members get the same tag if they had the same reference for all of the fragment.
-        stream.tags = [crc32(repr([stream.tags[saved] for saved in each]).encode()) for each in overlaps]
-        stream.turns_s = [min(stream.turns_s[saved] for saved in each) for each in overlaps]
+        stream.tags = [crc32(repr([stream.tags[saved] for saved in overlap]).encode()) for overlap in overlaps]
+        stream.turns_s = [min(stream.turns_s[saved] for saved in overlap) for overlap in overlaps]
         stream.present = []
         stream.queue = []
         stream.tried = {}
     if (momentum := state.momentum) is not None:
         starts = {
-            part.start: [saved * saved_length for saved in each] for part, each in zip(parts, overlaps, strict=True)
+            part.start: [saved * saved_length for saved in overlap]
+            for part, overlap in zip(parts, overlaps, strict=True)
         }
         momentum.steps = {new: min(momentum.steps.get(old, 0) for old in olds) for new, olds in starts.items()}
         momentum.averaged = {
@@ -68,7 +77,7 @@ def _split_anew(state: StreamsState, parts: Sequence[slice], saved_length: int) 
 
 
 def _gather_changes(part: slice, changes: dict[int, Tensor]) -> Tensor:
-    """Return the change `(n,)` of a fragment, given changes by their first number's place in the model."""
+    """Return the change `(n,)` of the fragment `part`, from changes that are keyed by their start in the model."""
     gathered = next(iter(changes.values())).new_zeros(part.stop - part.start)
     for start, change in changes.items():
         low = max(start, part.start)

@@ -1,4 +1,7 @@
-"""All that free-running streams do with the model `x: (d,)`. Only the node's own thread calls these functions."""
+"""Everything that free-running streams do with the model `x: (d,)`: build its shadow, add changes, take snapshots.
+
+`StreamResponder.settle` and `flush` call these functions, always in the node's own thread.
+"""
 
 from contextlib import AbstractContextManager
 from math import inf
@@ -15,11 +18,12 @@ from decentral.algorithms.mixers.streams.state import Offer, OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 
-def follow_model(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
+def ensure_shadow(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
     """Build the shadow if there is none, or if the model has been replaced, by a neighbor's or by loaded weights.
 
     Args:
-        is_training: whether the node steps from this model. If not, it may hold a replaced one only for a while.
+        is_training: whether the node will step from this model. If not, replaced weights may be there only for a
+            while, as for an evaluation, and the shadow does not take them.
     """
     state = node.state
     if not state.streams:
@@ -37,7 +41,7 @@ def follow_model(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
 
 
 def add_changes_(node: StreamingNode, x: Tensor) -> None:
-    """Add the changes that wait to the model, unless that has been replaced."""
+    """Add the pending changes to the model. If the model has been replaced, drop them."""
     state = node.state
     state.sources.clear()
     if state.is_replaced:
@@ -47,7 +51,7 @@ def add_changes_(node: StreamingNode, x: Tensor) -> None:
 
 
 def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
-    """End a step: add the changes that wait to the model, and copy the fragments that are due."""
+    """End a step: add the pending changes to the model, and take snapshots of the fragments that are due."""
     state = node.state
     room = node.room + min(node.shadow.count_delayed(), node.room)
     begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
@@ -60,18 +64,19 @@ def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
 
 
 def _record_changes(node: StreamingNode, x: Tensor) -> AbstractContextManager[None]:
+    """Return a context that tells `peer.written` which parts of the model the pending changes write to."""
     return node.peer.written.record(x, [node.parts[fragment] for fragment in node.state.pending])
 
 
 def _set_up(node: StreamingNode, x: Tensor) -> None:
-    """Start from the present model, which after a failure is not the one that `init` saw."""
+    """Fill an empty state from the present model. After a failure that is not the model which `init` saw."""
     state = node.state
     state.shadow = Shadow(x, copy_to_host(x), node.parts, node.peer.processor)
     if node.options.has_outer_step:
         state.momentum = OuterMomentum.start_at(state.shadow.base, node.options)
     state.fragment = node.parts[0].stop
     state.averaged_s = [-inf] * len(node.parts)
-    # With the numbers of an earlier process of this node, other references would get the same tags.
+    # Tags derive from request numbers. If a restarted node repeated its numbers, unequal references would share tags.
     state.requests = crc32(repr(node.now_s).encode())
     for index, stream in node.streams.items():
         node.open_stream(index, stream, has_common_start=True)
@@ -84,7 +89,8 @@ def _resume(node: StreamingNode, x: Tensor) -> None:
     state = node.state
     adopt_state(state, node.parts)
     base = copy_to_host(x) if state.momentum is None else state.momentum.anchor
-    shadow = state.shadow = Shadow(x, base, node.parts, node.peer.processor)
+    shadow = Shadow(x, base, node.parts, node.peer.processor)
+    state.shadow = shadow
     state.pending = {fragment: shadow.allocate(fragment).copy_(change) for fragment, change in state.pending.items()}
     if state.momentum is not None:
         shadow.read_model(x, state.pending)

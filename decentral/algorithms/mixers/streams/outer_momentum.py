@@ -1,17 +1,22 @@
-"""Quasi-global Nesterov momentum on a node's way between two snapshots of a fragment.
+"""The outer step of both stream mixers: quasi-global Nesterov momentum on a node's progress between two snapshots.
 
-With s the snapshot, a what the node offered last time plus all changes by averaging since, and w = s - a:
+For one fragment, with mu = `outer_momentum` and eta = `outer_lr`:
+
+    s   the snapshot
+    a   the anchor: what the node offered last time, plus all changes by averaging since
+    w   s - a, the progress by the node's own steps
+    b   the velocity
 
     b+ = mu b + w;   the node offers   a + eta (w + mu b+);   a change d by averaging adds g d / (eta j) to b
 
 On skewed data a node's own b would point at the optimum of its own data, and multiply its drift (Lin et al. 2021,
-arXiv:2102.04761). j counts the outer steps since the stream's last change, over which d has grown. With j = 1 and
-g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message for it: the momentum is
-the group's. Where groups overlap, and on a fixed schedule, g is at most (1 - mu) / mu. Then all later outer steps
-together carry a node less than d further, whenever the next average comes.
+arXiv:2102.04761). That is why averages move b too. j counts the outer steps since the stream's last change, over which
+d has grown. With j = 1 and g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a
+message for it: the momentum is the group's. Where groups overlap, and on a fixed schedule, g is at most (1 - mu) / mu.
+Then all later outer steps together carry a node less than d further, whenever the next average comes.
 
-With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So one vector does. In this form the momentum may also
-grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
+With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So the one vector c is stored in place of a and b. In this
+form the momentum may also grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
 """
 
 from dataclasses import dataclass, field
@@ -28,44 +33,45 @@ from decentral.compression.fusion.fused_pass import FusedPass, Vector
 class OuterMomentum:
     """What a node keeps for its outer steps."""
 
-    anchor: Tensor  # (d,) c; or a, if there is a velocity
-    velocity: Tensor | None  # (d,) b, unless eta = 1
-    steps: dict[int, int] = field(default_factory=dict)  # k, by the fragment's start
+    anchor: Tensor  # (d,) c if eta = 1, otherwise a
+    velocity: Tensor | None  # (d,) b; None if eta = 1
+    steps: dict[int, int] = field(default_factory=dict)  # the outer steps k of each fragment, by its start in the model
     averaged: dict[tuple[int, int], int] = field(default_factory=dict)  # k at the last change, by stream and start
 
     @classmethod
     def start_at(cls, anchor: Tensor, options: StreamMixer) -> Self:
-        """Return the state of a node that is at rest at `anchor: (d,)`, which becomes a part of it."""
+        """Return the state of a node that is at rest at `anchor: (d,)`. The state keeps that tensor, not a copy."""
         return cls(anchor, None if options.outer_lr == 1 else torch.zeros_like(anchor))
 
-    def step(self, fused: FusedPass, part: slice, leap: Tensor, options: StreamMixer) -> Vector:
-        """Take the outer step of a fragment, and return what the node offers: s plus the step.
+    def step(self, fused: FusedPass, part: slice, outer_step: Tensor, options: StreamMixer) -> Vector:
+        """Add a fragment's outer step to a pass, and return what the node offers: the snapshot plus the step.
 
         Args:
-            leap: `(n,)`, has s, and gets the step, which must be added to the model.
+            outer_step: `(n,)`. It holds the snapshot at first, and is overwritten with the step, which the caller must
+                add to the model.
         """
         self.steps[part.start] = self.steps.get(part.start, 0) + 1
         anchor = self.anchor[part]
         momentum = self._compute_momentum(part, options)
         offer = fused.create_temporary()
-        fused.scale(offer, leap)
-        fused.add_(leap, anchor, -1.0)
+        fused.scale(offer, outer_step)
+        fused.add_(outer_step, anchor, -1.0)
         if self.velocity is None:
-            fused.scale(leap, leap, momentum)
+            fused.scale(outer_step, outer_step, momentum)
             fused.scale(anchor, offer)
         else:
             velocity = self.velocity[part]
             fused.scale(velocity, velocity, momentum)
-            fused.add_(velocity, leap)
-            fused.add_(leap, velocity, momentum)
-            fused.add_(anchor, leap, options.outer_lr)
-            fused.scale(leap, anchor)
-            fused.add_(leap, offer, -1.0)
-        fused.add_(offer, leap)
+            fused.add_(velocity, outer_step)
+            fused.add_(outer_step, velocity, momentum)
+            fused.add_(anchor, outer_step, options.outer_lr)
+            fused.scale(outer_step, anchor)
+            fused.add_(outer_step, offer, -1.0)
+        fused.add_(offer, outer_step)
         return offer
 
     def stop(self, part: slice) -> None:
-        """Forget the way of a fragment; its anchor must be set to the model."""
+        """Zero the velocity of a part of the model. The caller must also set that part of the anchor to the model."""
         if self.velocity is not None:
             self.velocity[part].zero_()
 
@@ -80,23 +86,23 @@ class OuterMomentum:
         has_stepped: bool,
         is_shared: bool = False,
     ) -> float:
-        """Add a stream's change to the anchor, and a share of it to the momentum.
+        """Add a stream's change by averaging to the anchor, and a share of it to the momentum, in the pass `fused`.
 
         Args:
             has_stepped: whether an outer step came before the change; if not, the momentum gets nothing.
-            is_shared: whether the momentum is that of one group of all nodes.
+            is_shared: whether all nodes are in this one stream, so that g needs no upper limit.
 
         Returns:
             The share of the change that the anchor has got.
         """
         momentum = self._compute_momentum(part, options)
         steps = self.steps.get(part.start, 0)
-        since = max(steps - self.averaged.get((stream, part.start), 0), 1)
+        steps_since = max(steps - self.averaged.get((stream, part.start), 0), 1)
         self.averaged[stream, part.start] = steps
         share = 0.0
         if has_stepped and momentum:
-            most = 1.0 if is_shared else (1 - momentum) / momentum
-            share = min(1 / (1 + momentum), most) / since
+            limit = 1.0 if is_shared else (1 - momentum) / momentum
+            share = min(1 / (1 + momentum), limit) / steps_since  # g / j
         anchor_share = 1 - momentum * share if self.velocity is None else 1.0
         fused.add_(self.anchor[part], change, anchor_share)
         if self.velocity is not None:

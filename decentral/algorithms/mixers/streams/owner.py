@@ -1,4 +1,8 @@
-"""The owner's part of an exchange: it asks the members for a fragment, and replies with the mean."""
+"""The owner's side of an exchange of free-running streams: it asks for a fragment, and replies with the mean.
+
+An exchange that a node owns is called a poll. `begin_polls` sends the requests, `handle_answer` collects the answers,
+and `end_poll` averages. `StreamResponder` calls them, in whichever thread holds the driver's lock.
+"""
 
 from math import inf, nan
 
@@ -13,21 +17,28 @@ from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
 
-_LOOKAHEAD = 8  # free fragments that an owner considers, so that a message costs the same with thousands
+_LOOKAHEAD = 8  # free fragments that an owner looks at, so that thousands of fragments take no longer than a few
 
 
 def begin_polls(node: StreamingNode, index: int) -> None:
-    """Fill the node's window in a stream, as long as some member steps."""
+    """Begin exchanges in the stream `index` until the node's window is full, or no fragment is ready.
+
+    The window is the number of exchanges that an owner may have under way. None begins once all members have taken
+    their last step.
+    """
     state = node.state
     me = node.peer.node
     stream = state.streams[index]
     pace = state.pace
-    window, bundle = (node.window, 1) if (own := stream.adaptation) is None else (own.window, own.bundle)
+    adaptation = stream.adaptation
+    window = node.window if adaptation is None else adaptation.window
+    bundle = 1 if adaptation is None else adaptation.bundle
     if stream.polls > window - bundle or index in node.closing:
         return
     has_left = (index, me) in state.partners
     present = [j for j in node.streams[index].members if not node.is_absent(j)]
-    present = [j for j in present if ((index, j) in state.partners) == has_left] if state.partners else present
+    if state.partners:  # members that have left the group average among themselves, and so do those that have stayed
+        present = [j for j in present if ((index, j) in state.partners) == has_left]
     if present != stream.present:
         stream.present = present
         phase = node.options.find_phase(index)
@@ -36,10 +47,11 @@ def begin_polls(node: StreamingNode, index: int) -> None:
         return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
-    # Behind fragments, the first pings would take a slow link for a long one, and the window would be too large.
-    if own is not None and not stream.tried and pace.awaits_pongs(present, node.now_s):
+    # Let the first pings return. Queued behind fragments, they would measure too long a round trip on a slow link,
+    # and the window would become too large.
+    if adaptation is not None and not stream.tried and pace.awaits_pongs(present, node.now_s):
         return
-    # A node whose step takes long goes on for the sake of the others.
+    # If the node's own step is late, it still runs exchanges, so that the other members can average with each other.
     serves_others = len(present) > 2 and node.now_s >= pace.outrun_s
     while stream.polls < window:
         fragment = _choose_fragment(node, index)
@@ -55,13 +67,13 @@ def _choose_fragment(node: StreamingNode, index: int) -> int | None:
     pause_s = 0.0 if stream.adaptation is None or pace.step_s == inf else LEAST_PASS * pace.step_s
     for fragment in stream.queue[: len(node.state.holds) + _LOOKAHEAD]:
         news, tried_s = stream.tried.get(fragment, (0, -inf))
-        if pace.news == news or node.now_s - tried_s < pace.step_s / 2:  # about once a step at most
-            continue
+        if pace.news == news or node.now_s - tried_s < pace.step_s / 2:
+            continue  # no node has stepped since the last request, or it was less than half a step ago
         if node.now_s - tried_s < pause_s and stream.turns_s[fragment] >= tried_s:
-            continue
+            continue  # the last request succeeded, and another average so soon would gain nothing
         if (holder := find_holder(node, fragment)) is None:
             return fragment
-        # A stream that passes over it again and again would never get a fragment that others are busy with.
+        # Wait for a fragment that another stream took out of turn. If it were always skipped, it could starve here.
         is_overtaken = holder.request.stream != index and holder.request.turn_s > stream.turns_s[fragment]
         if is_overtaken and not node.is_absent(holder.owner):
             break
@@ -69,20 +81,30 @@ def _choose_fragment(node: StreamingNode, index: int) -> int | None:
 
 
 def _begin(node: StreamingNode, index: int, fragment: int) -> None:
+    """Begin an exchange of a fragment: reserve the fragment, and send the request to all present members."""
     state = node.state
     stream = node.state.streams[index]
     me = node.peer.node
-    state.requests = state.requests % ((1 << 32) - 1) + 1
-    if state.pace.is_outdated(state.averaged_s[fragment]):  # without a common reference, members offer 16 bits
+    state.requests = state.requests % ((1 << 32) - 1) + 1  # fits 32 bits, and is never 0
+    if state.pace.is_outdated(state.averaged_s[fragment]):
+        # No member has this new tag, so all offer their whole numbers, in 16 bits.
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
-    head = Head(Act.REQUEST.value, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
-    head = head._replace(width=node.streams[index].bits if stream.adaptation is None else stream.adaptation.offer_bits)
-    # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
+    head = Head(
+        Act.REQUEST.value,
+        stream=index,
+        fragment=fragment,
+        number=state.requests,
+        tag=stream.tags[fragment],
+        turn_s=turn_s,
+        width=node.streams[index].bits if stream.adaptation is None else stream.adaptation.offer_bits,
+    )
+    # Each owner begins with the member after itself. If all used one order, they would crowd one link at a time.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
     poll = OwnerPoll(me, head, node.now_s, state.pace.steps, awaited, deadline_s)
-    state.holds[fragment], stream.tried[fragment] = poll, (state.pace.news, node.now_s)
+    state.holds[fragment] = poll
+    stream.tried[fragment] = (state.pace.news, node.now_s)
     stream.polls += 1
     for member in awaited:
         node.send(member, head)
@@ -90,23 +112,28 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
         end_poll(node, poll)
 
 
-def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | None) -> None:
-    """Add a member's answer to its exchange, and end that with the last one."""
+def handle_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | None) -> None:
+    """Add a member's answer to its exchange, and end the exchange if no other answer is missing.
+
+    If the exchange has already ended without this member, the member gets an empty reply, which frees its fragment.
+    """
     pace = node.state.pace
     poll = node.state.holds.get(head.fragment)
     if not isinstance(poll, OwnerPoll) or poll.request.number != head.number or member not in poll.awaited:
-        if (began_s := pace.neighbors[member].overdue.pop(head.number, None)) is not None:
+        began_s = pace.neighbors[member].overdue.pop(head.number, None)
+        if began_s is not None:
             pace.record_answer(member, began_s, node.now_s)
         if head.act != Act.DECLINE:
             node.send(member, head._replace(act=Act.REPLY))
         return
     pace.record_answer(member, poll.began_s, node.now_s)
-    if (own := node.state.streams[head.stream].adaptation) is not None and head.act == Act.OFFER:
-        own.answers_s[member] = min(own.answers_s.get(member, inf), node.now_s - poll.began_s)
+    adaptation = node.state.streams[head.stream].adaptation
+    if adaptation is not None and head.act == Act.OFFER:
+        adaptation.answers_s[member] = min(adaptation.answers_s.get(member, inf), node.now_s - poll.began_s)
     poll.awaited.remove(member)
     poll.answers[member] = head
     if packed is not None:
-        if poll.awaited:  # the message is valid only until the return
+        if poll.awaited:  # the link reuses the message's memory after this call
             packed = node.pool.allocate(len(packed), packed.dtype).copy_(packed)
         poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed))
     if poll.awaited:
@@ -116,7 +143,7 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
 
 
 def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
-    """End an exchange with the answers that have come; members that have not answered are late."""
+    """End an exchange with the answers that have come, and send the replies. Members yet to answer count as late."""
     state = node.state
     head = poll.request
     stream = state.streams[head.stream]
@@ -125,21 +152,24 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     stream.polls -= 1
     for member in poll.awaited:
         state.pace.neighbors[member].overdue[head.number] = poll.began_s
-    # If a member was busy with another stream, the fragment keeps its place in the order, and so comes first in time.
+    # If a member was busy with another stream, the fragment keeps its old time, so that its next request ranks early.
     if all(answer.act != Act.DECLINE or answer.turn_s == inf for answer in poll.answers.values()):
         stream.turns_s[head.fragment] = node.now_s
     fused = node.shadow.begin_pass(head.fragment)
-    offer, leap, copies = node.take_snapshot(fused, poll)
+    offer, outer_step, copies = node.take_snapshot(fused, poll)
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
-        node.add_change(fused, poll, _average(node, fused, poll, offer, copies), leap)
-        if copies and any(each.is_relative for each in poll.offers):  # few bits cannot bridge a standstill
+        change = _average(node, fused, poll, offer, copies)
+        node.add_change(fused, poll, change, outer_step)
+        if copies and any(numbers.is_relative for numbers in poll.offers):
+            # Offers of few bits cannot make up for a standstill, so the fragment stays out of date.
             state.averaged_s[head.fragment] = -inf
     else:
-        node.add_change(fused, poll, None, leap)
-        for member in (member for member, answer in poll.answers.items() if answer.act == Act.COPY):
-            node.send(member, head._replace(act=Act.NO_LEADER))
-            node.mark_averaged(poll)
-        if acts:  # all have declined, so the fragment stays first in the queue
+        node.add_change(fused, poll, None, outer_step)
+        for member, answer in poll.answers.items():
+            if answer.act == Act.COPY:
+                node.send(member, head._replace(act=Act.NO_LEADER))
+                node.mark_averaged(poll)
+        if acts:  # members answered but none offered, so the fragment stays first in the queue
             return
     if stream.adaptation is not None:
         stream.adaptation.exchanges += 1
@@ -148,42 +178,54 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
         stream.queue.append(head.fragment)
 
 
-def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own: Vector, copies: bool) -> Vector:
-    """Send the mean to the members; return the owner's change, with which the changes of all sum to 0.
+def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own_offer: Vector, copies: bool) -> Vector:
+    """Queue the mean for the members, and return the owner's change. Both have their numbers once `fused` has run.
+
+    The owner's change is minus the sum of the offering members' changes, so the sum of their models stays the same.
 
     Args:
-        own: what the owner offers, a temporary.
-        copies: whether it takes the others' mean, and leaves its own snapshot out.
+        own_offer: the owner's snapshot plus its outer step, a temporary that may be overwritten.
+        copies: whether the owner is out of date. It then leaves its offer out, and takes the others' mean.
     """
     head = poll.request
+    stream = node.state.streams[head.stream]
     reference = node.get_reference(head)
-    relative = [offer for offer in poll.offers if offer.is_relative]
-    if (adaptation := node.state.streams[head.stream].adaptation) is not None:
+    relative_offers = [offer for offer in poll.offers if offer.is_relative]
+    whole_offers = [offer for offer in poll.offers if not offer.is_relative]
+    if (adaptation := stream.adaptation) is not None:
         head = head._replace(width=adaptation.bits)
-        if adaptation.measures_agreement and len(relative) >= LEAST_COMPARED:
-            adaptation.record_agreement(_measure_agreement(node, head.fragment, relative))
-    absolute = [offer for offer in poll.offers if not offer.is_relative]
-    mean = fused.create_temporary() if copies else own
+        if adaptation.measures_agreement and len(relative_offers) >= LEAST_COMPARED:
+            adaptation.record_agreement(_measure_agreement(node, head.fragment, relative_offers))
+
+    mean = fused.create_temporary() if copies else own_offer
     for bits, messages in group_by_bits(poll.offers).items():
         fused.add_decoded_(mean, bits, messages)
     if reference is not None:
-        fused.add_(mean, reference, len(relative))
-    fused.scale(mean, mean, 1 / (len(poll.offers) + (not copies)))
+        fused.add_(mean, reference, len(relative_offers))
+    terms = len(poll.offers) if copies else len(poll.offers) + 1
+    fused.scale(mean, mean, 1 / terms)
+
+    # Members that have the reference get the mean as a difference to it, and the others get the whole mean.
     needs_whole = any(answer.act != Act.DECLINE and not answer.is_relative for answer in poll.answers.values())
-    # Those who get the whole mean take it as their reference, so the others' must move as far.
-    step = node.encode(fused, mean, head, reference, is_wide=needs_whole or copies) if relative else None
-    whole = node.encode(fused, mean, head, None) if needs_whole else None
-    _send_replies(node, poll, step, whole)
-    if reference is not None and (moved := step or whole):
-        if step is None:
+    relative_reply = None
+    if relative_offers:
+        # The whole mean becomes its receivers' reference, so the difference must then be as exact: 16 bits.
+        relative_reply = node.encode(fused, mean, head, reference, is_wide=needs_whole or copies)
+    whole_reply = node.encode(fused, mean, head, None) if needs_whole else None
+    _send_replies(node, poll, relative_reply, whole_reply)
+
+    new_reference = relative_reply or whole_reply
+    if reference is not None and new_reference is not None:
+        if relative_reply is None:
             fused.zero_(reference)
-        fused.add_decoded_(reference, moved.bits, [moved.packed])
-        node.state.streams[head.stream].tags[head.fragment] = head.derive_tag(node.peer.node)
+        fused.add_decoded_(reference, new_reference.bits, [new_reference.packed])
+        stream.tags[head.fragment] = head.derive_tag(node.peer.node)
+
     change = fused.create_temporary()
     if copies:
         fused.add_(change, mean)
-        fused.add_(change, own, -1.0)
-    for reply, offers in ((step, relative), (whole, absolute)):
+        fused.add_(change, own_offer, -1.0)
+    for reply, offers in ((relative_reply, relative_offers), (whole_reply, whole_offers)):
         if reply is not None:
             add_differences_(fused, change, reply, offers, -1.0)
     return change
@@ -204,11 +246,15 @@ def _measure_agreement(node: StreamingNode, fragment: int, offers: list[Numbers]
     return measure_square(offers) / squares if squares else nan
 
 
-def _send_replies(node: StreamingNode, poll: OwnerPoll, step: Numbers | None, whole: Numbers | None) -> None:
-    """Send the mean as a step of the reference to the members that have that, and whole to others that took part."""
+def _send_replies(node: StreamingNode, poll: OwnerPoll, relative: Numbers | None, whole: Numbers | None) -> None:
+    """Send the `relative` mean to the members that have the reference, and the `whole` one to others that took part.
+
+    A member that has declined gets the relative mean too, so that its reference stays equal to the others'.
+    """
     head = poll.request
     for member, answer in poll.answers.items():
-        follows = answer.is_relative or (answer.act == Act.DECLINE and answer.tag == head.tag)
-        reply = step if follows else whole
-        if reply and (follows or answer.act != Act.DECLINE):
+        has_declined = answer.act == Act.DECLINE
+        has_reference = answer.is_relative or (has_declined and answer.tag == head.tag)
+        reply = relative if has_reference else whole
+        if reply is not None and (has_reference or not has_declined):
             node.send(member, head._replace(act=Act.REPLY), reply)

@@ -1,4 +1,4 @@
-"""Predicts the steps of a pass of free-running streams, and their memory, for a model of any size."""
+"""Predicts for `decentral explain` how many steps a pass of free-running streams takes, and how much memory."""
 
 from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, MOST_IN_FLIGHT, WIDTHS, count_allowed_steps
 from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
@@ -11,27 +11,28 @@ from decentral.interface.processor import PassConditions, PassPrediction
 
 
 def count_host_vectors(mixer: StreamMixer, node: int, size: int, window: int) -> float:
-    """Return the main memory of a node's state, snapshots and changes, in models of `size` numbers."""
+    """Return the main memory that a node's streams take, as a multiple of a float32 model of `size` numbers."""
     streams = mixer.find_streams(node).values()
     references = sum(stream.has_reference for stream in streams)
     offsets = CODES[OFFSET_BITS].count_bytes(size) / (4 * size) if mixer.has_outer_step else 0.0
     fragments = mixer.count_fragments(size)
     in_flight = window * sum(len(stream.members) - 1 for stream in streams)
-    passing = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
-    return 1 + (mixer.outer_lr != 1) + references + offsets + passing
+    snapshots_and_changes = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
+    base_and_velocity = 1 if mixer.outer_lr == 1 else 2
+    return base_and_velocity + references + offsets + snapshots_and_changes
 
 
 def predict_pass(
     mixer: StreamMixer, node: int, conditions: PassConditions, window: int, *, fixes_window: bool
 ) -> PassPrediction:
-    """Return the prediction for a node that has one idle core.
+    """Predict the bits, the steps of a pass, their limit, and the memory of a node that has one idle core.
 
     Args:
         window: exchanges that an owner has in flight; streams that adapt raise it, unless the user `fixes_window`.
     """
     streams = mixer.find_streams(node).values()
     widest_window = MOST_IN_FLIGHT if mixer.adapts and not fixes_window else window
-    for chosen in reversed(WIDTHS):  # as the streams that adapt choose them
+    for chosen in reversed(WIDTHS):  # streams that adapt take the most bits that their link allows
         widths = {stream: chosen if stream.adapts else stream.bits for stream in streams}
         steps = _count_steps(mixer, widths, widest_window, conditions)
         if steps["link"] <= max(count_allowed_steps(steps["steps"]), steps["processor"], steps["latency"]):
@@ -45,10 +46,15 @@ def predict_pass(
 def _count_steps(
     mixer: StreamMixer, widths: dict[Stream, int], window: int, conditions: PassConditions
 ) -> dict[str, float]:
-    """Return the steps of a pass in all streams of a node, by the only thing that limits it."""
+    """Return the steps of a pass in all streams of a node, for each limit as if it were the only one.
+
+    The limit "steps" is the method's own: it exchanges only so many fragments between two steps.
+    """
     parameters, step_s, rate_bit_s, latency_s = conditions
     fragments = mixer.count_fragments(parameters)
-    sent_bytes = round_trips = processor_s = 0.0
+    sent_bytes = 0.0
+    round_trips = 0.0
+    processor_s = 0.0
     for stream, bits in widths.items():
         members = len(stream.members)
         sent_bytes += 2 * (members - 1) / members * CODES[bits].count_bytes(parameters)

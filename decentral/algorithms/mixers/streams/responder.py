@@ -1,4 +1,9 @@
-"""What a node of free-running streams does after a step, for a message, and at a deadline."""
+"""The entry points of free-running streams: what a node does after a step, for a message, and at a deadline.
+
+The driver calls `settle` in the node's own thread, and `respond` in the thread that has read a message or keeps the
+time. It makes one call at a time, and sends the messages that the call returns.
+`owner.py` and `member.py` have the two sides of an exchange.
+"""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -7,19 +12,19 @@ from math import inf
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, count_allowed_steps
-from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply, take_request
-from decentral.algorithms.mixers.streams.messages import Act, Head, read_letters
-from decentral.algorithms.mixers.streams.model_access import add_changes_, exchange_with_model_, follow_model
-from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
+from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, handle_reply, queue_request
+from decentral.algorithms.mixers.streams.messages import Act, Head, read_packets
+from decentral.algorithms.mixers.streams.model_access import add_changes_, ensure_shadow, exchange_with_model_
+from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, handle_answer
 from decentral.algorithms.mixers.streams.rearrangement import (
     close_pairs,
-    follow_pairs,
-    judge_members,
+    leave_group,
+    record_move,
+    report_slow_members,
     review_partners,
-    take_judgment,
-    take_move,
     tell_move,
     tell_moves,
+    update_pairs,
 )
 from decentral.algorithms.mixers.streams.state import Offer, OwnerPoll
 from decentral.algorithms.mixers.streams.stream_options import LARGE_FRAGMENT
@@ -29,7 +34,7 @@ from decentral.interface.peer import SENDER_DIED, Message, Payload
 
 
 class Moment(Enum):
-    """When the node's own thread calls `settle`."""
+    """The point of the training loop at which the node's own thread calls `settle`."""
 
     START = "before the gradient of a segment's first step, or of the first one with a replaced model"
     CATCH_UP = "between a gradient and its step, after a pause"
@@ -40,7 +45,15 @@ class Moment(Enum):
 
 @dataclass(slots=True)
 class StreamResponder:
-    """The `Responder` of a node; it keeps nothing but in the node's state. Only `settle` and `flush` use `x: (d,)`."""
+    """The `Responder` of free-running streams. The mixer builds a new one for each call of `settle`.
+
+    What must last is kept in `node.state`. `Responder` describes the attributes that are not listed here.
+
+    Args:
+        x: `(d,)`, the model. Only `settle` and `flush` use it, which run in the node's own thread.
+        fixes_window: whether the user has given `window`, so that streams must not raise it.
+        fixes_fragment: whether the user has given `fragment`, so that streams must not bundle fragments.
+    """
 
     node: StreamingNode
     x: Tensor
@@ -54,21 +67,22 @@ class StreamResponder:
     is_held_back: bool = False
 
     def settle(self, now_s: float) -> Outgoing:
+        """Give the model its pending changes and take snapshots, as far as `moment` allows; return what to send."""
         node = self.node
         pace = self.node.state.pace
         node.now_s = now_s
         pace.is_held_back = self.is_held_back
-        follow_model(node, self.x, is_training=self.moment is not Moment.END)
+        ensure_shadow(node, self.x, is_training=self.moment is not Moment.END)
         for number, neighbor in pace.neighbors.items():
             neighbor.is_dead = number in node.peer.lost
-        self._follow_pairs()
+        self._update_pairs()
         if self.moment in (Moment.STEP, Moment.LOCAL_STEP):
             exchange_with_model_(node, self.x)
         elif self.moment is not Moment.START:
             add_changes_(node, self.x)
         if self.moment is Moment.STEP:
             self._end_step()
-        elif pace.stepped_s == -inf:
+        elif pace.stepped_s == -inf:  # the first call of this segment
             node.state.rewind(now_s)
             pace.mark_active(now_s)
             self._ping([*pace.neighbors])
@@ -76,36 +90,39 @@ class StreamResponder:
             pace.is_done = True
             for number in sorted(pace.neighbors.keys() - node.peer.lost):
                 node.send(number, Head(Act.NEWS))
-        self._go_on()
-        return node.take_outgoing()
+        self._advance()
+        return node.pop_outgoing()
 
     def flush(self) -> None:
         """Give the model of a node that has taken its last step the changes that wait."""
         add_changes_(self.node, self.x)
 
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
+        """Handle a neighbor's message or death, or a deadline if `message` is None; return what to send."""
         node = self.node
         node.now_s = now_s
-        if node.state.shadow is None:  # a death between two segments is told before the first `settle`
+        if node.state.shadow is None:  # before a segment's first `settle`, the only message is that of a death
             if message is not None and message.sender in node.state.pace.neighbors:
                 forget_member(node, message.sender)
             return []
-        self._follow_pairs()
+        self._update_pairs()
         if message is not None and message.sender in node.state.pace.neighbors:
             if message.kind == SENDER_DIED:
                 forget_member(node, message.sender)
             else:
-                letters, requests = read_letters(message.payload)
-                for head, packed in letters:
+                packets, requests = read_packets(message.payload)
+                for head, packed in packets:
                     self._handle(message.sender, head, packed)
                 if requests:
-                    self._go_on()  # or the sender's requests could keep a fragment from the node's own for ever
+                    # The node's own exchanges go first, or the sender's requests could keep a fragment for ever.
+                    self._advance()
                 for request in requests:
                     self._handle(message.sender, request)
-        self._go_on()
-        return node.take_outgoing()
+        self._advance()
+        return node.pop_outgoing()
 
     def _end_step(self) -> None:
+        """Count a step, probe silent neighbors, and let the streams adapt."""
         node = self.node
         state = self.node.state
         pace = self.node.state.pace
@@ -120,6 +137,7 @@ class StreamResponder:
             self._adapt()
 
     def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
+        """Pass one packet to the function for its kind."""
         node = self.node
         pace = self.node.state.pace
         pace.hear(sender, head, node.now_s)
@@ -127,28 +145,30 @@ class StreamResponder:
             case Act.REQUEST:
                 partners = node.state.partners
                 if (head.stream, node.peer.node) in partners and (head.stream, sender) not in partners:
-                    tell_move(node, sender, head.stream)  # it may have been started again since
-                take_request(node, sender, head)
+                    tell_move(node, sender, head.stream)  # the sender has missed the move, perhaps by a restart
+                queue_request(node, sender, head)
             case Act.REPLY | Act.NO_LEADER:
-                take_reply(node, sender, head, packed)
+                handle_reply(node, sender, head, packed)
             case Act.OFFER | Act.COPY | Act.DECLINE:
-                take_answer(node, sender, head, packed)
+                handle_answer(node, sender, head, packed)
             case Act.PROBE | Act.PING:
-                node.send(sender, Head(head.act + 1))
-                if head.step_s == inf:  # it has been started again
+                node.send(sender, Head(Act.ECHO if head.act == Act.PROBE else Act.PONG))
+                if head.step_s == inf:  # the sender has not stepped yet, so it may have been started again
                     tell_moves(node, sender)
             case Act.ECHO:
                 pace.end_probe(sender, node.now_s)
             case Act.PONG:
                 pace.end_ping(sender, node.now_s)
             case Act.SLOW:
-                take_judgment(node, sender, head.stream)
+                leave_group(node, sender, head.stream)
             case Act.MOVE:
-                take_move(node, sender, head.stream, head.number)
-                self._follow_pairs()
+                record_move(node, sender, head.stream, head.number)
+                self._update_pairs()
 
-    def _follow_pairs(self) -> None:
-        for other in follow_pairs(node := self.node):
+    def _update_pairs(self) -> None:
+        """Open and close the streams of two nodes that come and go, and forget the neighbors of ended bridges."""
+        node = self.node
+        for other in update_pairs(node):
             forget_member(node, other)
             close_pairs(node)
             del node.state.pace.neighbors[other]
@@ -163,38 +183,38 @@ class StreamResponder:
                 self.node.send(member, Head(Act.PING))
 
     def _adapt(self) -> None:
-        """Let each stream choose anew whose period is over."""
+        """Let each stream whose period of measurement is over choose its bits, window and bundles anew."""
         node = self.node
-        pace = self.node.state.pace
+        pace = node.state.pace
         for index, stream in node.state.streams.items():
-            own = stream.adaptation
+            adaptation = stream.adaptation
             owned = len(stream.queue)
-            if (
-                own is None
-                or not owned
-                or not own.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_held_back)
-            ):
+            if adaptation is None or not owned:
                 continue
-            steps = count_allowed_steps(node.least_pass_steps)
-            most = node.window if self.fixes_window else max(min(owned, MOST_IN_FLIGHT), node.window)
-            own.choose(owned, steps * pace.step_s, pace.find_round_trip_s(stream.present), node.window, most)
-            own.choose_offer_bits(has_one_group=node.has_one_group)
-            is_bundled = not self.fixes_fragment and node.parts[0].stop < LARGE_FRAGMENT
-            own.choose_bundle(owned if is_bundled else 0, most)
-            if node.options.spares is not None and index < len(node.options.streams):
-                judge_members(node, index)
-            own.begin_period(node.now_s, pace.active_s)
+            if not adaptation.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_held_back):
+                continue
+            allowed_s = count_allowed_steps(node.least_pass_steps) * pace.step_s
+            largest_window = node.window if self.fixes_window else max(min(owned, MOST_IN_FLIGHT), node.window)
+            adaptation.choose(owned, allowed_s, pace.find_round_trip_s(stream.present), node.window, largest_window)
+            adaptation.choose_offer_bits(has_one_group=node.has_one_group)
+            may_bundle = not self.fixes_fragment and node.parts[0].stop < LARGE_FRAGMENT
+            adaptation.choose_bundle(owned if may_bundle else 0, largest_window)
+            is_group_of_plan = node.options.spares is not None and index < len(node.options.streams)
+            if is_group_of_plan:
+                report_slow_members(node, index)
+            adaptation.begin_period(node.now_s, pace.active_s)
             # A full link shows no shorter round trip, and the pings would take a part of it.
-            self._ping([j for j in stream.present if own.slowness < 0.5 or pace.find_round_trip_s([j]) == 0])
+            is_link_idle = adaptation.slowness < 0.5
+            self._ping([j for j in stream.present if is_link_idle or pace.find_round_trip_s([j]) == 0])
         review_partners(node)
 
-    def _go_on(self) -> None:
-        """Do all that can be done now, and find the time of the next deadline."""
+    def _advance(self) -> None:
+        """End the exchanges whose deadline has passed, answer requests, begin new exchanges, and set `wake_s`."""
         node = self.node
-        state = self.node.state
-        for poll in [
-            hold for hold in state.holds.values() if isinstance(hold, OwnerPoll) and hold.deadline_s <= node.now_s
-        ]:
+        state = node.state
+        polls = (hold for hold in state.holds.values() if isinstance(hold, OwnerPoll))
+        expired = [poll for poll in polls if poll.deadline_s <= node.now_s]
+        for poll in expired:
             end_poll(node, poll)
         node.retry_s = inf
         if state.waiting:
@@ -205,12 +225,13 @@ class StreamResponder:
         self.wake_s = min([node.retry_s, *deadlines_s])
 
     def _find_turn_s(self, index: int) -> float:
+        """Return when the fragment that is next in a stream's queue was last exchanged."""
         stream = self.node.state.streams[index]
         return stream.turns_s[stream.queue[0]] if stream.queue else 0.0
 
 
 def forget_member(node: StreamingNode, member: int) -> None:
-    """End all exchanges with a neighbor that is gone."""
+    """Mark a neighbor as dead. Offers to it end without a mean, and the node's own exchanges go on without it."""
     state = node.state
     state.pace.meet(member, node.now_s)
     state.pace.neighbors[member].is_dead = True

@@ -1,11 +1,13 @@
-"""Streams on a fixed schedule, in a run with rounds; `streaming` has the equations. A fragment takes these turns:
+"""The mixer `ScheduledStreams`: streams on a fixed schedule, in a run with rounds, all in the node's own thread.
+
+`gossip/streaming.py` has the equations. The exchange of a fragment that begins in turn t has three stages:
 
     t                      each member takes its snapshot and its outer step, and posts its offer to the owner
     t + floor(delay / 2)   the owner collects the offers, and posts their mean
     t + delay              all add their changes
 
 Nothing depends on when a message arrives, so all drivers give the same bits. All streams have one pace, so a node takes
-an outer step in each of its own.
+an outer step in the exchanges of each of its streams.
 """
 
 from collections.abc import Callable
@@ -29,7 +31,7 @@ from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
 
 MAX_IN_FLIGHT = 128
-"""Fragments in flight in a stream. Each takes a file and a place in a socket's buffer, if nodes share memory."""
+"""The most fragments in flight in a stream. If nodes share memory, each takes a file and room in a socket's buffer."""
 FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]
 Delay = Annotated[int, Field(ge=0)]
 
@@ -74,6 +76,7 @@ class ScheduledStreams(StreamMixer):
 
     @cached_property
     def _find_schedule(self) -> Callable[[int], FixedSchedule]:
+        """A cached function that returns the schedule for a model of a given size."""
         options = {"fragment": self.fragment, "per_step": self.fragments_per_step, "delay": self.delay}
         return cache(partial(FixedSchedule, self.streams, **options))  # type: ignore[arg-type]
 
@@ -99,26 +102,30 @@ class ScheduledStreams(StreamMixer):
             state.flights.clear()
             state.momentum = self._start_momentum(x)
         state.next_turn = turn + 1
-        for booking in self._find_schedule(len(x)).list_bookings(turn, peer.node):
-            if booking is None:
+        for exchange in self._find_schedule(len(x)).list_exchanges(turn, peer.node):
+            if exchange is None:
                 await NO_MESSAGES
             else:
-                await Averaging(state, booking, self, peer).offer(x, self.streams[booking.stream].members)
+                await Averaging(state, exchange, self, peer).offer(x, self.streams[exchange.stream].members)
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
         schedule = self._find_schedule(len(x))
         flights = state.flights
-        for booking in schedule.list_bookings(turn - self.delay // 2, peer.node):
-            flight = flights.get(booking.number) if booking else None
-            await (Averaging(state, booking, self, peer).reply(flight) if booking and flight else NO_MESSAGES)
-        for booking in schedule.list_bookings(turn - self.delay, peer.node):
-            flight = flights.pop(booking.number, None) if booking else None
-            averaging = Averaging(state, booking, self, peer) if booking else None
-            references = await averaging.land(flight, x) if averaging and flight else NO_MESSAGES
-            if peer.survives and self._has_references:
-                for payload in (await references).values():
-                    assert averaging is not None
-                    averaging.take_reference(payload)
+        for exchange in schedule.list_exchanges(turn - self.delay // 2, peer.node):
+            if exchange is not None and exchange.number in flights:
+                await Averaging(state, exchange, self, peer).reply(flights[exchange.number])
+            else:
+                await NO_MESSAGES
+        repairs_references = peer.survives and self._has_references
+        for exchange in schedule.list_exchanges(turn - self.delay, peer.node):
+            if exchange is not None and exchange.number in flights:
+                averaging = Averaging(state, exchange, self, peer)
+                repair = await averaging.finish(flights.pop(exchange.number), x)
+                if repairs_references:
+                    for payload in (await repair).values():
+                        averaging.replace_reference(payload)
+            elif repairs_references:
+                await NO_MESSAGES
 
     def forget(self, state: ScheduledState, neighbor: int) -> None:
         for flight in state.flights.values():
@@ -131,7 +138,7 @@ class ScheduledStreams(StreamMixer):
         widths = {stream.bits for stream in self.find_streams(peer.node).values()}
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
         kinds = [(bits, n) for bits in widths for n in sizes if CODES[bits].count_bytes(n) == len(payload[0])]
-        if len(kinds) != 1:  # the bytes do not tell
+        if len(kinds) != 1:  # the length does not tell the code and the size
             return payload
         ((bits, size),) = kinds
         return (decode_message(bits, payload[0], size),)

@@ -1,11 +1,13 @@
-"""What the threads of streams see in place of the model, which only the node's own thread touches.
+"""The shadow: what the threads of free-running streams read in place of the model, in main memory.
 
-At the end of a step, that thread adds the changes that wait, and copies the fragments that are due. An exchange takes
-such a snapshot. Its memory then holds the outer step, then the change, and then the snapshot of another fragment.
+At the end of a step, the node's own thread adds the pending changes to the model, and copies the fragments that are due
+into the shadow. Such a copy is a snapshot, and an exchange takes it. To save memory, the same vector then holds the
+outer step, then the change, and then the snapshot of another fragment.
 
-A node that is slow, or evaluates, is asked for fragments that it has not copied. It offers the last snapshot that it
-has used, plus the changes since. That is nearly the anchor of the outer momentum, so only the difference is kept, in 8
-bits. Its rounding is made good by the next snapshot, as is the progress that it lacks.
+A node that is slow, or evaluates, is asked for fragments that have no snapshot. It then offers the last snapshot that
+it has used, plus the changes since. The shadow keeps this as base + offset. The base is a whole model; with an outer
+momentum it is the momentum's anchor, which saves a second copy. The offset is the small remainder, in 8 bits. The next
+snapshot makes good both the offset's rounding and the steps that such an offer lacks.
 """
 
 from collections import deque
@@ -25,23 +27,25 @@ from decentral.interface.algorithm import Transient
 from decentral.interface.processor import Processor
 
 OFFSET_BITS = 8
+"""The code in which offsets are kept."""
 
 
 class _Snapshot(NamedTuple):
     values: Tensor  # (n,)
     step: int  # after which it was taken
-    arrival: CopyEvent | None
+    arrival: CopyEvent | None  # tells when a GPU has delivered the values; None if they were there at once
 
 
 class Shadow(Transient):
     """The model of one node in main memory, as of its recent steps.
 
-    `pending` is always the node's changes `(n,)` by fragment that the model has yet to get.
+    Only the node's own thread may call the methods that take `x`. Their argument `pending` has, by fragment, the
+    changes `(n,)` that exchanges have brought and that the model has yet to get.
 
     Args:
         x: `(d,)`, the model.
         base: `(d,)`, the anchor of the outer momentum; without one, a copy of the model with the pending changes.
-        parts: the fragments.
+        parts: the slice of the model for each fragment.
     """
 
     def __init__(self, x: Tensor, base: Tensor, parts: Sequence[slice], processor: Processor) -> None:
@@ -58,12 +62,12 @@ class Shadow(Transient):
         self._offsets = create_zeros(len(parts) * offset_bytes, torch.uint8).view(len(parts), -1).unbind()
         self._has_offset: set[int] = set()  # the fragments that differ from the base
         self._snapshots: dict[int, _Snapshot] = {}
-        self._under_way: dict[int, _Snapshot] = {}  # from a GPU
+        self._under_way: dict[int, _Snapshot] = {}  # snapshots that a GPU is still copying
         self._steps = 0
-        self._used_steps = [0] * len(parts)  # of the last snapshot that an exchange has taken
+        self._used_steps = [0] * len(parts)  # by fragment, the step of the last snapshot that an exchange took
 
     def read_model(self, x: Tensor, pending: dict[int, Tensor]) -> None:
-        """Find how the model differs from the base; this waits for its device."""
+        """Set the offsets so that base + offset is the model with its pending changes. This waits for a GPU."""
         for fragment, part in enumerate(self._parts):
             values = self.allocate(fragment).copy_(x[part])
             if fragment in pending:
@@ -74,7 +78,7 @@ class Shadow(Transient):
             self._has_offset.add(fragment)
 
     def add_changes_(self, x: Tensor, pending: dict[int, Tensor]) -> None:
-        """Add the pending changes to the model, and forget them."""
+        """Add the pending changes to the model, and clear `pending`. Snapshots of the changed fragments are dropped."""
         self._drop_snapshots(pending)
         self._exchange_(x, pending, [])
 
@@ -86,11 +90,12 @@ class Shadow(Transient):
         """
         self._steps += 1
         self._collect_arrivals()
-        self._drop_snapshots({*self._snapshots, *self._under_way}.difference(due).union(pending))
-        if renews and not isinstance(self._copies, GPUCopies):  # from there, the old ones serve until the new arrive
+        unwanted = {*self._snapshots, *self._under_way}.difference(due)
+        self._drop_snapshots(unwanted.union(pending))
+        if renews and not isinstance(self._copies, GPUCopies):  # a GPU's old snapshots serve until new ones arrive
             self._snapshots.clear()
-        known = self._under_way if renews else self._under_way | self._snapshots
-        self._exchange_(x, pending, [fragment for fragment in due if fragment not in known])
+        kept = self._under_way if renews else self._under_way | self._snapshots
+        self._exchange_(x, pending, [fragment for fragment in due if fragment not in kept])
 
     def _drop_snapshots(self, fragments: Iterable[int]) -> None:
         for fragment in fragments:
@@ -98,10 +103,10 @@ class Shadow(Transient):
             self._under_way.pop(fragment, None)
 
     def _exchange_(self, x: Tensor, pending: dict[int, Tensor], wanted: list[int]) -> None:
-        """Add the changes and take the snapshots, as far as possible into the memory of a change."""
+        """Add the pending changes, and take snapshots of `wanted`; a snapshot reuses a change's memory if it can."""
         unchanged = deque(fragment for fragment in wanted if fragment not in pending)
         moves: list[Move] = []
-        fetched: list[int | None] = []  # by move
+        fetched: list[int | None] = []  # for each move, the fragment whose snapshot it takes
         for fragment, change in pending.items():
             changed = x[self._parts[fragment]]
             if fragment in wanted:
@@ -116,13 +121,16 @@ class Shadow(Transient):
         moves += [Move(self.allocate(fragment), None, x[self._parts[fragment]]) for fragment in unchanged]
         fetched += unchanged
         pending.clear()
-        for place, move, arrival in zip(fetched, moves, self._copies.perform_(moves), strict=True):
-            if place is not None:
+        for target, move, arrival in zip(fetched, moves, self._copies.perform_(moves), strict=True):
+            if target is not None:
                 snapshots = self._snapshots if arrival is None else self._under_way
-                snapshots[place] = _Snapshot(move.memory, self._steps, arrival)
+                snapshots[target] = _Snapshot(move.memory, self._steps, arrival)
 
     def count_delayed(self) -> int:
-        """Return how many snapshots from a GPU no exchange has taken yet; its queue has left them less than a step."""
+        """Return how many snapshots from a GPU no exchange has taken yet; 0 without a GPU.
+
+        They waited in the GPU's queue, so exchanges have had less than a step to take them.
+        """
         return len(self._snapshots | self._under_way) if isinstance(self._copies, GPUCopies) else 0
 
     def has_snapshot(self, fragment: int) -> bool:
@@ -140,12 +148,14 @@ class Shadow(Transient):
         return self._used_steps[fragment] < self._steps
 
     def take(self, fragment: int, pending: dict[int, Tensor]) -> Tensor:
-        """Return the newest that is known of a fragment, `(n,)`, and forget its snapshot and its offset.
+        """Return the newest known numbers `(n,)` of a fragment: its snapshot, or else base + offset.
 
-        The vector is the caller's, who must copy it to the base, with or without an outer step.
+        The snapshot and the offset are forgotten. The caller owns the result, and must update the base from it.
         """
         if self.has_snapshot(fragment):
-            values, self._used_steps[fragment], _ = self._snapshots.pop(fragment)
+            snapshot = self._snapshots.pop(fragment)
+            values = snapshot.values
+            self._used_steps[fragment] = snapshot.step
             if fragment in pending:  # without them, the same difference would be corrected again
                 values.add_(pending[fragment])
         else:
@@ -159,20 +169,20 @@ class Shadow(Transient):
         return values
 
     def add_offset_(self, fused: FusedPass, fragment: int, offset: Vector) -> None:
-        """Record the part of a change that the base does not get, which is a temporary and is overwritten."""
+        """Add the part of a change that the base does not get to a fragment's offset. This overwrites `offset`."""
         if fragment in self._has_offset:
             fused.add_decoded_(offset, OFFSET_BITS, [self._offsets[fragment]])
         fused.encode(OFFSET_BITS, self._offsets[fragment], offset)
         self._has_offset.add(fragment)
 
     def allocate(self, fragment: int) -> Tensor:
-        """Return a vector `(n,)` for a snapshot or a change of a fragment, with any content."""
+        """Return a vector `(n,)` for a snapshot or a change of a fragment, not initialized."""
         part = self._parts[fragment]
         memory = self._pool.allocate(self._length, self.base.dtype)
         return memory if part.stop - part.start == self._length else memory[: part.stop - part.start]
 
     def begin_pass(self, fragment: int) -> FusedPass:
-        """Return a pass over vectors of a fragment."""
+        """Return an empty `FusedPass` for vectors of this fragment's length."""
         return begin_pass(self._bases[fragment], self._processor.threads)
 
     def _collect_arrivals(self) -> None:

@@ -8,23 +8,25 @@ from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 
 def read_pass_statistics(node: StreamingNode) -> dict[str, int | float]:
-    """Return the steps of a pass, and 1 for what limits it, if anything does."""
+    """Return `pass_steps`, and a key `limited_by_...` for each possible limit, which is 1 if that limit applies."""
     state = node.state
     pace = node.state.pace
     latency_s = 0.0
     for stream in list(state.streams.values()):
         window = stream.adaptation.window if stream.adaptation else node.window
-        latency_s = max(latency_s, pace.find_round_trip_s(stream.present) * max(len(stream.queue) / window, 1))
+        round_trips = max(len(stream.queue) / window, 1)
+        latency_s = max(latency_s, pace.find_round_trip_s(stream.present) * round_trips)
     latency_steps = latency_s / pace.own_step_s if 0 < pace.own_step_s < inf else 0.0
     limit = state.pass_watch.find_limit(max(node.least_pass_steps, LEAST_PASS), latency_steps)
-    return {"pass_steps": state.pass_watch.pass_steps, **{f"limited_by_{each}": int(each == limit) for each in LIMITS}}
+    flags = {f"limited_by_{name}": int(name == limit) for name in LIMITS}
+    return {"pass_steps": state.pass_watch.pass_steps, **flags}
 
 
 def read_choices(node: StreamingNode) -> dict[str, int | float]:
     """Return what the node has chosen under `bits: auto`, in the slowest of its streams."""
     state = node.state
-    streams = list(state.streams.values())
-    owning = [(each.adaptation, each) for each in streams if each.adaptation and len(each.present) > 1]
+    streams = list(state.streams.values())  # a copy, since another thread may open or close a pair
+    owning = [(stream.adaptation, stream) for stream in streams if stream.adaptation and len(stream.present) > 1]
     chosen, stream = max(owning, key=lambda pair: pair[0].slowness / pair[0].bits, default=(None, None))
     chosen = chosen or Adaptation(node.window)
     return {

@@ -1,4 +1,4 @@
-"""What free-running streams and those on a fixed schedule have in common."""
+"""The options and the base class that both stream mixers share, and the rules for cutting a model into fragments."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -16,20 +16,26 @@ from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
-FRAGMENTS, FEWEST_NUMBERS = 32, 1024
-"""Fragments of a model by default, unless they would have fewer numbers than this."""
+FRAGMENTS = 32
+"""The default number of fragments of a model."""
+FEWEST_NUMBERS = 1024
+"""A small model gets fewer than `FRAGMENTS` fragments, so that each has this many numbers."""
 LARGE_FRAGMENT = 1 << 20
-"""Numbers beside which a fragment's messages cost little. Larger fragments grow in number as they do in size."""
+"""The length at which the fixed cost of a message no longer matters. Beyond it, fragments grow in number and size."""
+FEWEST_OWNED = 8
+"""The number of fragments that each member of the largest group should own."""
+FEWEST_OWNED_NUMBERS = 1 << 17
+"""Fragments are not made shorter than this for the sake of `FEWEST_OWNED`."""
+FEWEST_NESTED = 4
+"""The number of fragments that each member of a group should own, if that group contains another group."""
+FEWEST_NESTED_NUMBERS = 256
+"""Fragments are not made shorter than this for the sake of `FEWEST_NESTED`."""
 _ALIGNMENT = 256  # numbers; kernels are fastest on whole blocks
-FEWEST_OWNED, FEWEST_OWNED_NUMBERS = 8, 1 << 17
-"""Fragments of each member of a group, unless they would have fewer numbers than this."""
-FEWEST_NESTED, FEWEST_NESTED_NUMBERS = 4, 256
-"""The same for a group that contains another one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StreamOptions:
-    """Options of both mixers, and of `streaming`."""
+    """Options that both stream mixers and the method `streaming` have."""
 
     groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
     """The streams: cliques that cover the graph or those of its plan, its edges, or a list of groups of neighbors,
@@ -49,44 +55,47 @@ class StreamOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class StreamMixer(StreamOptions, Mixer):
-    """Base of the mixers that stream."""
+    """Base class of `Streams` and `ScheduledStreams`. It finds a topology's streams and a model's fragments."""
 
     limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
     mixing: ClassVar[MatrixKind] = "symmetric"
     uses_weights: ClassVar[bool] = False
 
     streams: Internal[tuple[Stream, ...]] = field(default=(), repr=False)
-    """Those of all nodes, set by `for_topology`."""
+    """The streams of all nodes, set by `for_topology`. A stream's index is its position here."""
     grows_momentum: Internal[bool] = False
-    """Whether the outer momentum begins smaller, if `outer_lr` is 1."""
+    """Whether a fragment's k-th outer step has a momentum of at most k / (k + 3). Meant for `outer_lr` = 1."""
     spares: Internal[tuple[tuple[int, int], ...] | None] = field(default=None, repr=False)
-    """Links that no stream uses while all nodes live; None unless the streams are a plan's, which may change."""
+    """Links that no stream uses while all nodes live. None unless the streams come from a plan of `topology: auto`;
+    only then may members leave a group during the run."""
 
     def for_topology(self, graph: Topology) -> Self:
         plan = graph.plan if self.groups == "cliques" and self.is_asynchronous else None
-        streams = build_streams(graph, self.groups, self.bits or (FULL_BITS if plan is None else "auto"))
+        default_bits: Width = FULL_BITS if plan is None else "auto"
+        streams = build_streams(graph, self.groups, self.bits or default_bits)
         return replace(self, streams=streams, spares=None if plan is None else tuple(plan.spares))
 
     @cached_property
     def adapts(self) -> bool:
-        """Whether some stream does."""
+        """Whether any stream chooses its own bits and window, as under `bits: auto`."""
         return any(stream.adapts for stream in self.streams)
 
     @property
     def has_outer_step(self) -> bool:
-        """Whether the outer step changes anything."""
+        """Whether the options ask for an outer step: they give a momentum, or a rate other than 1."""
         return self.outer_lr != 1 or self.outer_momentum > 0
 
     @property
     def largest_group(self) -> int:
-        """Its number of members."""
+        """The number of members of the largest stream."""
         return max((len(stream.members) for stream in self.streams), default=1)
 
     @cached_property
     def _largest_outer_group(self) -> int:
-        """The members of the largest group that contains another one, as that across two sites does; or 0."""
+        """The size of the largest group that contains another group, as a group across two sites does; or 0."""
         groups = [{*stream.members} for stream in self.streams if len(stream.members) > 1]
-        return max((len(outer) for outer in groups if len(outer) > 2 and any(g < outer for g in groups)), default=0)
+        outer_groups = [group for group in groups if len(group) > 2 and any(inner < group for inner in groups)]
+        return max(map(len, outer_groups), default=0)
 
     @cached_property
     def _phases(self) -> dict[int, float]:
@@ -98,11 +107,11 @@ class StreamMixer(StreamOptions, Mixer):
         return {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
 
     def find_phase(self, stream: int) -> float:
-        """Return the share of the model at which a stream's first pass begins.
+        """Return where in the model a stream's first pass begins, as a share from 0 to 1.
 
-        A node has a fragment in one exchange at a time, so its streams begin far apart. Streams of one color, such as
-        the rows of a grid, begin together, and so all keep clear of the columns. Pairs that open later are spread by
-        multiples of the golden ratio.
+        A node has a fragment in one exchange at a time, so streams with a common member begin far apart. Streams of one
+        color (see `color_streams`), such as the rows of a grid, begin together, and so all keep clear of the columns.
+        Pairs that open during the run are spread by multiples of the golden ratio.
         """
         return self._phases.get(stream, stream * 0.618 % 1)
 
@@ -110,19 +119,21 @@ class StreamMixer(StreamOptions, Mixer):
         """Return the number of fragments of a model of `size` numbers."""
         if self.fragment is not None:
             return -(-size // self.fragment)
-        large = isqrt(FRAGMENTS * size // LARGE_FRAGMENT) // self.largest_group * self.largest_group
-        count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), large, 1)
+        # In a large model the count grows with the square root of the size, in multiples of the largest group.
+        large_count = isqrt(FRAGMENTS * size // LARGE_FRAGMENT) // self.largest_group * self.largest_group
+        count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), large_count, 1)
         # Each owner has a fragment in flight all the time, which should be a small part of the model.
         count = max(count, min(FEWEST_OWNED * self.largest_group, size // FEWEST_OWNED_NUMBERS))
-        # Fast streams within a slow one cannot average those fragments.
+        # While a slow stream has a fragment in flight, the fast streams within it cannot average that fragment.
         count = max(count, min(FEWEST_NESTED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
-        return count + -count % self.largest_group  # so that its members own equally many
+        # Round up, so that all members of the largest group own equally many.
+        return count + -count % self.largest_group
 
     def split_model(self, size: int) -> list[slice]:
         """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
         count = self.count_fragments(size)
         length = -(-size // count)
-        if length > _ALIGNMENT * count * FRAGMENTS:  # so that the last one is hardly shorter
+        if length > _ALIGNMENT * count * FRAGMENTS:  # only if rounding up leaves the last fragment nearly whole
             length += -length % _ALIGNMENT
         return cut_fragments(size, self.fragment or length)
 

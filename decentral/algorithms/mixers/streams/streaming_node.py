@@ -1,4 +1,8 @@
-"""What a node of free-running streams does alike as an owner and as a member. It sees the model through its shadow."""
+"""`StreamingNode` has the data of one node of free-running streams, and the steps that owners and members share.
+
+These steps take a snapshot, encode it, queue packets, and record the change that an exchange brings. They run in
+whichever thread holds the driver's lock, and so use the shadow, a copy in main memory, in place of the model.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +17,7 @@ from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
 from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import Head, Letter, Numbers, bundle_letters
+from decentral.algorithms.mixers.streams.messages import Head, Numbers, Packet, bundle_packets
 from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
@@ -24,30 +28,32 @@ from decentral.interface.effects import FRAME_ROOM, Outgoing, lend_frame
 from decentral.interface.peer import Peer
 
 ARRIVAL_LOOK_S = 0.003
-"""Seconds after which an exchange that waits for a GPU's snapshot looks again."""
+"""Seconds between two checks whether a GPU has delivered a snapshot for which an exchange waits."""
 
 
 class Snapshot(NamedTuple):
     """A fragment as the node brings it into an exchange."""
 
     offer: Vector  # the snapshot plus the outer step
-    leap: Tensor | None  # (n,) that step
-    is_outdated: bool  # after a standstill, so that the node copies the others' mean
+    outer_step: Tensor | None  # (n,) None if the node takes none
+    is_outdated: bool  # whether the node has stood still since the last average; it then copies the others' mean
 
 
 @dataclass(slots=True)
 class StreamingNode:
-    """Everything that the protocol works on.
+    """One node's streams, state and queue of packets. It is built anew for each responder; only `state` lasts.
 
     Args:
-        streams: those that the node is in, by index.
-        parts: the fragments.
-        window: exchanges that the node may own at a time, in each stream; more if that adapts.
-        linked: the nodes to which it always has a link.
-        spares: by the other end of each spare link, the nodes that share a stream with both.
-        pool: for messages.
-        retry_s: when an exchange that waits for a snapshot, or for room, is to be tried again.
-        closing: streams that begin no more exchanges.
+        streams: the streams of which the node is a member, by index.
+        parts: the slice of the model for each fragment.
+        window: how many exchanges the node may own at a time in each stream; a stream that adapts may allow more.
+        linked: the nodes to which this node always has a link.
+        spares: for each node at the other end of a spare link, the nodes that share a stream with both ends.
+        pool: memory for encoded fragments.
+        now_s: the time of the event that is being handled.
+        retry_s: when to try again an exchange that waits for a snapshot or for memory.
+        closing: the indices of pairs that begin no more exchanges.
+        queued: receiver, head and numbers of each packet that `pop_outgoing` has yet to return.
     """
 
     options: StreamMixer
@@ -72,17 +78,17 @@ class StreamingNode:
 
     @property
     def parameters(self) -> int:
-        """Size of the model, or of the one for which it stands in."""
+        """The number of the model's parameters; in virtual time, that of the real model for which it stands in."""
         return self.peer.processor.real_parameters or int(self.parts[-1].stop)
 
     @property
     def room(self) -> int:
-        """Fragments for whose snapshots and changes there is memory, from one step to the next."""
+        """How many fragments' snapshots and changes may take memory between two steps."""
         return count_room(len(self.parts), self.parameters)
 
     @property
     def least_pass_steps(self) -> float:
-        """Steps of a pass in each stream, if only that memory limits it."""
+        """The steps that a pass in all of the node's streams takes if nothing but `room` limits it."""
         return len(self.streams) * len(self.parts) / self.room
 
     @property
@@ -91,7 +97,12 @@ class StreamingNode:
         return len(self.options.streams) == len(self.state.streams) == 1
 
     def open_stream(self, index: int, stream: Stream, *, has_common_start: bool) -> None:
-        """Begin a stream; without a common start, each fragment first travels in 16 bits."""
+        """Create the node's state for a stream.
+
+        Args:
+            has_common_start: whether the members may have equal models now. Then the model is the first reference, and
+                its checksums are the tags. Where tags differ between members, a fragment first travels in 16 bits.
+        """
         reference = None
         tags = [0] * len(self.parts)
         if stream.has_reference:
@@ -105,12 +116,11 @@ class StreamingNode:
         self.state.streams[index] = StreamState(reference, tags, [0.0] * len(self.parts), adaptation=adaptation)
 
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
-        """Queue a letter, with the news of the node's pace."""
+        """Queue a packet for the node `to`. Its head is filled in with this node's current pace."""
         pace = self.state.pace
-        bits, is_relative = numbers[:2] if numbers else (0, False)
         head = head._replace(
-            bits=bits,
-            is_relative=is_relative,
+            bits=numbers.bits if numbers else 0,
+            is_relative=numbers.is_relative if numbers else False,
             is_done=pace.is_done,
             active_s=pace.active_s,
             step_s=pace.own_step_s,
@@ -118,24 +128,27 @@ class StreamingNode:
         )
         self.queued.append((to, head, numbers))
 
-    def take_outgoing(self) -> Outgoing:
-        """Return the messages with the queued letters, and forget them."""
-        letters: dict[int, list[Letter]] = {}
+    def pop_outgoing(self) -> Outgoing:
+        """Empty the queue of packets, and return the messages that carry them, for the driver to send."""
+        by_receiver: dict[int, list[Packet]] = {}
         for to, head, numbers in self.queued:
-            letters.setdefault(to, []).append((head, numbers.packed if numbers else None))
-        self.queued, bundles = [], self.options.adapts
-        return [(to, payload) for to, own in letters.items() for payload in bundle_letters(own, bundles)]
+            by_receiver.setdefault(to, []).append((head, numbers.packed if numbers else None))
+        self.queued = []
+        bundles = self.options.adapts
+        return [(to, payload) for to, packets in by_receiver.items() for payload in bundle_packets(packets, bundles)]
 
     def is_absent(self, node: int) -> bool:
-        """Whether a member is dead, or late."""
+        """Return whether a neighbor is dead, or has missed the deadline of a request or probe and not answered yet."""
         neighbor = self.state.pace.neighbors.get(node)
         return neighbor is not None and (neighbor.is_dead or bool(neighbor.overdue))
 
     def check_ready(self, stream: int, owner: int, fragment: int) -> bool:
-        """Return whether the node can bring a fragment into an exchange now; if not, prepare for a later try.
+        """Return whether the node can offer a fragment now. If not, ask for its snapshot and set `retry_s`.
 
-        It waits for a snapshot of its last step, unless its next step is late. Without one it needs room, but each
-        owner's first exchange has that, lest others take all.
+        A fragment is ready if it has a snapshot, or if the node has taken its last step. Without a snapshot the node
+        can offer what the shadow last knew. It does so if its next step is late, or if it has not stepped since that
+        knowledge. This needs memory (`state.room`), except for each owner's first exchange after a step: otherwise
+        some owners could take all of it.
         """
         state = self.state
         shadow = self.shadow
@@ -154,7 +167,7 @@ class StreamingNode:
         return False
 
     def get_reference(self, head: Head) -> Tensor | None:
-        """Return the node's reference `(n,)` for an exchange, if it is the owner's."""
+        """Return the node's reference `(n,)` of a request's fragment; None if it has none, or not the owner's."""
         stream = self.state.streams[head.stream]
         if stream.reference is None or stream.tags[head.fragment] != head.tag:
             return None
@@ -163,10 +176,13 @@ class StreamingNode:
     def encode(
         self, fused: FusedPass, values: Vector, request: Head, reference: Tensor | None, *, is_wide: bool = False
     ) -> Numbers:
-        """Encode a fragment as a request asks; in 16 bits if it `is_wide`, or has no reference."""
+        """Add the encoding of `values - reference` to a pass. The result has its bytes once `fused` has run.
+
+        The bits are those that `request` asks for; they are 16 if `is_wide` is set or `reference` is None.
+        """
         bits = FULL_BITS if is_wide or reference is None else request.width
         nbytes = CODES[bits].count_bytes(self.parts[0].stop)
-        memory = self.pool.allocate(FRAME_ROOM + nbytes + 7, torch.uint8)
+        memory = self.pool.allocate(FRAME_ROOM + nbytes + 7, torch.uint8)  # as `lend_frame` requires
         part = self.parts[request.fragment]
         # The last fragment may be shorter, and no message must show what its memory held before.
         memory.numpy()[FRAME_ROOM + CODES[bits].count_bytes(part.stop - part.start) :] = 0
@@ -175,12 +191,13 @@ class StreamingNode:
         return Numbers(bits, reference is not None, packed)
 
     def take_snapshot(self, fused: FusedPass, hold: Hold) -> Snapshot:
-        """Take the fragment of an exchange from the shadow, and take its outer step."""
+        """Take an exchange's fragment from the shadow, and add its outer step to the pass `fused`."""
         state = self.state
         shadow = self.shadow
         fragment = hold.request.fragment
         part = self.parts[fragment]
-        state.room -= not shadow.has_snapshot(fragment)
+        if not shadow.has_snapshot(fragment):
+            state.room -= 1
         values = shadow.take(fragment, state.pending)
         shadow.due.record_exchange(hold.request.stream, hold.owner, fragment)
         self._charge_exchange(hold.request)
@@ -188,82 +205,90 @@ class StreamingNode:
             state.overdue[fragment].is_void = True
         is_outdated = state.pace.is_outdated(state.averaged_s[fragment])
         if state.momentum is not None and not is_outdated:
-            return Snapshot(state.momentum.step(fused, part, values, self.options), values, False)
+            offer = state.momentum.step(fused, part, values, self.options)  # overwrites `values` with the step
+            return Snapshot(offer, outer_step=values, is_outdated=False)
         offer = fused.create_temporary()
         fused.scale(offer, values)
         fused.scale(shadow.base[part], values)
         if state.momentum is not None:
             state.momentum.stop(part)
-        return Snapshot(offer, None, is_outdated)
+        return Snapshot(offer, outer_step=None, is_outdated=is_outdated)
 
     def _charge_exchange(self, request: Head) -> None:
         """Let virtual time know what an exchange would cost at the model's real size."""
-        if (parameters := self.peer.processor.real_parameters) is not None:
-            fragments = len(self.parts) if self.options.fragment else self.options.count_fragments(parameters)
-            members = len(self.streams[request.stream].members)
-            self.peer.processor.owed_s += compute_pass_s(parameters, fragments, members, request.width) / len(
-                self.parts
-            )
+        parameters = self.peer.processor.real_parameters
+        if parameters is None:
+            return
+        fragments = len(self.parts) if self.options.fragment else self.options.count_fragments(parameters)
+        members = len(self.streams[request.stream].members)
+        pass_s = compute_pass_s(parameters, fragments, members, request.width)
+        self.peer.processor.owed_s += pass_s / len(self.parts)
 
-    def add_change(self, fused: FusedPass, hold: Hold, change: Vector | None, leap: Tensor | None) -> None:
-        """End the pass of an exchange, and keep for the end of the step what it adds to the model.
+    def add_change(self, fused: FusedPass, hold: Hold, change: Vector | None, outer_step: Tensor | None) -> None:
+        """Run `fused`, and add an exchange's result to `state.pending`, which the model gets at the end of the step.
 
         Args:
-            change: by averaging, a temporary.
-            leap: `(n,)`, the outer step.
+            change: the change by averaging, a temporary of `fused`; None if nothing was averaged.
+            outer_step: `(n,)`, or None if the node took no outer step. Its memory is reused.
         """
         state = self.state
         fragment = hold.request.fragment
         state.sources[hold.request.stream, hold.owner] = None
-        if change is None and leap is None:
+        if change is None and outer_step is None:
             fused.run()
             return
-        total = self._add_to_shadow(fused, hold.request, change, leap)
+        total = self._add_to_shadow(fused, hold.request, change, outer_step)
         norm = fused.run()
-        if state.pending.setdefault(fragment, total) is not total:
+        if fragment in state.pending:
             state.pending[fragment].add_(total)
+        else:
+            state.pending[fragment] = total
         if change is not None:
             share = 1 - 1 / len(self.streams[hold.request.stream].members)
             self.peer.meter.record_part_norm(fragment, norm, len(total), share)
             self._count_average(hold)
 
-    def _add_to_shadow(self, fused: FusedPass, request: Head, change: Vector | None, leap: Tensor | None) -> Tensor:
+    def _add_to_shadow(
+        self, fused: FusedPass, request: Head, change: Vector | None, outer_step: Tensor | None
+    ) -> Tensor:
         """Add the change and the outer step to the shadow and the momentum; return the vector that gets their sum."""
         momentum = self.state.momentum
         part = self.parts[request.fragment]
         if change is None:  # only an outer step
-            assert leap is not None
+            assert outer_step is not None
             if momentum is not None and momentum.velocity is None:
                 offset = fused.create_temporary()
-                fused.scale(offset, leap)
+                fused.scale(offset, outer_step)
                 self.shadow.add_offset_(fused, request.fragment, offset)
-            return leap
+            return outer_step
         fused.measure_norm(change)
-        if leap is None:
+        if outer_step is None:
             total = self.shadow.allocate(request.fragment)
             fused.scale(total, change)
         else:
-            total = leap
+            total = outer_step
             fused.add_(total, change)
         if momentum is None:
             fused.add_(self.shadow.base[part], change)
             return total
-        share = momentum.follow(
+        anchor_share = momentum.follow(
             fused,
             request.stream,
             part,
             change,
             self.options,
-            has_stepped=leap is not None,
+            has_stepped=outer_step is not None,
             is_shared=self.has_one_group,
         )
-        if leap is not None and momentum.velocity is None:  # otherwise the anchor has got all
-            fused.scale(change, change, -share)
+        if outer_step is not None and momentum.velocity is None:
+            # Only here does the anchor, which is the shadow's base, get less than the total. The offset gets the rest.
+            fused.scale(change, change, -anchor_share)
             fused.add_(change, total)
             self.shadow.add_offset_(fused, request.fragment, change)
         return total
 
     def _count_average(self, hold: Hold) -> None:
+        """Count an average, and note if the model is about to move far: after many passes in one step, or a copy."""
         state = self.state
         state.record_staleness(state.pace.steps - hold.steps)
         state.averages += 1
@@ -272,7 +297,7 @@ class StreamingNode:
         self.mark_averaged(hold)
 
     def mark_averaged(self, hold: Hold) -> None:
-        """Record that a fragment is as new as the exchange's beginning; the node may have been frozen since."""
+        """Record that a fragment was averaged when its exchange began. Not now: the node may have frozen since."""
         averaged_s = self.state.averaged_s
         fragment = hold.request.fragment
         averaged_s[fragment] = max(averaged_s[fragment], hold.began_s)
