@@ -1,4 +1,4 @@
-"""Simulate an experiment in this process, and record it in a run folder: its own method, or all that it compares."""
+"""Simulation of an experiment in this process, recorded in a run folder: of its main method, or of all its methods."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -43,19 +43,21 @@ def simulate_experiment(
         DivergedError: a loss is not finite; the evaluations until then are kept.
         PreemptedError: SIGTERM ended the run.
     """
-    resumed = origin.run_folder if origin else None
-    experiment = keep_plan(keep_table_rules(loaded.experiment, resumed), resumed)
+    resumed_folder = origin.run_folder if origin else None
+    experiment = keep_table_rules(loaded.experiment, resumed_folder)
+    experiment = keep_plan(experiment, resumed_folder)
     with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)
-        steps = load_consensus_steps(resumed, log=log_consensus_step)
+        consensus_steps = load_consensus_steps(resumed_folder, log=log_consensus_step)
         experiment = add_plans(experiment, resolve_methods(experiment)[:1])
-        prepared = prepare_main_method(experiment, steps)
+        prepared = prepare_main_method(experiment, consensus_steps)
         check_simulatable(prepared)
-        origin = origin and select_checkpoint(origin)
+        if origin is not None:
+            origin = select_checkpoint(origin)
         warn_unused_settings(experiment, simulated=True)
         folder = origin.run_folder if origin else create_run_folder(out, experiment.name)
         with lock_run_folder(folder):
-            write_consensus_steps(steps, folder)
+            write_consensus_steps(consensus_steps, folder)
             simulate_main_method(prepared, folder, command, progress, origin)
     return folder
 
@@ -86,12 +88,12 @@ def compare_experiment(
                 raise ConfigError("found no `clock:`, without which simulated runs have no time; give one", (key,))
         if tuning:
             check_tuning(experiment)  # before the run folder exists
-        steps = load_consensus_steps(None, log=log_consensus_step)
+        consensus_steps = load_consensus_steps(None, log=log_consensus_step)
         methods = select_simulatable(resolve_methods(experiment))
-        prepare_all(experiment, methods, experiment.seeds[0], steps, check=check_simulatable)
+        prepare_all(experiment, methods, experiment.seeds[0], consensus_steps, check=check_simulatable)
         folder = open_comparison_folder(out, experiment.name, continues)
         with lock_run_folder(folder):
-            write_consensus_steps(steps, folder)
+            write_consensus_steps(consensus_steps, folder)
             compare_simulated(experiment, folder, command, progress, tuning)
             if experiment.limit:
                 add_limit(experiment, folder, progress, tuning)
@@ -102,11 +104,11 @@ def compare_experiment(
 def configure_torch(experiment: Experiment) -> Iterator[None]:
     """Compute with the experiment's threads and precision within the context."""
     threads = torch.get_num_threads()
-    products = torch.get_float32_matmul_precision()
+    matmul_precision = torch.get_float32_matmul_precision()
     torch.set_num_threads(experiment.threads)
     Precision(experiment.precision).configure_matrix_products()
     try:
         yield
     finally:
         torch.set_num_threads(threads)
-        torch.set_float32_matmul_precision(products)
+        torch.set_float32_matmul_precision(matmul_precision)

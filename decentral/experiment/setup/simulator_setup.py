@@ -1,4 +1,4 @@
-"""Simulator of an experiment: in rounds only, or with the virtual time of its `clock:` section."""
+"""Builds the virtual time of a simulated run from an experiment's `clock:` section, and opens its event log."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -42,16 +42,17 @@ def build_virtual_time(
         ConfigError: a setting does not fit the number of nodes, or a file cannot be read or is of another run.
     """
     slowdowns: dict[int, list[Slowdowns]] = {}
-    for index, each in enumerate(section.stragglers):
-        at = each.path or (*section.path, "stragglers", index)
-        intervals = build_intervals(each, nodes, seed, at)
-        slowdowns.setdefault(each.node, []).append(Slowdowns(intervals, compute_slowdown(each, at)))
+    for index, straggler in enumerate(section.stragglers):
+        key_path = straggler.path or (*section.path, "stragglers", index)
+        intervals = build_intervals(straggler, nodes, seed, key_path)
+        slowdowns.setdefault(straggler.node, []).append(Slowdowns(intervals, compute_slowdown(straggler, key_path)))
     outages: dict[int, list[Outages]] = {}
     for index, crash in enumerate(section.crashes):
         intervals = build_intervals(crash, nodes, seed, (*section.path, "crashes", index))
         outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
     matrices = read_link_matrices(section, nodes, folder)
     line_bit_s = section.node_rate_bit_s or inf
+    # The diagonal of the matrix has the rates of the nodes' own lines.
     lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
     gradient_s = read_gradient_seconds(section, nodes)
     real = section.real_size
@@ -73,14 +74,16 @@ def build_virtual_time(
 
 
 def read_link_matrices(section: config.Clock | None, nodes: int, folder: Path) -> dict[str, Matrix]:
-    """Read those of the matrices `rates` and `latencies` that a clock has.
+    """Return the clock's matrices by their keys, `rates` and `latencies`; a matrix that is not given is left out.
 
     Raises:
-        ConfigError: one is invalid, or not of so many nodes.
+        ConfigError: a matrix is invalid, or does not have `nodes` rows and columns.
     """
+    if section is None:
+        return {}
     matrices = {}
     for key, quantity in (("rates", RATES), ("latencies", LATENCIES)):
-        if section is not None and (source := getattr(section, key)) is not None:
+        if (source := getattr(section, key)) is not None:
             with locate_at((*section.path, key)):
                 matrices[key] = read_matrix(source, quantity, nodes, folder)
     return matrices
@@ -93,12 +96,18 @@ def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
 
 
 def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix]) -> Callable[[int, int], SimulatedLink]:
-    """Return the link by sender and receiver: that of `links`, or else of the matrices, or else the common one."""
+    """Return the function that gives the link from a sender to a receiver.
+
+    An entry of `links` counts first, then a cell of the matrices, and then the clock's common latency and rate.
+    """
     links = {}
-    for i, j in permutations(range(nodes), 2) if matrices else ():
-        rate, latency = (matrices[key][i][j] if key in matrices else None for key in ("rates", "latencies"))
-        latency = section.latency_s if latency is None else latency
-        links[i, j] = _build_link(section, latency, rate or section.rate_bit_s, section.loss)
+    if matrices:
+        for i, j in permutations(range(nodes), 2):
+            rate = matrices["rates"][i][j] if "rates" in matrices else None
+            latency = matrices["latencies"][i][j] if "latencies" in matrices else None
+            if latency is None:
+                latency = section.latency_s
+            links[i, j] = _build_link(section, latency, rate or section.rate_bit_s, section.loss)
     for index, link in enumerate(section.links):
         low, high = sorted(link.between)
         if not 0 <= low < high < nodes:
@@ -107,9 +116,10 @@ def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix])
                 (*section.path, "links", index, "between"),
             )
         loss = section.loss if link.loss is None else link.loss
-        links[low, high] = links[high, low] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
-    rest = _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
-    return lambda sender, receiver: links.get((sender, receiver), rest)
+        links[low, high] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
+        links[high, low] = links[low, high]
+    common_link = _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
+    return lambda sender, receiver: links.get((sender, receiver), common_link)
 
 
 def _build_link(section: config.Clock, latency_s: float, rate_bit_s: float | None, loss: float) -> SimulatedLink:
@@ -118,28 +128,32 @@ def _build_link(section: config.Clock, latency_s: float, rate_bit_s: float | Non
             f"found {section.retransmit_s:g} s; required: more than {2 * latency_s:g} s, the latency there and back",
             (*section.path, "retransmit_s"),
         )
-    rate = {} if rate_bit_s is None else {"bytes_s": rate_bit_s / 8}
-    return SimulatedLink(latency_s, **rate, loss=loss, retransmit_s=section.retransmit_s)
+    bytes_s = inf if rate_bit_s is None else rate_bit_s / 8
+    return SimulatedLink(latency_s, bytes_s, loss, section.retransmit_s)
 
 
 def _read_replay_log(section: config.Clock, nodes: int, folder: Path) -> RecordedRun | None:
     if section.replay is None:
         return None
-    at = (*section.path, "replay")
+    key_path = (*section.path, "replay")
     if given := sorted(section.model_fields_set - {"replay", "log", "starving"}):
-        raise ConfigError(f"a log has all times; leave {', '.join(given)} out", at)
-    with locate_at(at):
-        found = RecordedRun.read(folder / section.replay)
-    if found.nodes != nodes:
-        raise ConfigError(f"{section.replay} is of {found.nodes} nodes; the experiment has {nodes}", at)
-    return found
+        raise ConfigError(f"a log has all times; leave {', '.join(given)} out", key_path)
+    with locate_at(key_path):
+        recorded = RecordedRun.read(folder / section.replay)
+    if recorded.nodes != nodes:
+        raise ConfigError(f"{section.replay} is of {recorded.nodes} nodes; the experiment has {nodes}", key_path)
+    return recorded
 
 
 @contextmanager
 def open_event_log(
     clock: config.Clock | None, folder: Path | None, nodes: int, *, resumed: bool = False
 ) -> Iterator[EventLog | None]:
-    """Open the event log in a run folder, if the clock asks for one; with `resumed`, continue that of a resumed run."""
+    """Open the event log in a run folder; yield None if there is no folder, or the clock asks for no log.
+
+    Args:
+        resumed: whether to continue the folder's log, if it has one, instead of beginning a new log.
+    """
     if clock is None or not clock.log or folder is None:
         yield None
         return

@@ -1,8 +1,9 @@
-"""Asynchronous runs of a real process: its node steps at its own pace, then serves others until all have finished.
+"""The end of an asynchronous run on a real rank, whose node serves the others once it has made its own steps.
 
-The run ends once all nodes have made their steps and no message is in flight, so messages that must not be lost have
-arrived. A thread beside the node's own detects this: all nodes gather their message counts repeatedly, until two
-successive totals are equal, as many messages are read as sent, and no node is busy (Mattern 1987).
+`RankDriver` uses both classes. The run ends once all nodes have made their steps and no message is in flight, so
+messages that must not be lost have arrived. A thread beside the node's own detects this: all nodes gather their message
+counts repeatedly, until two successive totals are equal, as many messages are read as sent, and no node is busy
+(Mattern 1987).
 """
 
 from collections.abc import Callable, Mapping
@@ -22,7 +23,7 @@ from decentral.runtime.transport.messaging.pushes import Pushes
 from decentral.runtime.transport.messaging.responses import Responses
 
 MAX_SLOWDOWN = 100
-"""How many times longer than this node another one may take for its steps before it counts as lost."""
+"""How many times longer than this node another node may take for its steps before it counts as lost."""
 
 COUNT_INTERVAL_S = 2e-3
 """Seconds between two gathers of message counts."""
@@ -41,11 +42,13 @@ class MessageCounts(NamedTuple):
 
 
 AllGatherCounts = Callable[[Tensor, float], Tensor]
-"""Called as gather(own `(k,)` numbers, seconds) by all nodes; returns `(nodes, k)`, the numbers in order of nodes."""
+"""Called by all nodes with their `(k,)` numbers and a timeout in seconds; returns all nodes' numbers, `(nodes, k)`."""
 
 
 class TerminationDetector:
     """Detects, in a thread of its own, that all nodes have made their steps and no message is in flight.
+
+    Create it when this node has made its last step; the thread starts at once.
 
     Args:
         gather: gathers the counts of all nodes; raises BrokenLinkError.
@@ -71,26 +74,29 @@ class TerminationDetector:
         self._wake = wake
         self._patience_s = patience_s
         self._timeout_s = timeout_s
-        Thread(target=self._wait, name=f"all-through-{node}", daemon=True).start()
+        Thread(target=self._detect, name=f"all-through-{node}", daemon=True).start()
 
-    def _wait(self) -> None:
+    def _detect(self) -> None:
         try:
-            before, now = self._totals(self._patience_s), self._totals(self._timeout_s)
-            while now != before or now.sent != now.read or now.busy:
+            previous = self._gather_totals(self._patience_s)
+            totals = self._gather_totals(self._timeout_s)
+            while totals != previous or totals.sent != totals.read or totals.busy:
                 sleep(COUNT_INTERVAL_S)
-                before, now = now, self._totals(self._timeout_s)
+                previous = totals
+                totals = self._gather_totals(self._timeout_s)
         except BrokenLinkError as error:
             self._error = error
         finally:
             self.over.set()
             self._wake()
 
-    def _totals(self, timeout_s: float) -> MessageCounts:
-        own = torch.tensor(self._counts(), dtype=torch.float64)
-        return MessageCounts(*map(int, self._gather(own, timeout_s).nansum(0).tolist()))  # NaN: a failed node
+    def _gather_totals(self, timeout_s: float) -> MessageCounts:
+        counts = torch.tensor(self._counts(), dtype=torch.float64)
+        totals = self._gather(counts, timeout_s).nansum(0)  # the counts of a failed node are NaN
+        return MessageCounts(*map(int, totals.tolist()))
 
     def check(self, _timeout_s: float) -> None:
-        """Raise BrokenLinkError if another node is gone or took too long."""
+        """Raise BrokenLinkError if the detection has failed because another node is gone or took too long."""
         if self._error is not None:
             raise self._error
 
@@ -105,18 +111,18 @@ class MessageReceiver:
         self._responses = responses
         self._messages = messages
         self._pushes = pushes
-        self._most_s = timeout_s
-        self._timeout_s = timeout_s
-        self._serves = True
+        self._step_timeout_s = timeout_s
+        self._timeout_s = timeout_s  # infinite once the node has made its steps
+        self._is_answering = True  # false once the node only discards what arrives
         self.now_s: Callable[[], float] = lambda: 0.0  # seconds since the run began
         self.is_over: Callable[[], bool] = lambda: False  # True once a waiting node should stop waiting
 
     def begin_run(self, now_s: Callable[[], float], limit_s: float) -> None:
-        """Begin a run, whose time limit also ends the node's waits."""
+        """Begin a run, or a segment of one. The node's waits end when the clock `now_s` reaches `limit_s`."""
         self.now_s = now_s
         self.is_over = lambda: now_s() >= limit_s
-        self._timeout_s = self._most_s
-        self._serves = True
+        self._timeout_s = self._step_timeout_s
+        self._is_answering = True
 
     def end_run(self) -> None:
         """Discard pushes that were not read. Called before any node sends again."""
@@ -152,12 +158,12 @@ class MessageReceiver:
         """Count the messages and pushes that the node has sent and read."""
         sent, read = self._channel.count_frames()
         read += self._pushes.count_unread_windows()  # second, so that a frame taken meanwhile does not count twice
-        busy = self._serves and not (self._messages.is_waiting or self._pushes.is_waiting)
+        busy = self._is_answering and not (self._messages.is_waiting or self._pushes.is_waiting)
         return MessageCounts(sent, read, int(busy or self._responses.is_busy))
 
     def discard_until_over(self, detector: TerminationDetector) -> None:
         """Discard messages, unless a responder takes them, until all nodes have finished; raises LostNeighborError."""
-        self._serves = False
+        self._is_answering = False
         while not detector.over.wait(COUNT_INTERVAL_S):
             self._messages.discard_all()
             self._pushes.check_neighbors("Poll")

@@ -1,4 +1,8 @@
-"""Drivers host nodes, advance their steps and answer the effects that they await."""
+"""The interface of drivers, which host nodes, advance their steps and answer the effects that the steps await.
+
+A step is a coroutine, and an effect is what it awaits, such as a gradient or an exchange. `RankDriver` hosts the one
+node of a real process; a `Simulator` hosts all nodes. The functions at the end are rules that all drivers share.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
@@ -22,7 +26,7 @@ Step = Coroutine[Any, Any, Tensor]
 GradientFunction = Callable[..., Any]
 """Answers `Gradient` for a node: returns the loss and flat gradient of its next minibatch at a point `(d,)`.
 
-Any other `Computation` is passed after its point, and the function returns the answer to that.
+For any other `Computation`, it is called with the point and the computation, and returns that computation's answer.
 """
 
 PENDING = object()
@@ -37,7 +41,7 @@ class FinishedStep:
 
 
 def advance_step(step: Step, answer: object) -> Effect[Any] | FinishedStep:
-    """Advance a step to its next effect, or to its end.
+    """Send a step the answer to its last effect, or None at its start; return its next effect, or its end.
 
     Raises:
         TypeError: the step awaited something that is not an effect.
@@ -56,22 +60,23 @@ def advance_step(step: Step, answer: object) -> Effect[Any] | FinishedStep:
     return effect
 
 
-def _describe_non_effect(step: Step, found: str) -> str:
+def _describe_non_effect(step: Step, awaited: str) -> str:
     name = getattr(step, "__qualname__", "step")
-    # A set, since a dataclass with slots replaces its original class, which stays a subclass for a while.
     kinds = (*Effect.__subclasses__(), Gradient)
+    # A set, since a dataclass with slots replaces its original class, which stays a subclass for a while.
     effects = ", ".join(sorted({kind.__name__ for kind in kinds if kind.__module__ == Effect.__module__}))
-    return f"{name} awaited {found}; a step may await effects only ({effects}), through the methods of its peer"
+    return f"{name} awaited {awaited}; a step may await effects only ({effects}), through the methods of its peer"
 
 
 class AsynchronousRun(ABC):
-    """An asynchronous run, in which each node steps at its own pace, as a simulator sees it.
+    """What a simulator needs of a run in which each node steps at its own pace; the training loop implements it.
 
-    Times are seconds since the run began, on the simulator's clock.
+    The simulator runs one segment at a time: the part of a run between two checkpoints. Times are seconds since the run
+    began, on the simulator's clock.
     """
 
     elapsed_s: float = 0.0  # when this segment begins; the driver sets it to the segment's end
-    simulator_state: Mapping[int, Any] | None = None  # of each node, from one segment to the next
+    simulator_state: Mapping[int, Any] | None = None  # by node; the simulator keeps it here between segments
 
     @abstractmethod
     def begin_step(self, node: int, now_s: float) -> Step | None:
@@ -83,7 +88,7 @@ class AsynchronousRun(ABC):
 
     @abstractmethod
     def serve(self, node: int) -> Step:
-        """Return the step that answers other nodes after this node's last one; it is closed once all nodes are done."""
+        """Return the step that answers other nodes after a node's last step; it is closed once all nodes are done."""
 
     def next_snapshot_s(self) -> float:
         """Return the time of the next model snapshot; infinite if there is none."""
@@ -113,28 +118,28 @@ class Driver(ABC):
     lost_neighbors: Mapping[int, Collection[int]] = MappingProxyType({})
     """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
     bridges: Mapping[int, Mapping[int, float]] = MappingProxyType({})
-    """By hosted node, the weights of its links around those, by the node at the other end."""
+    """By hosted node and the node at the other end, the mixing weights of new links around lost neighbors."""
     processors: Mapping[int, Processor] = MappingProxyType({})
     """By hosted node, what its responder runs on, if the driver has responders."""
     down_nodes: Collection[int] = ()
     """Hosted nodes that are in an outage of an asynchronous simulation."""
     time_all_reduce: Callable[[Sequence[int], int], float] | None = None
     """Returns the seconds of an all-reduce, given its members and bytes, if the driver's time is virtual."""
-    _unmeasured: Collection[int] = ()
+    _unmeasured: Collection[int] = ()  # see `measure_without`
 
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
-        """Return the neighbors that a hosted node has lost since the last call, also those that have returned since."""
+        """Return the neighbors that a hosted node has lost since the last call, even if they have come back since."""
         return []
 
     def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
-        """Return the nodes that train together with a hosted one, which is among them; None if those are always all."""
+        """Return the nodes that train together with a hosted node, itself included; None if all nodes always do."""
         return None
 
     def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:  # noqa: ARG002
         """Let nodes that have failed take part again, before a round, if the run survives failures.
 
         Args:
-            round: the next one; in an asynchronous run, the number of the segment.
+            round: the next round; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
             hand_over: returns the state of the hosted node, for a neighbor that comes back.
 
@@ -152,7 +157,7 @@ class Driver(ABC):
         return False
 
     def measure_without(self, nodes: Collection[int]) -> None:
-        """Leave nodes that have nothing to show out of `mean` and `living_nodes`, until the next call."""
+        """Leave nodes without a model to measure out of `add_up`, `mean` and `living_nodes`, until the next call."""
         self._unmeasured = nodes
 
     def synchronize(self) -> None:  # noqa: B027  most drivers leave nothing under way
@@ -177,7 +182,7 @@ class Driver(ABC):
 
     @property
     def transports(self) -> frozenset[str]:
-        """Names of what carries the algorithm's messages; none in a simulator."""
+        """Names of the transports that carry the algorithm's messages; empty in a simulator."""
         return frozenset()
 
     @property
@@ -187,28 +192,30 @@ class Driver(ABC):
 
     @abstractmethod
     def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
-        """Return the sum over all living nodes of one vector `(d,)` each, given those of the hosted nodes."""
+        """Return the sum of the living nodes' vectors `(d,)`; `vectors` has the vector of each hosted node."""
 
     def add_up_all(self, vectors: Mapping[int, Tensor]) -> Tensor:
-        """Do as `add_up`, but also with the nodes that are not measured, if they have a process of their own."""
+        """Return a sum as `add_up` does; on real ranks, it includes the nodes named to `measure_without`."""
         return self.add_up(vectors)
 
     @abstractmethod
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
-        """Return the mean over all living nodes of one vector `(d,)` each, given those of the hosted nodes.
+        """Return the mean of the living nodes' vectors `(d,)`; `vectors` has the vector of each hosted node.
 
         With `weights`, by hosted node, the sum of the vectors is divided by the sum of the weights instead.
         """
 
     @abstractmethod
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:
-        """Return all nodes' lists of numbers, by node, given those of the hosted nodes; those of failed nodes are NaN.
+        """Return a list of numbers from every node, in the order of nodes; a failed node's numbers are NaN.
 
-        All lists have one length. The other nodes may take `patience_s` longer than in a round, to finish evaluating.
+        Args:
+            values: the list of each hosted node. The lists of all nodes have the same length.
+            patience_s: how much longer than in a round the other nodes may take, to finish evaluating.
         """
 
     def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:  # noqa: B027  a simulator has one copy for all
-        """Overwrite `x` with that of node 0. All processes call this together at the start of a run."""
+        """Overwrite `x` with node 0's `x`. All processes call this together at the start of a run."""
 
     @abstractmethod
     def close(self) -> None:
@@ -251,14 +258,15 @@ class Simulator(Driver):
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
         if weights is None:
             return self.add_up(vectors).div_(len(self.living_nodes))
-        return self.add_up(vectors).div_(sum(w for node, w in weights.items() if node not in self._unmeasured))
+        total_weight = sum(weight for node, weight in weights.items() if node not in self._unmeasured)
+        return self.add_up(vectors).div_(total_weight)
 
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:  # noqa: ARG002
         return [values[node] for node in self.hosted_nodes]
 
 
 def total_of(vectors: list[Tensor]) -> Tensor:
-    """Return the sum of vectors, added in ascending order of nodes."""
+    """Return the sum of vectors as a new tensor. Give them in the order of nodes, so that sums agree to the bit."""
     total = vectors[0].clone()
     for vector in vectors[1:]:
         total.add_(vector)
@@ -266,7 +274,7 @@ def total_of(vectors: list[Tensor]) -> Tensor:
 
 
 def mean_of(vectors: list[Tensor]) -> Tensor:
-    """Return the mean of vectors, added in ascending order of nodes."""
+    """Return the mean of vectors as a new tensor; they are added in the given order, as in `total_of`."""
     return total_of(vectors).div_(len(vectors))
 
 
@@ -288,7 +296,8 @@ def resolve_members(effect: AllReduce, node: int, nodes: int) -> tuple[int, ...]
     """
     if effect.among is None:
         return tuple(range(nodes))
-    if node not in effect.among or [*effect.among] != sorted({*effect.among} & {*range(nodes)}):
+    valid_members = sorted({*effect.among} & {*range(nodes)})
+    if node not in effect.among or [*effect.among] != valid_members:
         raise ValueError(
             f"node {node} asked for the mean among {effect.among}; required: ascending nodes below {nodes}, with itself"
         )

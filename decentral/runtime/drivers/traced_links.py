@@ -1,4 +1,4 @@
-"""Links that record on a timeline what the links that they wrap do."""
+"""Wrappers around a rank's links that record each send and wait on the rank's timeline, if the run is traced."""
 
 from functools import partial
 from time import perf_counter_ns
@@ -13,7 +13,7 @@ from decentral.runtime.transport.media.mpi_windows import Window
 
 
 def trace_links(links: Links, timeline: Timeline) -> Links:
-    """Return the same links, whose sends and waits are recorded on the timeline."""
+    """Return `links` with each link wrapped, so that its sends and waits are recorded on the timeline."""
     timeline.links = {neighbor: link.name for neighbor, link in links.by_neighbor.items()}
     timeline.pushed_bytes = dict.fromkeys(links.by_neighbor, 0)
     link_groups = (
@@ -36,9 +36,9 @@ class TracedLink(Link):
         self._link = link
         self._neighbor = neighbor
         self._timeline = timeline
-        self._round = -1
-        self._sequence = -1
-        self._total_bytes = 0
+        self._round = -1  # of the last exchange
+        self._sequence = -1  # number of the last exchange in its round
+        self._total_bytes = 0  # sent in all exchanges
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         timeline = self._timeline
@@ -50,8 +50,8 @@ class TracedLink(Link):
         if outgoing is not None:
             ended = perf_counter_ns()
             self._total_bytes += outgoing.numel()
-            exchange_key = self._neighbor, self._sequence
-            timeline.add_span(Span("send", self._round, began, ended, *exchange_key, self._total_bytes))
+            span = Span("send", self._round, began, ended, self._neighbor, self._sequence, self._total_bytes)
+            timeline.add_span(span)
         return partial(self._finish, finish, self._round, self._sequence)
 
     def _finish(self, finish: Finish, round: int, sequence: int, timeout_s: float) -> Tensor | None:
@@ -68,14 +68,14 @@ class TracedLink(Link):
         self._link.deepen(size, depth)
 
     def send(self, frame: Tensor) -> Wait | None:
-        self._count(frame)
+        self._count_frame(frame)
         return self._link.send(frame)
 
-    def _count(self, frame: Tensor) -> None:
+    def _count_frame(self, frame: Tensor) -> None:
         if frame.numel() > HEADER_BYTES:  # a close frame is not counted
-            self._add(frame.numel())
+            self._add_pushed_bytes(frame.numel())
 
-    def _add(self, sent_bytes: int) -> None:
+    def _add_pushed_bytes(self, sent_bytes: int) -> None:
         self._timeline.pushed_bytes[self._neighbor] += sent_bytes
 
     @property
@@ -97,11 +97,11 @@ class TracedLink(Link):
 
     def window(self, size: int) -> Window | None:
         if (window := self._link.window(size)) is not None:
-            window.on_sent = self._add
+            window.on_sent = self._add_pushed_bytes
         return window
 
     def start_send(self, frame: Tensor) -> None:
-        self._count(frame)
+        self._count_frame(frame)
         self._link.start_send(frame)
 
     def is_sent(self, frame: Tensor) -> bool:

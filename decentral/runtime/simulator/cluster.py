@@ -1,7 +1,11 @@
-"""The world of simulated nodes that fail: crashes, links, inboxes and clocks. Each node's `Membership` decides.
+"""The surroundings of simulated nodes that fail: their crashes, links and inboxes. `SurvivingRoundSimulator` uses them.
 
-A node that is left out stops at once, and comes back like one that has crashed. Two nodes meet in no time. Notices and
-ticks have a queue of their own, whose time never goes back, although nodes in rounds are simulated ahead of each other.
+Each node has the same `Membership` as a real rank, which decides whom the node gives up and takes back. Memberships
+exchange *notices*, such as heartbeats, and *tick* at regular times to check their timeouts. Notices and ticks have a
+queue of their own, whose time never goes back, although nodes in rounds are simulated ahead of each other.
+
+Two things are simpler than on real ranks. A node that the others leave out stops at once, and comes back as if it had
+crashed. And making a new link takes no time.
 """
 
 from collections import deque
@@ -9,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 import networkx as nx
 
@@ -36,10 +41,12 @@ class Scenario:
     """What a simulation that survives failures needs besides its virtual time.
 
     Attributes:
-        neighbors: of each node, in either direction.
-        network: builds the links of all nodes.
+        neighbors: for each node, the nodes that it sends to or receives from.
+        transport: the settings of the memberships.
+        network: builds the links of all nodes; tests give one with more faults.
+        observer: is told what happens, for tests.
         decode: returns the numbers that a payload stands for at a node, as `Algorithm.decode_payload` does.
-        bridge_weights: from `compute_bridge_weights`, if the graph is to heal.
+        bridge_weights: from `compute_bridge_weights`, if the neighbors of a lost node are to link up around it.
     """
 
     neighbors: Sequence[Sequence[int]]
@@ -50,17 +57,28 @@ class Scenario:
     bridge_weights: Sequence[float] = ()
 
 
-class SimulatedEdge(Edge):
-    """One end of a simulated link; notices take its latency, wait out partitions, and are never lost."""
+class Comeback(NamedTuple):
+    """The return of a node that was down."""
 
-    other: "SimulatedEdge"
-    end: LinkEnd
+    node: int
+    neighbor: int  # that has taken the node back
+    at_s: float
+
+
+class SimulatedEdge(Edge):
+    """One end of a simulated link, as its node's `Membership` sees it.
+
+    A notice takes the link's latency, waits until a partition is over, and is never lost.
+    """
+
+    other: "SimulatedEdge"  # the neighbor's end
+    end: LinkEnd  # this end in the network, which carries the method's messages
 
     def __init__(self, cluster: "Cluster", node: int, neighbor: int) -> None:
         super().__init__(neighbor)
         self._cluster = cluster
         self.node = node
-        self.unread = deque[Notice]()
+        self.unread = deque[Notice]()  # notices on their way to this end
 
     def send(self, notice: Notice) -> None:
         self.other.unread.append(notice)
@@ -71,17 +89,18 @@ class SimulatedEdge(Edge):
 
 
 class Cluster:
-    """All nodes.
+    """The memberships, links and inboxes of all simulated nodes.
 
     Args:
         wake: called with a node at which a message has arrived or a link has closed.
         stop: called with a node that goes down.
 
     Attributes:
-        time: without outages, since nothing waits for a node that is down.
-        down: since when nodes are down.
+        time: the run's virtual time without its outages, since no message waits for a node that is down.
+        queue: the events of steps, messages and crashes.
+        down: by node that is down, the time at which it went down.
         lost: by node, the neighbors that it goes on without.
-        bridges: by node, the weights of its links around those.
+        bridges: by node, the mixing weights of its new links around lost neighbors.
         inboxes: by node, unread messages in the order of arrival.
     """
 
@@ -89,7 +108,7 @@ class Cluster:
         self, scenario: Scenario, time: VirtualTime, wake: Callable[[int], None], stop: Callable[[int], None]
     ) -> None:
         nodes = range(len(scenario.neighbors))
-        self._graph = nx.DiGraph(dict(enumerate(map(list, scenario.neighbors))))
+        self._graph = nx.DiGraph({node: list(neighbors) for node, neighbors in enumerate(scenario.neighbors)})
         self._scenario = scenario
         self._observer = scenario.observer
         self._wake = wake
@@ -97,14 +116,14 @@ class Cluster:
         self._outages = time.outages
         self.time = replace(time, outages={})
         self.queue = EventQueue(len(nodes))
-        self._control = EventQueue(len(nodes))
+        self._control = EventQueue(len(nodes))  # notices and ticks
         self.down: dict[int, float] = {}
         self.lost: dict[int, set[int]] = {node: set() for node in nodes}
         self.bridges: dict[int, dict[int, float]] = {node: {} for node in nodes}
         self.inboxes: list[list[Packet]] = [[] for _ in nodes]
         self.network = scenario.network(self.time, self.queue, self._observer, self._deliver, self._handle_close)
         self.memberships = [self._build_membership(node) for node in nodes]
-        self._edges: dict[tuple[int, int], SimulatedEdge] = {}  # the newest ones
+        self._edges: dict[tuple[int, int], SimulatedEdge] = {}  # by node and neighbor, of their newest link
         for node, neighbor in self._graph.edges:
             if node < neighbor:
                 self._connect(self._build_edge(node, neighbor), 0.0)
@@ -122,19 +141,29 @@ class Cluster:
         membership = Membership[SimulatedEdge](
             node, self._graph, transport, lambda: self._control.now_s, Listener(), 0, weights
         )
+        # The node's peer holds these two containers, so they have to outlive a crash.
         self.lost[node].update(membership.lost)
-        membership.lost, membership.bridges.weights = self.lost[node], self.bridges[node]  # which the node's peer holds
+        membership.lost = self.lost[node]
+        membership.bridges.weights = self.bridges[node]
         return membership
 
     def pop_event(self) -> Event | None:
-        """Return the next event, after the notices and ticks before it; None if none comes, even by a timeout."""
+        """Handle the notices and ticks that are due before the next event, and then pop and return that event.
+
+        If no event is scheduled, notices and ticks go on until every timeout has passed. Returns None if they cause no
+        event either.
+        """
         quiet_s = self._control.now_s + 2 * compute_silence_s(self._scenario.transport)
-        while inf > self._control.next_s <= (self.queue.next_s if self.queue.next_s < inf else quiet_s):
+        while (control_s := self._control.next_s) < inf:
+            event_s = self.queue.next_s
+            if control_s > (event_s if event_s < inf else quiet_s):
+                break
             notice = self._control.pop()
             assert notice is not None
             self.queue.now_s = notice.at_s
             notice.action(notice.at_s)
-        if (event := self.queue.pop()) is not None:
+        event = self.queue.pop()
+        if event is not None:
             self._control.now_s = max(self._control.now_s, event.at_s)
         return event
 
@@ -144,7 +173,7 @@ class Cluster:
         self._control.schedule(at_s + self.memberships[0].tick_s, Phase.POLL, 0, self._tick)
 
     def schedule_notice(self, edge: SimulatedEdge) -> None:
-        """Let the next notice arrive at an end."""
+        """Schedule the arrival of the notice that has just been sent to `edge`."""
         at_s = self._control.now_s + self.time.link(edge.neighbor, edge.node).latency_s
         at_s = self.network.reachable_s(edge.node, edge.neighbor, at_s)
         self._control.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._read_notice, edge))
@@ -160,6 +189,7 @@ class Cluster:
         self._wake(packet.receiver)
 
     def _handle_close(self, node: int, neighbor: int) -> None:
+        """Handle that a node's end of a link has closed: its membership reads the last notices, and the node wakes."""
         membership = self.memberships[node]
         edge = self._edges[node, neighbor]
         self._observer.on_close(node, neighbor)
@@ -177,16 +207,17 @@ class Cluster:
         self.queue.schedule(self.queue.now_s, Phase.ARRIVE, node, lambda _: self._wake(node))
 
     def notice(self, node: int, neighbor: int) -> bool:
-        """Let a node go on without a neighbor if their link has closed; return whether the neighbor is lost."""
+        """Let a node notice if its link to a neighbor has closed, and lose the neighbor; return whether it is lost."""
         if neighbor not in self.lost[node] and not self.memberships[node].edges[neighbor].end.is_open:
             self.memberships[node].lose(neighbor, CLOSED)
         return neighbor in self.lost[node]
 
-    def take(self, packet: Packet, own: Payload | None) -> bool:
-        """Take a message out of its inbox; return False if it is refused, which closes its link.
+    def take(self, packet: Packet, reference: Payload | None) -> bool:
+        """Take a message out of its inbox and check its numbers; return False if it is refused, which closes its link.
 
         Args:
-            own: what the receiver sends in its place; without that, numbers only have to be finite.
+            reference: the receiver's own payload, with which the message's magnitude is compared. If None, the numbers
+                only have to be finite.
         """
         if packet.is_death_notice:
             self.inboxes[packet.receiver].remove(packet)
@@ -194,10 +225,10 @@ class Cluster:
         decode = partial(self._scenario.decode, packet.receiver)
         try:
             numbers = decode(packet.payload)
-            if own is None:
+            if reference is None:
                 check_values(numbers, numbers, None)
             else:
-                check_values(numbers, decode(own), self._scenario.transport.max_magnitude)
+                check_values(numbers, decode(reference), self._scenario.transport.max_magnitude)
         except (FrameError, ValueError) as error:
             self._refuse(packet.receiver, packet.sender, str(error))
             return False
@@ -214,7 +245,8 @@ class Cluster:
 
     def drop_unread(self, node: int, sender: int) -> None:
         """Drop what a neighbor has sent and a node has not read."""
-        for packet in [each for each in self.inboxes[node] if each.sender == sender and not each.is_death_notice]:
+        unread = [packet for packet in self.inboxes[node] if packet.sender == sender and not packet.is_death_notice]
+        for packet in unread:
             self.inboxes[node].remove(packet)
             self._observer.on_drop(packet)
 
@@ -227,13 +259,22 @@ class Cluster:
         for edge in edges:
             self.drop_unread(edge.node, edge.neighbor)
             # An unread SENDER_DIED would be taken for the end of the new link.
-            self.inboxes[edge.node][:] = [each for each in self.inboxes[edge.node] if each.sender != edge.neighbor]
+            inbox = self.inboxes[edge.node]
+            inbox[:] = [packet for packet in inbox if packet.sender != edge.neighbor]
             self.network.admit(edge.end)
             if not edge.end.is_open:  # the neighbor has failed again meanwhile
                 self._wake_soon(edge.node)
 
-    def bring_back(self, read_clock: Callable[[int], float], round: int) -> Iterator[tuple[int, int, float]]:
-        """Let the nodes that are up again ask to return from a round on; yield each with its neighbor and the time."""
+    def bring_back(self, read_clock: Callable[[int], float], round: int) -> Iterator[Comeback]:
+        """Let each node whose outage is over ask a living neighbor to take it back.
+
+        Args:
+            read_clock: returns the virtual time of a node.
+            round: the round from which the nodes want to take part again.
+
+        Yields:
+            A `Comeback` for each node that was taken back.
+        """
         for node in sorted(self.down):
             membership = self.memberships[node]
             living = [j for j in membership.list_ways_back() if self._call(node, j)]
@@ -246,7 +287,7 @@ class Cluster:
                     self._observer.on_fault("rejoin", node)
                     self.time.log_event("up", node, at_s, rejoin="neighbor")
                     self._schedule_crashes(node, at_s)
-                    yield node, neighbor, at_s
+                    yield Comeback(node, neighbor, at_s)
                     break
 
     def repair(self, node: int, read_clock: Callable[[int], float]) -> None:
@@ -257,7 +298,9 @@ class Cluster:
                 self.ask(node, neighbor, at_s, None)
 
     def _call(self, node: int, other: int, is_in_reach: bool = True) -> bool:
-        self.memberships[node].note_call(other, is_answered := is_in_reach and other not in self.down)
+        """Let a node try to reach another, and tell its membership the outcome; return whether the other answers."""
+        is_answered = is_in_reach and other not in self.down
+        self.memberships[node].note_call(other, is_answered)
         return is_answered
 
     def _is_up(self, node: int, at_s: float) -> bool:
@@ -267,26 +310,34 @@ class Cluster:
         return self.network.reachable_s(node, neighbor, at_s) == at_s
 
     def ask(self, node: int, neighbor: int, at_s: float, return_round: int | None) -> bool:
-        """Let a node ask for a link, with a round if it is left out; return whether it has got one."""
+        """Let a node ask a neighbor for a new link; return whether the two are linked now.
+
+        Args:
+            return_round: the round from which a node that is down wants to take part again; None for a living node.
+        """
         asking = self.memberships[node]
         edge = self._build_edge(node, neighbor)
         request = asking.request_link(neighbor) if return_round is None else asking.request_return(return_round)
         if request is None:
             return False
         answer = self.memberships[neighbor].answer_request(edge.other, request)
-        if is_linked := asking.take_answer(edge, request, answer):
+        is_linked = asking.take_answer(edge, request, answer)
+        if is_linked:
             self._connect(edge, at_s)
         return is_linked
 
     def _build_edge(self, node: int, neighbor: int) -> SimulatedEdge:
+        """Build both ends of a link that is not connected yet, and return the end of `node`."""
         edge = SimulatedEdge(self, node, neighbor)
         other = SimulatedEdge(self, neighbor, node)
-        edge.other, other.other = other, edge
+        edge.other = other
+        other.other = edge
         return edge
 
     def _connect(self, edge: SimulatedEdge, at_s: float) -> None:
         edge.end, edge.other.end = self.network.connect(edge.node, edge.neighbor, at_s)
-        self._edges[edge.node, edge.neighbor], self._edges[edge.neighbor, edge.node] = edge, edge.other
+        self._edges[edge.node, edge.neighbor] = edge
+        self._edges[edge.neighbor, edge.node] = edge.other
 
     def _schedule_crashes(self, node: int, at_s: float) -> None:
         for outages in self._outages.get(node, ()):

@@ -1,4 +1,8 @@
-"""Single messages and pushes on their way: each copy is an event, and the first to arrive is passed on."""
+"""The delivery of single messages and pushes over links that never break.
+
+A message whose acknowledgment is lost is sent again, so several copies may arrive. Each arrival is an event, and only
+the first copy is passed on.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,10 +16,10 @@ from decentral.runtime.simulator.tcp_headers import count_charged_bytes
 
 @dataclass
 class Deliveries:
-    """What all links carry.
+    """Sends messages over the links of all nodes, and schedules their arrivals.
 
     Args:
-        bytes_sent: the driver's count, by node.
+        bytes_sent: the driver's count by node, to which every try of a message is added.
         on_duplicate: called with receiver, sender and number of a message that has arrived before.
     """
 
@@ -38,12 +42,15 @@ class Deliveries:
         """Send a message; `deliver` is called with the time of its arrival, if it ever arrives.
 
         Args:
-            is_fragment: whether a method may make it short at will, so that its packets' headers must count.
+            is_fragment: whether the message is a fragment of a stream. A method may choose very short fragments, so the
+                headers of their TCP packets take time on the link too.
         """
-        found = self.time.transfer(sender, receiver, count_charged_bytes(nbytes) if is_fragment else nbytes, at_s)
-        self.bytes_sent[sender] += nbytes * found.tries
-        arrive = partial(self._arrive, sender, receiver, self.numbers.next(sender, receiver), deliver)
-        for arrival_s in found.arrivals_s:
+        charged_bytes = count_charged_bytes(nbytes) if is_fragment else nbytes
+        transfer = self.time.transfer(sender, receiver, charged_bytes, at_s)
+        self.bytes_sent[sender] += nbytes * transfer.tries
+        number = self.numbers.next(sender, receiver)
+        arrive = partial(self._arrive, sender, receiver, number, deliver)
+        for arrival_s in transfer.arrivals_s:
             self.queue.schedule(arrival_s, Phase.ARRIVE, receiver, arrive, cancellable=False)
 
     def _arrive(self, sender: int, receiver: int, number: int, deliver: Callable[[float], None], at_s: float) -> None:

@@ -1,4 +1,8 @@
-"""Durations in virtual time: of gradients at their nodes, of messages on their links, of all-reduces."""
+"""Durations in virtual time: of gradients at their nodes, of messages on their links, and of all-reduces.
+
+Every simulator with a clock asks `VirtualTime` when something ends. `experiment/setup/simulator_setup.py` builds it
+from an experiment's `clock:` section.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
@@ -23,6 +27,8 @@ class SimulatedLink:
     """One direction of a link.
 
     Attributes:
+        latency_s: seconds from the departure of a byte to its arrival.
+        bytes_s: rate in bytes per second.
         loss: share of messages, and of acknowledgments, that are lost.
         retransmit_s: seconds after which a message is sent again if it was not acknowledged.
     """
@@ -35,23 +41,28 @@ class SimulatedLink:
 
 @dataclass
 class VirtualTime:
-    """Virtual time of a run: how long everything takes, and how far each node is.
+    """Virtual time of a run: how long everything takes, when links are busy, and what each node's clock shows.
 
     Args:
         gradient_s: seconds of a gradient, by node.
         link: returns the link from one node to another.
-        factors: for nodes whose gradients vary in time, the factor of each gradient in turn.
+        factors: for nodes whose gradients vary in duration, the factor on `gradient_s` of each gradient in turn.
+        slowdowns: by node, when it computes more slowly.
+        outages: by node, when it is down. Its gradients and messages then wait until it is back.
         loss_generator: returns the generator that decides which messages of a link are lost.
         node_bytes_s: rate of each node's own connection, in each direction, which all its links share; it sends one
             message after the other, and receives one after the other.
-        lines: in place of that, each node's outgoing and incoming line. A message takes only its share of them, so one
-            that is slow elsewhere holds up no others.
+        lines: each node's outgoing and incoming line, in place of `node_bytes_s`. A message occupies a line only for
+            its bytes at the line's rate, so a message on a slow link holds up no others.
         fastest_all_reduce: whether an all-reduce uses the fastest of several algorithms, and not always a ring.
+        log: receives the times of all gradients and messages.
         recorded: log of an earlier run, whose times replace all of the above.
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
         real_parameters: size of the model for which the simulated one stands in, if there is one.
         work_factor: virtual seconds for each second of a core that a responder would take at that size.
-        now_s: time of each node.
+
+    Attributes:
+        now_s: the clock of each node, which the simulator sets.
     """
 
     gradient_s: Sequence[float]
@@ -71,20 +82,22 @@ class VirtualTime:
     now_s: list[float] = field(init=False)
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
-    _down_s: dict[int, float] = field(default_factory=dict)  # when it has received the last one
-    _random: dict[tuple[int, int], Generator] = field(default_factory=dict)
-    _drawn: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers, for each link
-    _sent: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
+    _down_s: dict[int, float] = field(default_factory=dict)  # when it has received the last message
+    _loss_generators: dict[tuple[int, int], Generator] = field(default_factory=dict)
+    _draw_counts: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers drawn for each link
+    _message_counts: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
     _all_reduces_s: dict[tuple[int, ...], float] = field(default_factory=dict)  # by bytes and members
-    _gradients: list[int] = field(init=False)  # gradients begun by each node
+    _gradient_counts: list[int] = field(init=False)  # gradients begun by each node
 
     def __post_init__(self) -> None:
         self.now_s = [0.0] * len(self.gradient_s)
-        self._gradients = [0] * len(self.gradient_s)
+        self._gradient_counts = [0] * len(self.gradient_s)
         if self.recorded is not None:
             self.outages = self.recorded.outages
         # A node that is down computes nothing.
-        self._standing = {n: [Slowdowns(each.intervals, inf) for each in down] for n, down in self.outages.items()}
+        self._standstills = {
+            node: [Slowdowns(cause.intervals, inf) for cause in outages] for node, outages in self.outages.items()
+        }
 
     @property
     def elapsed_s(self) -> float:
@@ -97,9 +110,12 @@ class VirtualTime:
             self.log.write_event(event, node=node, at_s=at_s, **fields)
 
     def gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
-        """Return when a gradient that begins at `at_s` is finished; infinite for never."""
-        number = self._gradients[node]
-        self._gradients[node] += 1
+        """Return when a node's next gradient, which begins at `at_s`, is finished; infinite for never.
+
+        Call this once for each gradient: it counts the gradient, draws its duration and writes it to the log.
+        """
+        number = self._gradient_counts[node]
+        self._gradient_counts[node] += 1
         if self.recorded is not None:
             until_s = self.recorded.gradient_end_s(node, number, at_s)
         else:
@@ -108,14 +124,14 @@ class VirtualTime:
                 work_s *= self.work[node](effect)
             if node in self.factors:
                 work_s *= next(self.factors[node])
-            slowdowns = [*self.slowdowns.get(node, ()), *self._standing.get(node, ())]
+            slowdowns = [*self.slowdowns.get(node, ()), *self._standstills.get(node, ())]
             until_s = compute_end_s(at_s, work_s, slowdowns) if slowdowns else at_s + work_s
         if self.log is not None:
             self.log.write_gradient(node, number, at_s, until_s)
         return until_s
 
     def finite_gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
-        """Return when a gradient is finished, for a node that all others wait for.
+        """Return `gradient_end_s` for a node that the other nodes cannot go on without.
 
         Raises:
             DeadlockError: the gradient is never finished.
@@ -130,41 +146,44 @@ class VirtualTime:
         return self._free_s.get((sender, receiver), 0.0)
 
     def transfer(self, sender: int, receiver: int, nbytes: int, at_s: float) -> Transfer:
-        """Send a message after those before it on its link. It occupies the link while it is sent, not later."""
+        """Put a message on its link at `at_s`, behind the earlier messages there; log and return its times."""
         edge = sender, receiver
-        number = self._sent.get(edge, 0)
-        self._sent[edge] = number + 1
+        number = self._message_counts.get(edge, 0)
+        self._message_counts[edge] = number + 1
         if self.recorded is not None:
-            found = self.recorded.transfer(sender, receiver, number, at_s)
+            transfer = self.recorded.transfer(sender, receiver, number, at_s)
         else:
-            found = self._transfer(edge, nbytes, max(at_s, self._free_s.get(edge, 0.0)))
-        self._free_s[edge] = found.free_s
+            transfer = self._compute_transfer(edge, nbytes, max(at_s, self._free_s.get(edge, 0.0)))
+        self._free_s[edge] = transfer.free_s
         if self.log is not None:
-            self.log.write_message(sender, receiver, number, at_s, found)
-        return found
+            self.log.write_message(sender, receiver, number, at_s, transfer)
+        return transfer
 
-    def _transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
+    def _compute_transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
         sender, receiver = edge
         link = self.link(sender, receiver)
         at_s = next_up_s(at_s, self.outages.get(sender, ()))
         if link.loss:
-            return self._until_acknowledged(edge, link, nbytes, at_s)
+            return self._send_until_acknowledged(edge, link, nbytes, at_s)
         sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
-        return Transfer((next_up_s(arrival_s, self.outages.get(receiver, ())),), sent_s, 1)
+        arrival_s = next_up_s(arrival_s, self.outages.get(receiver, ()))
+        return Transfer((arrival_s,), sent_s, 1)
 
     def _carry(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> tuple[float, float]:
         """Return when the last byte of a message has left its sender, and when it has arrived."""
         if not self.lines:
-            sent_s = self._sent_s(edge, link, nbytes, at_s)
-            return sent_s, self._came_s(edge, link, nbytes, sent_s)
-        outgoing = self.lines[edge[0]][0]
-        incoming = self.lines[edge[1]][1]
+            sent_s = self._compute_departure_s(edge, link, nbytes, at_s)
+            return sent_s, self._compute_arrival_s(edge, link, nbytes, sent_s)
+        sender, receiver = edge
+        outgoing, _ = self.lines[sender]
+        _, incoming = self.lines[receiver]
         sent_s = max(outgoing.carry(nbytes, at_s), at_s + nbytes / link.bytes_s)
-        # The receiver's line is needed as late as it can be, and one that lags holds the sender back, as in TCP.
-        arrival_s = incoming.carry(nbytes, max(at_s, sent_s - nbytes / incoming.bytes_s) + link.latency_s)
+        # The message takes the receiver's line as late as possible. A busy line holds the sender back, as in TCP.
+        needed_s = max(at_s, sent_s - nbytes / incoming.bytes_s) + link.latency_s
+        arrival_s = incoming.carry(nbytes, needed_s)
         return max(sent_s, arrival_s - link.latency_s), arrival_s
 
-    def _sent_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> float:
+    def _compute_departure_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> float:
         """Return when the last byte of a message leaves its sender, which first sends all earlier messages."""
         if self.node_bytes_s == inf:
             return at_s + nbytes / link.bytes_s
@@ -172,66 +191,89 @@ class VirtualTime:
         self._up_s[edge[0]] = sent_s
         return sent_s
 
-    def _came_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, sent_s: float) -> float:
-        """Return when a message has arrived; the receiver's connection first takes in all earlier ones."""
+    def _compute_arrival_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, sent_s: float) -> float:
+        """Return when a message has arrived; the receiver's connection first takes in all earlier messages."""
         arrival_s = sent_s + link.latency_s
         if self.node_bytes_s < inf:
             arrival_s = max(arrival_s, self._down_s.get(edge[1], 0.0) + nbytes / self.node_bytes_s)
             self._down_s[edge[1]] = arrival_s
         return arrival_s
 
-    def _until_acknowledged(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> Transfer:
+    def _send_until_acknowledged(
+        self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float
+    ) -> Transfer:
         """Send a message by stop-and-wait: the link is occupied until the acknowledgment arrives."""
-        sender_outages, receiver_outages = (self.outages.get(node, ()) for node in edge)
+        sender, receiver = edge
+        sender_outages = self.outages.get(sender, ())
+        receiver_outages = self.outages.get(receiver, ())
         arrivals = []
         tries = 0
         while True:
             tries += 1
             sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
-            if self._draw(edge) >= link.loss and next_up_s(arrival_s, receiver_outages) == arrival_s:
+            if self._gets_through(edge, link, arrival_s, receiver_outages):
                 arrivals.append(arrival_s)
                 acknowledged_s = arrival_s + link.latency_s
-                if self._draw(edge) >= link.loss and next_up_s(acknowledged_s, sender_outages) == acknowledged_s:
+                if self._gets_through(edge, link, acknowledged_s, sender_outages):
                     return Transfer(tuple(arrivals), acknowledged_s, tries)
             at_s = next_up_s(sent_s + link.retransmit_s, sender_outages)
-            if at_s == inf or (receiver_outages and next_up_s(at_s, receiver_outages) == inf):
+            if at_s == inf or (receiver_outages and next_up_s(at_s, receiver_outages) == inf):  # an end stays down
                 return Transfer(tuple(arrivals) or (inf,), inf, tries)
 
+    def _gets_through(
+        self, edge: tuple[int, int], link: SimulatedLink, at_s: float, outages: Sequence[Outages]
+    ) -> bool:
+        """Draw whether a message or acknowledgment is not lost, and finds the node with `outages` up at `at_s`."""
+        return self._draw(edge) >= link.loss and next_up_s(at_s, outages) == at_s
+
     def _draw(self, edge: tuple[int, int]) -> float:
+        """Draw the next number in [0, 1) from a link's generator of losses."""
         assert self.loss_generator is not None
-        self._drawn[edge] = self._drawn.get(edge, 0) + 1
-        return (self._random.get(edge) or self._random.setdefault(edge, self.loss_generator(*edge))).random()
+        self._draw_counts[edge] = self._draw_counts.get(edge, 0) + 1
+        if edge not in self._loss_generators:
+            self._loss_generators[edge] = self.loss_generator(*edge)
+        return self._loss_generators[edge].random()
 
     def capture_state(self, numbers: SequenceNumbers, down: Collection[int]) -> dict[int, SimulatedNodeState]:
-        """Return the state of all nodes, some of which are `down`, at a time when nothing is under way."""
-        links: list[dict[int, SimulatedLinkState]] = [{} for _ in self._gradients]
-        for edge, sent in sorted(self._sent.items()):
-            link = SimulatedLinkState(sent, numbers.count_sent(*edge), self._free_s[edge], self._drawn.get(edge, 0))
-            links[edge[0]][edge[1]] = link
+        """Return the state of all nodes, for a checkpoint. Call this only when nothing is under way.
+
+        Args:
+            numbers: the sequence numbers of the links.
+            down: the nodes that are down.
+        """
+        links: list[dict[int, SimulatedLinkState]] = [{} for _ in self._gradient_counts]
+        for edge, sent in sorted(self._message_counts.items()):
+            sender, receiver = edge
+            links[sender][receiver] = SimulatedLinkState(
+                sent=sent,
+                numbers=numbers.count_sent(sender, receiver),
+                free_s=self._free_s[edge],
+                draws=self._draw_counts.get(edge, 0),
+            )
         logged = 0 if self.log is None else self.log.length()
         return {
             node: SimulatedNodeState(
-                gradients,
-                links[node],
-                self._up_s.get(node, 0.0),
-                self._down_s.get(node, 0.0),
-                node in down,
-                logged,
-                deepcopy(self.lines.get(node)),
+                gradients=gradients,
+                links=links[node],
+                up_s=self._up_s.get(node, 0.0),
+                down_s=self._down_s.get(node, 0.0),
+                is_down=node in down,
+                logged=logged,
+                lines=deepcopy(self.lines.get(node)),
             )
-            for node, gradients in enumerate(self._gradients)
+            for node, gradients in enumerate(self._gradient_counts)
         }
 
     def restore_state(self, states: Mapping[int, SimulatedNodeState]) -> None:
-        """Restore the state of all nodes.
+        """Restore what `capture_state` has returned, and cut the event log back to its length at that time.
 
         Raises:
             ConfigError: the event log is shorter than it was.
         """
         # Random generators are not saved: new ones repeat the draws made so far.
         for node, state in states.items():
-            while self._gradients[node] < state.gradients:
-                self._gradients[node] += 1
+            while self._gradient_counts[node] < state.gradients:
+                self._gradient_counts[node] += 1
                 if self.recorded is None and node in self.factors:
                     next(self.factors[node])
             self._up_s[node] = state.up_s
@@ -240,9 +282,9 @@ class VirtualTime:
                 self.lines[node] = deepcopy(state.lines)
             for receiver, link in state.links.items():
                 edge = node, receiver
-                self._sent[edge] = link.sent
+                self._message_counts[edge] = link.sent
                 self._free_s[edge] = link.free_s
-                while self._drawn.get(edge, 0) < link.draws:
+                while self._draw_counts.get(edge, 0) < link.draws:
                     self._draw(edge)
         if self.log is not None and states:
             self.log.truncate(next(iter(states.values())).logged)
@@ -250,12 +292,15 @@ class VirtualTime:
     def compute_message_s(self, sender: int, receiver: int, nbytes: float) -> float:
         """Return the seconds of a message that has its link and both nodes' lines to itself."""
         link = self.link(sender, receiver)
-        ends = [self.lines[node][0].bytes_s for node in (sender, receiver)] if self.lines else [self.node_bytes_s]
-        return link.latency_s + nbytes / min(link.bytes_s, *ends)
+        line_rates = [self.node_bytes_s]
+        if self.lines:
+            line_rates = [self.lines[node][0].bytes_s for node in (sender, receiver)]
+        return link.latency_s + nbytes / min(link.bytes_s, *line_rates)
 
     def all_reduce_s(self, members: Sequence[int], nbytes: int) -> float:
         """Return the seconds of an all-reduce that has the links to itself."""
-        if (key := (nbytes, *members)) not in self._all_reduces_s:
+        key = nbytes, *members
+        if key not in self._all_reduces_s:
             compute_s = compute_fastest_s if self.fastest_all_reduce else compute_ring_s
             self._all_reduces_s[key] = compute_s(members, nbytes, self.compute_message_s)
         return self._all_reduces_s[key]

@@ -26,7 +26,7 @@ from decentral.runtime.simulator.outages import Intervals, Outages
 
 
 class Transfer(NamedTuple):
-    """Outcome of one message."""
+    """What became of one message on its link."""
 
     arrivals_s: tuple[float, ...]  # of each copy that arrived; all but the first are duplicates
     free_s: float  # when the link is free for the next message
@@ -35,9 +35,9 @@ class Transfer(NamedTuple):
 
 @dataclass(frozen=True)
 class EventLog:
-    """Writer of the log, in the order of the simulation, which is not the order of all times.
+    """Writer of the event log. Lines are in the order of the simulation, so their times need not ascend.
 
-    Frequent events are formatted here: the bytes are those of `json.dumps`, which takes five times as long.
+    Frequent events are formatted by hand, to the same bytes as by `json.dumps`, which is five times slower.
     """
 
     file: TextIO
@@ -48,26 +48,28 @@ class EventLog:
 
     def write_gradient(self, node: int, number: int, from_s: float, until_s: float) -> None:
         """Write the beginning and end of a gradient."""
-        times = f'"from_s":{_number(from_s)},"until_s":{_number(until_s)}'
+        times = f'"from_s":{_format_time(from_s)},"until_s":{_format_time(until_s)}'
         self.file.write(f'{{"event":"gradient","node":{node},"number":{number},{times}}}\n')
 
-    def write_message(self, sender: int, receiver: int, number: int, at_s: float, found: Transfer) -> None:
+    def write_message(self, sender: int, receiver: int, number: int, at_s: float, transfer: Transfer) -> None:
         """Write when a message was handed to its link, and its outcome."""
-        where = f'"from":{sender},"to":{receiver},"number":{number},"at_s":{_number(at_s)},"tries":{found.tries}'
-        times = f'"arrivals_s":[{",".join(map(_number, found.arrivals_s))}],"free_s":{_number(found.free_s)}'
-        self.file.write(f'{{"event":"message",{where},{times}}}\n')
+        arrivals = ",".join(map(_format_time, transfer.arrivals_s))
+        self.file.write(
+            f'{{"event":"message","from":{sender},"to":{receiver},"number":{number},"at_s":{_format_time(at_s)},'
+            f'"tries":{transfer.tries},"arrivals_s":[{arrivals}],"free_s":{_format_time(transfer.free_s)}}}\n'
+        )
 
     def write_taken(self, node: int, at_s: float, steps: Mapping[int, int]) -> None:
-        """Write which pushes a node took: by sender, the step of each."""
+        """Write which pushes a node has polled; `steps` has, by sender, the sender's step at the push."""
         pushes = ",".join([f'"{sender}":{step}' for sender, step in steps.items()])
-        self.file.write(f'{{"event":"taken","node":{node},"at_s":{_number(at_s)},"pushes":{{{pushes}}}}}\n')
+        self.file.write(f'{{"event":"taken","node":{node},"at_s":{_format_time(at_s)},"pushes":{{{pushes}}}}}\n')
 
     def write_step(self, node: int, at_s: float) -> None:
         """Write that a node finished a step."""
-        self.file.write(f'{{"event":"step","node":{node},"at_s":{_number(at_s)}}}\n')
+        self.file.write(f'{{"event":"step","node":{node},"at_s":{_format_time(at_s)}}}\n')
 
     def length(self) -> int:
-        """Return the length of the log."""
+        """Flush the log, and return its length in bytes."""
         self.file.flush()
         return self.file.tell()
 
@@ -77,22 +79,30 @@ class EventLog:
         Raises:
             ConfigError: the log is shorter.
         """
-        if (found := self.file.seek(0, SEEK_END)) < length:
+        size = self.file.seek(0, SEEK_END)
+        if size < length:
             raise ConfigError(
-                f"the event log has {found} bytes, and had {length} when the checkpoint was written; required: the "
+                f"the event log has {size} bytes, and had {length} when the checkpoint was written; required: the "
                 "events.jsonl of the run that is resumed"
             )
         self.file.seek(length)
         self.file.truncate()
 
     def write_event(self, event: str, **fields: Any) -> None:
-        """Write any event."""
+        """Write an event of any kind, with `fields` as its further keys."""
         self.file.write(json.dumps({"event": event, **fields}, separators=(",", ":"), allow_nan=False) + "\n")
 
 
 @dataclass(frozen=True)
 class RecordedRun:
-    """Times of an earlier run, read from the event log `source`."""
+    """The times of an earlier run, read from its event log, to be replayed.
+
+    Attributes:
+        source: name of the log, for error messages.
+        gradients: by node and number, when the gradient began and ended.
+        messages: by sender, receiver and number.
+        outages: by node.
+    """
 
     source: str
     nodes: int
@@ -117,32 +127,33 @@ class RecordedRun:
     def parse(cls, source: str, lines: Iterable[str]) -> "RecordedRun":
         """Read an event log from its lines."""
         run: RecordedRun | None = None
-        ends: dict[tuple[int, str], list[float]] = {}
+        outage_boundaries: dict[tuple[int, str], list[float]] = {}  # by node and way to rejoin
         for number, line in enumerate(lines, 1):
             try:
                 event = json.loads(line)
                 if run is None:
                     run = cls(source, event["nodes"], {}, {})
-                run._add_event(event, ends)
+                run._add_event(event, outage_boundaries)
             except (ValueError, KeyError, TypeError) as error:
                 raise ConfigError(f"{source}:{number}: no line of an event log of a simulated run") from error
         if run is None:
             raise ConfigError(f"{source} is empty; required: the events.jsonl of a run")
-        for (node, rejoin), boundaries in ends.items():
-            outages = Outages(Intervals(boundaries), "neighbor" if rejoin != "own" else "own")
+        for (node, rejoin), boundaries in outage_boundaries.items():
+            outages = Outages(Intervals(boundaries), "own" if rejoin == "own" else "neighbor")
             run.outages.setdefault(node, []).append(outages)
         return run
 
-    def _add_event(self, event: dict[str, Any], ends: dict[tuple[int, str], list[float]]) -> None:
+    def _add_event(self, event: dict[str, Any], outage_boundaries: dict[tuple[int, str], list[float]]) -> None:
         match event["event"]:
             case "gradient":
-                self.gradients[event["node"], event["number"]] = float(event["from_s"]), _read(event["until_s"])
+                times_s = float(event["from_s"]), _parse_time(event["until_s"])
+                self.gradients[event["node"], event["number"]] = times_s
             case "message":
-                arrivals = tuple(_read(each) for each in event["arrivals_s"])
-                found = Transfer(arrivals, _read(event["free_s"]), event["tries"])
-                self.messages[event["from"], event["to"], event["number"]] = found
+                arrivals = tuple(_parse_time(arrival_s) for arrival_s in event["arrivals_s"])
+                transfer = Transfer(arrivals, _parse_time(event["free_s"]), event["tries"])
+                self.messages[event["from"], event["to"], event["number"]] = transfer
             case "down" | "up":
-                ends.setdefault((event["node"], event["rejoin"]), []).append(float(event["at_s"]))
+                outage_boundaries.setdefault((event["node"], event["rejoin"]), []).append(float(event["at_s"]))
 
     def gradient_end_s(self, node: int, number: int, at_s: float) -> float:
         """Return when a node's gradient was finished.
@@ -151,7 +162,9 @@ class RecordedRun:
             ConfigError: the gradient began at another time, or not at all.
         """
         what = f"gradient {number} of node {node}"
-        from_s, until_s = self.gradients.get((node, number)) or self._missing(what)
+        if (node, number) not in self.gradients:
+            raise self._other_run_error(f"it has no {what}")
+        from_s, until_s = self.gradients[node, number]
         if from_s != at_s:
             raise self._other_run_error(f"{what} begins at {at_s:g} s, but began at {from_s:g} s")
         return until_s
@@ -160,16 +173,16 @@ class RecordedRun:
         """Return the outcome of a message.
 
         Raises:
-            ConfigError: the message was sent later, or not at all.
+            ConfigError: the recorded message had arrived before `at_s`, or was never sent.
         """
         what = f"message {number} from node {sender} to node {receiver}"
-        found = self.messages.get((sender, receiver, number)) or self._missing(what)
-        if found.arrivals_s[0] < at_s:
-            raise self._other_run_error(f"{what} is sent at {at_s:g} s, but arrived at {found.arrivals_s[0]:g} s")
-        return found
-
-    def _missing(self, what: str) -> Any:
-        raise self._other_run_error(f"it has no {what}")
+        transfer = self.messages.get((sender, receiver, number))
+        if transfer is None:
+            raise self._other_run_error(f"it has no {what}")
+        arrival_s = transfer.arrivals_s[0]
+        if arrival_s < at_s:
+            raise self._other_run_error(f"{what} is sent at {at_s:g} s, but arrived at {arrival_s:g} s")
+        return transfer
 
     def _other_run_error(self, how: str) -> ConfigError:
         return ConfigError(
@@ -177,10 +190,11 @@ class RecordedRun:
         )
 
 
-@lru_cache(256)  # most times recur: a node sends to all neighbors at once, and an event begins when another ends
-def _number(at_s: float) -> str:
+# Most times recur: a node sends to all neighbors at once, and an event begins when another ends.
+@lru_cache(256)
+def _format_time(at_s: float) -> str:
     return float.__repr__(at_s) if at_s < inf else "null"
 
 
-def _read(at_s: float | None) -> float:
+def _parse_time(at_s: float | None) -> float:
     return inf if at_s is None else float(at_s)

@@ -1,4 +1,4 @@
-"""One direction of a node's own line in virtual time, which a message occupies only for as long as its bytes need."""
+"""A node's line: its own connection to the network, whose rate all of its links share. Emulation uses it too."""
 
 from bisect import bisect_left
 from dataclasses import dataclass, field
@@ -9,18 +9,27 @@ _KEPT_INTERVALS = 1024
 
 @dataclass
 class SimulatedLine:
-    """The times in which a line is taken. Messages are booked ahead, so a later one fills the gaps between them."""
+    """One direction of a node's line, with the intervals of time in which it is busy.
+
+    Messages are entered ahead of their time and in any order, so a later one fills the gaps between earlier ones.
+
+    Attributes:
+        bytes_s: the line's rate, in bytes per second.
+        busy: beginning and end of the most recent intervals, ascending.
+    """
 
     bytes_s: float
-    busy: list[tuple[float, float]] = field(default_factory=list)  # from and until, ascending
+    busy: list[tuple[float, float]] = field(default_factory=list)
 
     def carry(self, nbytes: int, at_s: float) -> float:
-        """Book the first free time from `at_s` on, and return when the last byte has passed."""
+        """Reserve free time for a message from `at_s` on, and return when its last byte has passed."""
         if self.bytes_s == inf or at_s == inf:
             return at_s
-        first = last = bisect_left(self.busy, at_s, key=lambda interval: interval[1])
+        first = bisect_left(self.busy, at_s, key=lambda interval: interval[1])
+        last = first
         from_s = at_s
         until_s = at_s + nbytes / self.bytes_s
+        # Each busy interval that the message runs into delays it, and is merged with the message's own interval.
         while last < len(self.busy) and self.busy[last][0] < until_s:
             begin_s, end_s = self.busy[last]
             from_s = min(from_s, begin_s)

@@ -1,10 +1,10 @@
-"""Links that break and are made anew, over a network that may delay, lose and duplicate messages.
+"""Simulated links that break and are made anew, over a network that may delay, lose and duplicate messages.
 
-Each end of a link passes messages on once and in the order of their numbers, until it is closed. The other end closes a
-latency later, and what has not arrived by then is dropped. A partition holds messages back. A link takes no message of
-an earlier one between the same nodes.
+Each end of a link passes every message on once, in the order of sending, until the end is closed. The other end closes
+one latency later, and messages that have not arrived by then are dropped. A partition of the network holds messages
+back. A new link never takes a message that was sent over an earlier link between the same nodes.
 
-Every event concerns one node, so nodes may be simulated ahead of each other.
+Every event concerns only one node, so nodes may be simulated ahead of each other. `Cluster` owns the network.
 """
 
 from collections.abc import Callable
@@ -23,20 +23,20 @@ class LinkEnd:
 
     node: int
     neighbor: int
-    number: int  # of the link
+    number: int  # of the link, the same at both ends; each new link has a new number
     is_open: bool = True
-    is_admitted: bool = False  # until then, messages wait
-    sent: int = 0
+    is_admitted: bool = False  # whether the node uses the link yet; until then, arrived messages wait
+    sent: int = 0  # messages sent from this end
     due: int = 0  # number of the next message to pass on
-    expected: dict[int, Packet] = field(default_factory=dict)  # sent here and not passed on, by number
-    arrived: dict[int, Packet] = field(default_factory=dict)  # those of them that wait for their turn
+    expected: dict[int, Packet] = field(default_factory=dict)  # sent to this end and not passed on, by number
+    arrived: dict[int, Packet] = field(default_factory=dict)  # the expected packets that have arrived, by number
 
     def is_duplicate(self, number: int) -> bool:
-        """Whether a copy of a message has arrived before."""
+        """Whether a copy of the message with this number has arrived before."""
         return number < self.due or number in self.arrived
 
     def is_outdated(self, link: int) -> bool:
-        """Whether a message was sent over an earlier link."""
+        """Whether `link`, the number of the link over which a message was sent, is that of an earlier link."""
         return link != self.number
 
 
@@ -47,7 +47,7 @@ class Network:
     Args:
         deliver: called with each message that an end passes on.
         on_close: called with node and neighbor when the node's end has closed.
-        ends: of the newest links, by node and neighbor.
+        ends: by node and neighbor, the node's end of their newest link.
     """
 
     time: VirtualTime
@@ -56,15 +56,15 @@ class Network:
     deliver: Callable[[Packet], None]
     on_close: Callable[[int, int], None]
     ends: dict[tuple[int, int], LinkEnd] = field(default_factory=dict)
-    _links: int = field(default=0, init=False)
+    _link_count: int = field(default=0, init=False)
 
     def connect(self, node: int, neighbor: int, at_s: float) -> tuple[LinkEnd, LinkEnd]:
         """Link two nodes, in place of any earlier link; return their ends."""
-        self._links += 1
+        self._link_count += 1
         for edge in ((node, neighbor), (neighbor, node)):
             if edge in self.ends:
                 self._close_end(self.ends[edge], at_s)
-            self.ends[edge] = LinkEnd(*edge, self._links)
+            self.ends[edge] = LinkEnd(*edge, self._link_count)
             self.observer.on_connect(*edge)
         return self.ends[node, neighbor], self.ends[neighbor, node]
 
@@ -75,9 +75,10 @@ class Network:
         self._pass_on(end)
 
     def close(self, end: LinkEnd, other: LinkEnd, at_s: float) -> None:
-        """Close one end of a link, and later the other one."""
+        """Close `end` now, and the `other` end of its link when the news reaches it."""
         self._close_end(end, at_s)
-        noticed_s = self.reachable_s(end.node, other.node, at_s + self.time.link(end.node, other.node).latency_s)
+        latency_s = self.time.link(end.node, other.node).latency_s
+        noticed_s = self.reachable_s(end.node, other.node, at_s + latency_s)
         self._schedule(noticed_s, other.node, partial(self._close_end, other))
 
     def reachable_s(self, node: int, other: int, at_s: float) -> float:  # noqa: ARG002
@@ -85,32 +86,33 @@ class Network:
         return at_s
 
     def send(self, packet: Packet, at_s: float) -> int:
-        """Send a message, or drop it if its sender has no link; return the bytes sent."""
+        """Send a message, or drop it if its sender's end is not in use; return the bytes sent in all tries."""
         sender = packet.sender
         receiver = packet.receiver
         if (sender, receiver) not in self.ends:
             raise RuntimeError(f"node {sender} sent a message to node {receiver}, which is not its neighbor")
-        own = self.ends[sender, receiver]
-        other = self.ends[receiver, sender]
+        sending_end = self.ends[sender, receiver]
+        receiving_end = self.ends[receiver, sender]
         self.observer.on_send(packet)
-        if not (own.is_open and own.is_admitted):
+        if not (sending_end.is_open and sending_end.is_admitted):
             self.observer.on_drop(packet)
             return 0
-        if other.is_open:
-            other.expected[own.sent] = packet
+        if receiving_end.is_open:
+            receiving_end.expected[sending_end.sent] = packet
         else:
             self.observer.on_drop(packet)
         nbytes = HEADER_BYTES + payload_bytes(packet.payload)
-        found = self.time.transfer(sender, receiver, nbytes, at_s)
-        for _ in range(found.tries - len(found.arrivals_s)):
+        transfer = self.time.transfer(sender, receiver, nbytes, at_s)
+        for _ in range(transfer.tries - len(transfer.arrivals_s)):
             self.observer.on_fault("loss", receiver)
-        arrive = partial(self._arrive, packet, own.number, own.sent)
-        for arrival_s in self._disturb(packet, [*found.arrivals_s], at_s):
-            if (held_s := self.reachable_s(sender, receiver, arrival_s)) > arrival_s:
+        arrive = partial(self._arrive, packet, sending_end.number, sending_end.sent)
+        for arrival_s in self._disturb(packet, [*transfer.arrivals_s], at_s):
+            held_s = self.reachable_s(sender, receiver, arrival_s)
+            if held_s > arrival_s:
                 self.observer.on_fault("partition", receiver)
             self._schedule(held_s, receiver, arrive)
-        own.sent += 1
-        return nbytes * found.tries
+        sending_end.sent += 1
+        return nbytes * transfer.tries
 
     def _disturb(self, packet: Packet, arrivals_s: list[float], at_s: float) -> list[float]:  # noqa: ARG002
         """Return the times at which copies of a message arrive; a subclass may add faults here."""
@@ -131,7 +133,11 @@ class Network:
             self._pass_on(end)
 
     def _pass_on(self, end: LinkEnd) -> None:
-        while end.is_admitted and end.arrived and (number := min(end.arrived)) <= end.due:
+        """Deliver the messages that have arrived at an end in the order of their numbers, up to the first gap."""
+        while end.is_admitted and end.arrived:
+            number = min(end.arrived)
+            if number > end.due:
+                return
             end.due += 1
             end.expected.pop(number, None)
             self.deliver(end.arrived.pop(number))

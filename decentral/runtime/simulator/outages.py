@@ -12,40 +12,45 @@ import numpy as np
 
 @dataclass
 class Intervals:
-    """Intervals that do not overlap.
+    """Intervals of time that do not overlap; there may be infinitely many.
 
     Args:
-        boundaries: beginning and end of each interval in turn, in seconds, ascending; read as far as needed.
+        boundaries: beginning and end of each interval in turn, in seconds, ascending; read only as far as needed.
+            If the last interval has no end, it lasts for ever.
     """
 
     boundaries: Iterable[float]
-    _known: list[float] = field(default_factory=list)
+    _known: list[float] = field(default_factory=list)  # the boundaries read so far
 
     def __post_init__(self) -> None:
-        self._more: Iterator[float] = iter(self.boundaries)
+        self._unread: Iterator[float] = iter(self.boundaries)
 
     @classmethod
     def draw_exponential(
         cls, from_s: float, until_s: float, every_s: float, lasting_s: float, random: np.random.Generator
     ) -> "Intervals":
-        """Draw intervals between `from_s` and `until_s`, of exponential length and distance with the given means."""
+        """Draw random intervals between `from_s` and `until_s`.
 
-        def ends() -> Iterator[float]:
+        Lengths and gaps are exponentially distributed, with the means `lasting_s` and `every_s`.
+        """
+
+        def draw_boundaries() -> Iterator[float]:
             at_s = from_s
             for number in count():
-                at_s += random.exponential(lasting_s if number % 2 else every_s)
+                is_inside = number % 2 == 1
+                at_s += random.exponential(lasting_s if is_inside else every_s)
                 if at_s >= until_s:
-                    if number % 2:
+                    if is_inside:
                         yield until_s
                     return
                 yield at_s
 
-        return cls(ends())
+        return cls(draw_boundaries())
 
     def _count_boundaries(self, at_s: float) -> int:
-        """Return the number of boundaries until a time, itself included."""
+        """Return the number of boundaries at or before `at_s`."""
         while not self._known or self._known[-1] <= at_s:
-            self._known.append(next(self._more, inf))
+            self._known.append(next(self._unread, inf))
             if self._known[-1] == inf:
                 break
         return bisect_right(self._known, at_s)
@@ -74,7 +79,7 @@ class Slowdowns:
 
 @dataclass(frozen=True)
 class Outages:
-    """Intervals in which a node is down, and the model with which it returns."""
+    """Intervals in which a node is down, and whether it comes back with its own model or a neighbor's."""
 
     intervals: Intervals
     rejoin: Literal["own", "neighbor"] = "own"
@@ -84,19 +89,21 @@ def compute_end_s(at_s: float, work_s: float, slowdowns: Sequence[Slowdowns]) ->
     """Return when `work_s` seconds of work that begin at `at_s` are done; infinite for never."""
     while True:
         slowdown = 1.0
-        for each in slowdowns:
-            if each.intervals.contains(at_s):
-                slowdown *= each.slowdown
-        until_s = min((each.intervals.next_boundary_s(at_s) for each in slowdowns), default=inf)
-        if (done_s := at_s + work_s * slowdown) <= until_s:
+        for cause in slowdowns:
+            if cause.intervals.contains(at_s):
+                slowdown *= cause.slowdown
+        # The speed is constant until the next boundary.
+        until_s = min((cause.intervals.next_boundary_s(at_s) for cause in slowdowns), default=inf)
+        done_s = at_s + work_s * slowdown
+        if done_s <= until_s:
             return done_s
         work_s -= (until_s - at_s) / slowdown
         at_s = until_s
 
 
 def next_up_s(at_s: float, outages: Sequence[Outages]) -> float:
-    """Return the first time from `at_s` on at which a node is not down."""
-    while down := [each.intervals for each in outages if each.intervals.contains(at_s)]:
+    """Return the first time from `at_s` on at which a node is in none of its outages; infinite for never."""
+    while down := [cause.intervals for cause in outages if cause.intervals.contains(at_s)]:
         at_s = max(intervals.next_boundary_s(at_s) for intervals in down)
         if at_s == inf:
             break

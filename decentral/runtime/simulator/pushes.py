@@ -1,4 +1,8 @@
-"""Pushes in virtual time: one slot at the sender's end of each link, and one at the receiver's."""
+"""Pushes in virtual time, for the asynchronous simulator.
+
+A push is not queued. Each direction of a link has one slot at the sender, for a push that waits until the link is free,
+and one at the receiver, for a push that has not been polled. A newer push replaces or adds to a slot's content.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -13,12 +17,12 @@ from decentral.runtime.transport.payload_checks import check_alike, versions
 
 
 class PushedPayload(NamedTuple):
-    """Payload under way. Its tensors are never written to: sums are new tensors."""
+    """The payload of a push that is under way. Its tensors are never written to: sums are new tensors."""
 
     payload: Payload
     nbytes: int  # of its frame
-    step: int
-    adds: bool
+    step: int  # of the sender
+    adds: bool  # whether it is added to an earlier push in a slot, instead of replacing that push
 
     def merge(self, earlier: "PushedPayload") -> "PushedPayload":
         """Return what a slot contains after this push, if `earlier` was in it."""
@@ -29,10 +33,13 @@ class PushedPayload(NamedTuple):
 
 
 class SimulatedPushes:
-    """Pushes of all nodes.
+    """The slots of all links, and the pushes between them.
 
     Args:
         on_arrival: called with a node when a push has arrived that it can take.
+
+    Attributes:
+        is_used: whether any node has pushed.
     """
 
     def __init__(self, nodes: int, deliveries: Deliveries, on_arrival: Callable[[int], None]) -> None:
@@ -41,9 +48,10 @@ class SimulatedPushes:
         self._deliveries = deliveries
         self._on_arrival = on_arrival
         self.is_used = False
-        self._leaving: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
-        self._boxes: list[dict[int, tuple[PushedPayload, float]]] = [{} for _ in range(nodes)]  # by receiver and sender
-        self._in_use: dict[tuple[int, int], ReceivedPayload] = {}  # by receiver and sender
+        self._waiting_for_link: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
+        # By receiver and sender: the push that has not been polled, and when it arrived.
+        self._inboxes: list[dict[int, tuple[PushedPayload, float]]] = [{} for _ in range(nodes)]
+        self._last_taken: dict[tuple[int, int], ReceivedPayload] = {}  # by receiver and sender
 
     def push(self, sender: int, effect: Push, at_s: float) -> None:
         """Put payloads into the slots for some neighbors, and send those whose links are free.
@@ -54,32 +62,37 @@ class SimulatedPushes:
         self.is_used = True
         copies: dict[int, PushedPayload] = {}
         for receiver, payload in effect.to.items():
-            if not 0 <= receiver < len(self._boxes):
+            if not 0 <= receiver < len(self._inboxes):
                 raise RuntimeError(f"node {sender} pushed to node {receiver}, which does not exist")
             check_alike(payload, effect.like, sender, receiver)
             # The sender may change its tensors after the push. Receivers of the same payload share one copy.
-            if (pushed := copies.get(id(payload))) is None:
+            pushed = copies.get(id(payload))
+            if pushed is None:
                 copy = tuple([tensor.clone() for tensor in payload])
                 nbytes = HEADER_BYTES + payload_bytes(payload)
-                pushed = copies[id(payload)] = PushedPayload(copy, nbytes, effect.step, effect.adds)
+                pushed = PushedPayload(copy, nbytes, effect.step, effect.adds)
+                copies[id(payload)] = pushed
             edge = sender, receiver
-            if edge in self._leaving:
-                self._leaving[edge] = pushed.merge(self._leaving[edge])
+            if edge in self._waiting_for_link:
+                self._waiting_for_link[edge] = pushed.merge(self._waiting_for_link[edge])
             elif (free_s := self._time.free_s(sender, receiver)) <= at_s:
-                self._leave(edge, pushed, at_s)
+                self._send(edge, pushed, at_s)
             else:
-                self._leaving[edge] = pushed
-                self._queue.schedule(free_s, Phase.ARRIVE, sender, partial(self._leave_later, edge), cancellable=False)
+                self._waiting_for_link[edge] = pushed
+                self._queue.schedule(free_s, Phase.ARRIVE, sender, partial(self._send_waiting, edge), cancellable=False)
 
-    def _leave_later(self, edge: tuple[int, int], at_s: float) -> None:
-        self._leave(edge, self._leaving.pop(edge), at_s)
+    def _send_waiting(self, edge: tuple[int, int], at_s: float) -> None:
+        self._send(edge, self._waiting_for_link.pop(edge), at_s)
 
-    def _leave(self, edge: tuple[int, int], pushed: PushedPayload, at_s: float) -> None:
+    def _send(self, edge: tuple[int, int], pushed: PushedPayload, at_s: float) -> None:
         self._deliveries.send(*edge, pushed.nbytes, at_s, partial(self._deliver, *edge, pushed))
 
     def _deliver(self, sender: int, receiver: int, pushed: PushedPayload, at_s: float) -> None:
-        box = self._boxes[receiver]
-        box[sender] = (pushed.merge(box[sender][0]) if sender in box else pushed), at_s
+        inbox = self._inboxes[receiver]
+        if sender in inbox:
+            earlier, _ = inbox[sender]
+            pushed = pushed.merge(earlier)
+        inbox[sender] = pushed, at_s
         self._on_arrival(receiver)
 
     def take(self, node: int) -> dict[int, Arrival]:
@@ -89,16 +102,16 @@ class SimulatedPushes:
             RuntimeError: the node has written to what it took before.
         """
         taken = {}
-        for sender, (pushed, at_s) in sorted(self._boxes[node].items()):
-            if (previous := self._in_use.get((node, sender))) is not None:
+        for sender, (pushed, at_s) in sorted(self._inboxes[node].items()):
+            if (previous := self._last_taken.get((node, sender))) is not None:
                 previous.check_unchanged()
-            self._in_use[node, sender] = ReceivedPayload(None, pushed.payload, versions(pushed.payload))
+            self._last_taken[node, sender] = ReceivedPayload(None, pushed.payload, versions(pushed.payload))
             taken[sender] = Arrival(pushed.payload, pushed.step, at_s)
-        self._boxes[node].clear()
+        self._inboxes[node].clear()
         return taken
 
     def discard_all(self) -> None:
-        """Drop all pushes that are under way or have arrived."""
-        self._leaving.clear()
-        for box in self._boxes:
-            box.clear()
+        """Empty the slots at both ends of all links."""
+        self._waiting_for_link.clear()
+        for inbox in self._inboxes:
+            inbox.clear()

@@ -1,4 +1,7 @@
-"""Simulator's state of a node between two segments of an asynchronous run: counts, from which all draws follow."""
+"""What a checkpoint holds of virtual time, between two segments of an asynchronous run.
+
+Random generators are not saved. The counts of their draws are, and `VirtualTime.restore_state` repeats the draws.
+"""
 
 from dataclasses import dataclass
 
@@ -7,22 +10,22 @@ from decentral.runtime.simulator.lines import SimulatedLine
 
 @dataclass(frozen=True)
 class SimulatedLinkState:
-    """One direction of a link."""
+    """The saved state of one direction of a link."""
 
     sent: int  # transfers so far
-    numbers: int  # messages numbered so far
-    free_s: float  # when it is free for the next message
-    draws: int  # random numbers that decided over losses
+    numbers: int  # sequence numbers given out so far; the transfer of a model to a returning node has none
+    free_s: float  # when the link is free for the next message
+    draws: int  # random numbers drawn so far to decide which messages are lost
 
 
 @dataclass(frozen=True)
 class SimulatedNodeState:
-    """A node and its outgoing links."""
+    """The saved state of a node and its outgoing links."""
 
     gradients: int  # begun so far
     links: dict[int, SimulatedLinkState]  # by receiver
     up_s: float  # when its connection can send the next message
-    down_s: float  # when its connection has received the last one
+    down_s: float  # when its connection has received the last message
     is_down: bool
-    logged: int  # length of the event log
-    lines: tuple[SimulatedLine, SimulatedLine] | None = None  # outgoing and incoming, with a matrix of rates
+    logged: int  # bytes in the event log, the same at all nodes
+    lines: tuple[SimulatedLine, SimulatedLine] | None = None  # outgoing and incoming; only with `clock.rates`

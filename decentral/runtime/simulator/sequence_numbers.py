@@ -8,24 +8,25 @@ class SequenceNumbers:
 
     def __init__(self) -> None:
         self._sent: Counter[tuple[int, int]] = Counter()
-        self._due: Counter[tuple[int, int]] = Counter()
+        self._due: Counter[tuple[int, int]] = Counter()  # number of the next message to arrive
 
     def next(self, sender: int, receiver: int) -> int:
-        """Return the number of the next message on a link."""
+        """Count a new message on a link, and return its number."""
         number = self._sent[sender, receiver]
         self._sent[sender, receiver] += 1
         return number
 
     def count_sent(self, sender: int, receiver: int) -> int:
-        """Return how many messages a link has had."""
+        """Return how many messages have been sent on a link."""
         return self._sent[sender, receiver]
 
     def restore(self, sender: int, receiver: int, sent: int) -> None:
-        """Set how many messages a link has had, all of which have arrived."""
-        self._sent[sender, receiver] = self._due[sender, receiver] = sent
+        """Restore a link on which `sent` messages have been sent, all of which have arrived."""
+        self._sent[sender, receiver] = sent
+        self._due[sender, receiver] = sent
 
     def is_new(self, sender: int, receiver: int, number: int) -> bool:
-        """Whether this is the first copy of a message to arrive; messages of a link arrive in order."""
+        """Record the arrival of a message, and return whether it is the first copy. A link keeps messages in order."""
         due = self._due[sender, receiver]
         assert number <= due, f"message {number} from node {sender} to node {receiver} came before message {due}"
         if number < due:

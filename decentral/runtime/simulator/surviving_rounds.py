@@ -92,16 +92,16 @@ class SurvivingRoundSimulator(EventSimulator):
         """
         cluster = self.cluster
         read_clock = self._time.now_s.__getitem__
-        returns = []
-        for node, neighbor, at_s in cluster.bring_back(read_clock, self._round + 1):
-            cluster.admit(node, self._round, inf)  # so that its membership is in the same round as the others'
-            self._time.now_s[node] = at_s
-            returns.append((node, neighbor, at_s))
+        comebacks = []
+        for comeback in cluster.bring_back(read_clock, self._round + 1):
+            cluster.admit(comeback.node, self._round, inf)  # so that its membership is in the same round as the others'
+            self._time.now_s[comeback.node] = comeback.at_s
+            comebacks.append(comeback)
         for node in self.living_nodes:
             cluster.repair(node, read_clock)
         for node in self.living_nodes:
             cluster.admit(node, self._round + 1, inf)
-        for node, neighbor, at_s in returns:
+        for node, neighbor, at_s in comebacks:
             snapshot = take_snapshot(neighbor)
             transfer = self._time.transfer(neighbor, node, len(snapshot), at_s)
             self.bytes_sent[neighbor] += len(snapshot) * transfer.tries
