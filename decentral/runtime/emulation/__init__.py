@@ -1,1 +1,4 @@
-"""Paces the messages between processes of one machine to the rates and latencies of a network, without root."""
+"""Slows the messages between processes of one machine to the rates and latencies of a network, without root rights.
+
+Begin with `paced_links.py`, which delays the frames between neighbors. `paced_groups.py` delays collectives.
+"""

@@ -1,6 +1,7 @@
-"""A gloo group whose operations end when gloo's algorithms would, on the network, after the last rank has come.
+"""A gloo group whose collectives take as long as on an emulated network.
 
-An operation has the lines to itself: frames on links at the same time do not slow it.
+A collective runs at the machine's speed. Each rank then sleeps until gloo's algorithm would have ended on the network,
+counted from when the last rank joined. Frames on links at the same time do not slow a collective down.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +19,13 @@ from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
 
 class PacedGroup(WorldGroup):
-    """The group of some nodes; `make` returns gloo's."""
+    """Process group that wraps a gloo group, and delays the end of each collective.
+
+    Args:
+        make: creates the underlying process group of gloo.
+        members: the nodes of the group.
+        pacer: computes the time of a message on the emulated network.
+    """
 
     name = PacedLink.name
 
@@ -31,36 +38,43 @@ class PacedGroup(WorldGroup):
         self._group.connect()
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        with self._last(self._compute_ring_s(x.nbytes), timeout_s):
+        with self._take_at_least(self._compute_ring_s(x.nbytes), timeout_s):
             self._group.all_reduce(x, timeout_s)
 
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
-        with self._last(compute_spread_s(self._members, x.nbytes, self._pacer.compute_message_s), timeout_s):
+        seconds = compute_spread_s(self._members, x.nbytes, self._pacer.compute_message_s)
+        with self._take_at_least(seconds, timeout_s):
             self._group.sum_over_all_links(x, timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
-        with self._last(self._compute_ring_s(own.nbytes * len(self._members)) / 2, timeout_s):
+        seconds = self._compute_ring_s(own.nbytes * len(self._members)) / 2  # the second half of an all-reduce
+        with self._take_at_least(seconds, timeout_s):
             return self._group.all_gather(own, timeout_s, out)
 
     def broadcast(self, x: Tensor, timeout_s: float) -> None:
         members = self._members
         seconds = 0.0
-        for distance in (1 << power for power in range((len(members) - 1).bit_length())):  # a binomial tree
+        # A binomial tree: at each level, every member that has the tensor sends it to one that does not.
+        for level in range((len(members) - 1).bit_length()):
+            distance = 1 << level
             pairs = zip(members[:distance], members[distance:], strict=False)
             seconds += max(self._pacer.compute_message_s(i, j, x.nbytes) for i, j in pairs)
-        with self._last(seconds, timeout_s):
+        with self._take_at_least(seconds, timeout_s):
             self._group.broadcast(x, timeout_s)
 
     def _compute_ring_s(self, nbytes: int) -> float:
         return compute_ring_s(self._members, nbytes, self._pacer.compute_message_s)
 
     @contextmanager
-    def _last(self, seconds: float, timeout_s: float) -> Iterator[None]:
+    def _take_at_least(self, seconds: float, timeout_s: float) -> Iterator[None]:
+        """Leave the context `seconds` after the last member has entered it; raise BrokenLinkError after `timeout_s`."""
         began_s = monotonic()
-        end_s = float(self._group.all_gather(torch.tensor([began_s + seconds], dtype=torch.float64), timeout_s).max())
+        deadline_s = began_s + timeout_s
+        own_end_s = torch.tensor([began_s + seconds], dtype=torch.float64)
+        end_s = float(self._group.all_gather(own_end_s, timeout_s).max())
         yield
-        sleep(max(min(end_s, began_s + timeout_s) - monotonic(), 0.0))
-        if end_s > began_s + timeout_s:
+        sleep(max(min(end_s, deadline_s) - monotonic(), 0.0))
+        if end_s > deadline_s:
             raise BrokenLinkError(NO_ANSWER)
 
     def close(self) -> None:

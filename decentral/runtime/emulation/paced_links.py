@@ -1,7 +1,9 @@
-"""Links on which a frame is held back until it would have arrived.
+"""Links that hold each frame back until it would have arrived on an emulated network.
 
-A frame crosses the machine at once, followed by a stamp. Its sender has booked its own line and the link, and the stamp
-says from when the frame needs the receiver's line. The receiver books that, and sleeps. Processes share only a clock.
+A node's *line* is its own connection to the network, which all of its links share. The sender of a frame reserves time
+on its line and on the link. The frame itself crosses the machine at once, followed by a *stamp*: its size, and the time
+from which it needs the receiver's line. The receiver reserves that time, and sleeps until the frame would have passed.
+The processes share nothing but the machine's monotonic clock.
 """
 
 from collections import defaultdict
@@ -25,11 +27,15 @@ from decentral.runtime.transport.media.tcp import TcpLink
 
 T = TypeVar("T")
 
-_PACKET_BYTES = 256  # a frame as short, such as a heartbeat, waits behind no other connection's
+_PACKET_BYTES = 256  # frames up to this size, such as heartbeats, do not queue behind other frames
 
 
 class Pacer:
-    """The line of one node, and its links to the others."""
+    """Keeps track of when one node's line and outgoing links are busy. All links and threads of the node share it.
+
+    Args:
+        table: rates in bits per second, and latencies, between all nodes; the diagonal has the rates of their lines.
+    """
 
     def __init__(self, node: int, table: LinkTable) -> None:
         self.node = node
@@ -37,12 +43,12 @@ class Pacer:
         self._lock = Lock()
         self._outgoing = self._build_line(node, node)
         self._incoming = self._build_line(node, node)
-        self._free_s: dict[int, float] = defaultdict(float)  # by receiver, when the link is
+        self._free_s: dict[int, float] = defaultdict(float)  # by receiver, when the link to it is free
         self._is_on = True
 
     @contextmanager
     def switch(self, *, is_on: bool) -> Iterator[None]:
-        """Pace messages within the context, or let them pass at once."""
+        """Turn pacing on or off within the context; while it is off, messages pass at the machine's speed."""
         was_on = self._is_on
         self._is_on = is_on
         try:
@@ -55,25 +61,33 @@ class Pacer:
 
     def compute_message_s(self, sender: int, receiver: int, nbytes: float) -> float:
         """Return the seconds of a message that has its link and both lines to itself."""
+        if not self._is_on:
+            return 0.0
         rate = self.table.find_rate(sender, receiver) * PAYLOAD_SHARE
-        return self.table.latencies[sender][receiver] + 8 * nbytes / rate if self._is_on else 0.0
+        return self.table.latencies[sender][receiver] + 8 * nbytes / rate
 
     def book_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
-        """Return when the last byte of a frame leaves, and from when the frame needs the receiver's line."""
+        """Reserve this node's line and its link to `receiver` for a frame.
+
+        Returns:
+            When the frame's last byte leaves, and from when it needs the receiver's line; zeros if pacing is off.
+        """
         if not self._is_on:
             return 0.0, 0.0
-        link_s, line_s = (nbytes / self._build_line(end, receiver).bytes_s for end in (self.node, receiver))
+        link_s = nbytes / self._build_line(self.node, receiver).bytes_s
+        receiver_line_s = nbytes / self._build_line(receiver, receiver).bytes_s
         with self._lock:
             now_s = monotonic()
             begin_s = max(now_s, self._free_s[receiver])
-            sent_s = self._free_s[receiver] = max(self._outgoing.carry(nbytes, begin_s), begin_s + link_s)
+            sent_s = max(self._outgoing.carry(nbytes, begin_s), begin_s + link_s)
+            self._free_s[receiver] = sent_s
         if nbytes <= _PACKET_BYTES:
             begin_s = now_s
             sent_s = now_s + max(link_s, nbytes / self._outgoing.bytes_s)
-        return sent_s, max(begin_s, sent_s - line_s) + self.table.latencies[self.node][receiver]
+        return sent_s, max(begin_s, sent_s - receiver_line_s) + self.table.latencies[self.node][receiver]
 
     def book_arrival(self, nbytes: int, due_s: float) -> float:
-        """Return when the last byte of a frame has passed this node's line."""
+        """Reserve this node's line for an incoming frame from `due_s` on; return when its last byte has passed."""
         if not due_s:  # it was not paced
             return 0.0
         with self._lock:
@@ -81,12 +95,12 @@ class Pacer:
         return arrival_s if nbytes > _PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s
 
     def pace(self, link: GlooLink | TcpLink, neighbor: int) -> Link:
-        """Return a link to a neighbor that is as slow as the network."""
+        """Wrap the link to a neighbor, so that it is as slow as the emulated network."""
         return PacedLink(link, neighbor, self)
 
 
 class PacedLink(Link):
-    """Sends over another link."""
+    """Link that sends frames over a real link, and ends each wait only when the emulated network would."""
 
     name = "gloo, emulated"
 
@@ -98,19 +112,24 @@ class PacedLink(Link):
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         finish = self._link.start_exchange(outgoing, incoming, overlapped)
-        waits = [self._await_stamp()] if incoming else []
-        waits += [] if outgoing is None else [self._send_stamp(outgoing)]
-        return partial(self._finish, finish, waits)
+        stamps = []
+        if incoming:
+            stamps.append(self._await_stamp())
+        if outgoing is not None:
+            stamps.append(self._send_stamp(outgoing))
+        return partial(self._finish, finish, stamps)
 
     def send(self, frame: Tensor) -> Wait:
         return partial(self._finish, self._link.send(frame), [self._send_stamp(frame)])
 
     def receive(self, size: int) -> Tensor:
         frame = self._link.receive(size)
-        self._sleep_until(self._await_stamp()(FOR_EVER_S), inf)
+        find_end_s = self._await_stamp()
+        self._sleep_until(find_end_s(FOR_EVER_S), inf)
         return frame
 
     def _send_stamp(self, frame: Tensor) -> Callable[[float], float]:
+        """Begin to send a frame's stamp; return a function that waits for that, and returns when the frame has left."""
         sent_s, due_s = self._pacer.book_departure(self._neighbor, frame.numel())
         wait = self._link.send_aside(torch.tensor([frame.numel(), due_s], dtype=torch.float64))
 
@@ -121,7 +140,9 @@ class PacedLink(Link):
         return find_end_s
 
     def _await_stamp(self) -> Callable[[float], float]:
-        wait = self._link.receive_aside(stamp := torch.empty(2, dtype=torch.float64))
+        """Begin to receive a stamp; return a function that waits for it, and returns when its frame has arrived."""
+        stamp = torch.empty(2, dtype=torch.float64)
+        wait = self._link.receive_aside(stamp)
 
         def find_end_s(timeout_s: float) -> float:
             wait(timeout_s)
@@ -130,14 +151,18 @@ class PacedLink(Link):
         return find_end_s
 
     def _finish(self, finish: Callable[[float], T], stamps: list[Callable[[float], float]], timeout_s: float) -> T:
+        """Finish an operation of the real link, and then sleep until the emulated end of each of its frames."""
         deadline_s = monotonic() + timeout_s
         result = finish(timeout_s)
         for find_end_s in stamps:
-            self._sleep_until(find_end_s(max(deadline_s - monotonic(), 1e-3)), deadline_s)
+            left_s = max(deadline_s - monotonic(), 1e-3)
+            self._sleep_until(find_end_s(left_s), deadline_s)
         return result
 
     def _sleep_until(self, end_s: float, deadline_s: float) -> None:
-        if (left_s := min(end_s, deadline_s) - monotonic()) > 0 and self._is_closed.wait(left_s):
+        """Sleep until `end_s`; raise BrokenLinkError if the link is closed or the deadline comes first."""
+        left_s = min(end_s, deadline_s) - monotonic()
+        if left_s > 0 and self._is_closed.wait(left_s):
             raise BrokenLinkError(CLOSED)
         if end_s > deadline_s:
             raise BrokenLinkError(NO_ANSWER)

@@ -1,4 +1,7 @@
-"""The one model with which streaming ends. Begin with `merging`; its parts are `blocks` and `low_digits`."""
+"""The merge: when streaming ends, all nodes compute the same mean of their models, and send few bits for each number.
+
+Begin with `merging.py`. `blocks.py` cuts a model into blocks and summarizes them, and `low_digits.py` packs the sums.
+"""
 
 from decentral.runtime.merge.blocks import BLOCK
 from decentral.runtime.merge.merging import Merge, merge_models

@@ -1,4 +1,7 @@
-"""The blocks of a model in a merge, and the few numbers by which nodes compare theirs."""
+"""The blocks into which a merge cuts a model, and the short summaries by which nodes compare their blocks.
+
+A block is up to `BLOCK` consecutive numbers of one parameter. The merge chooses a precision for each block.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -13,17 +16,19 @@ from decentral.interface.peer import Layout
 from decentral.runtime.merge.low_digits import WORD_BITS, draw_factors
 
 BLOCK = 1024
-_AT_ONCE = 1 << 17  # numbers, which bounds the memory of intermediate results
-_HASHES, _PROJECTIONS = 2, 8  # of a block
-_EXACT_BITS = 24  # of an integer in float32
+"""Numbers in a block; the last block of a parameter may have fewer."""
+_MAX_SPAN_NUMBERS = 1 << 17  # bounds the memory of intermediate results
+_HASHES = 2  # in the summary of a block
+_PROJECTIONS = 8  # in the summary of a block
+_EXACT_BITS = 24  # integers of so many bits are exact in float32
 
 
 class Span(NamedTuple):
-    """Blocks of equal length that follow each other."""
+    """Consecutive blocks of equal length, which are processed together as the rows of a matrix."""
 
-    numbers: slice
-    blocks: slice
-    length: int
+    numbers: slice  # of the flat model
+    blocks: slice  # of all blocks of the model
+    length: int  # numbers in each block
 
     def view(self, x: Tensor) -> Tensor:
         """Return the span's numbers in `x: (d,)`, a block in each row."""
@@ -32,43 +37,56 @@ class Span(NamedTuple):
 
 def split_spans(layout: Layout, size: int) -> Iterator[Span]:
     """Yield the spans of a model of `size` numbers. No block has numbers of two parameters."""
-    first = 0
-    for start, stop in pairwise(sorted({0, *(parameter.start for parameter in layout), size})):
-        for low, high in pairwise(sorted({*range(start, stop, _AT_ONCE), stop - (stop - start) % BLOCK, stop})):
+    first_block = 0
+    parameter_bounds = sorted({0, *(parameter.start for parameter in layout), size})
+    for start, stop in pairwise(parameter_bounds):
+        whole_blocks_stop = stop - (stop - start) % BLOCK  # the shorter block after them is a span of its own
+        span_bounds = sorted({*range(start, stop, _MAX_SPAN_NUMBERS), whole_blocks_stop, stop})
+        for low, high in pairwise(span_bounds):
             length = min(high - low, BLOCK)
             count = (high - low) // length
-            yield Span(slice(low, high), slice(first, first + count), length)
-            first += count
+            yield Span(slice(low, high), slice(first_block, first_block + count), length)
+            first_block += count
 
 
 class Summary(NamedTuple):
-    """What one node, or the sum of all, says of the blocks."""
+    """A few numbers for each block of one node's model, or the sums of these numbers over all nodes.
+
+    Attributes:
+        weight: the node's weight in the mean.
+        magnitudes: `(blocks,)`, the largest magnitude in each block.
+        hashes: `(blocks, _HASHES)`, of each block's bits; they show whether a block is the same at all nodes.
+        projections: `(blocks, _PROJECTIONS)`, sums with random signs, whose squares add up to about the block's mean
+            square; their differences show how far nodes are apart.
+    """
 
     weight: float
-    magnitudes: Tensor  # (blocks,) the largest
-    hashes: Tensor  # (blocks, _HASHES) of the bits
-    projections: Tensor  # (blocks, _PROJECTIONS) random ones, whose squares sum to about the block's mean square
+    magnitudes: Tensor
+    hashes: Tensor
+    projections: Tensor
 
     @classmethod
     def read(cls, vector: Tensor) -> Self:
-        """Return the parts of a summary as it travels."""
+        """Split a vector from `summarize_blocks`, or a sum of such vectors, into its parts."""
         rows = vector[1:].view(-1, 1 + _HASHES + _PROJECTIONS)
         return cls(float(vector[0]), rows[:, 0], rows[:, 1 : 1 + _HASHES], rows[:, 1 + _HASHES :])
 
 
 def summarize_blocks(x: Tensor, weight: float, spans: Sequence[Span], nodes: int) -> Tensor:
-    """Return the `Summary` of `x: (d,)` as a vector, which can be added up over so many nodes."""
+    """Return the `Summary` of `x: (d,)` as one vector. The hashes stay exact in a sum over `nodes` such vectors."""
     factors = draw_factors(BLOCK, x.device)
-    signs = (factors & 2).to(x.dtype) - 1
+    signs = (factors & 2).to(x.dtype) - 1  # -1 or 1
     hash_bits = _EXACT_BITS - nodes.bit_length()  # so that the sum is exact
     shifts = WORD_BITS - hash_bits * torch.arange(1, _HASHES + 1, device=x.device)
     parts = [x.new_full((1,), weight)]
     for span in spans:
         rows = span.view(x)
         length = span.length
-        patterns = rows.view(getattr(torch, f"int{8 * x.element_size()}"))
-        hashes = ((patterns * factors[:length]).sum(1, keepdim=True) >> shifts) % (1 << hash_bits)
+        bit_patterns = rows.view(getattr(torch, f"int{8 * x.element_size()}"))
+        checksums = (bit_patterns * factors[:length]).sum(1, keepdim=True)  # modulo 2^64
+        hashes = (checksums >> shifts) % (1 << hash_bits)
         signed = pad(rows * signs[:length], (0, -length % _PROJECTIONS))
         projections = signed.view(len(rows), _PROJECTIONS, -1).sum(2) / sqrt(length)
-        parts.append(torch.cat([rows.abs().amax(1, keepdim=True), hashes.to(x.dtype), projections], 1).view(-1))
+        magnitudes = rows.abs().amax(1, keepdim=True)
+        parts.append(torch.cat([magnitudes, hashes.to(x.dtype), projections], 1).view(-1))
     return torch.cat(parts)

@@ -1,8 +1,9 @@
-"""Sums of integers over nodes, of which only the lowest bits travel; each node knows the others from a guess.
+"""Sums of integers over nodes, of which only the lowest bits are sent; each node takes the higher bits from a guess.
 
-Several integers share a word of 64 bits as its digits, and may be of any size. Words add up modulo 2^64, so the sum of
-the nodes' words is the word of their sums. A node subtracts the word of the least sums that it expects. What is left
-has digits without a carry, if each sum is less than 2^bits above that. A checksum shows whether it was.
+Several integers are packed into a word of 64 bits, `bits` bits apart, like the digits of a number. An integer that is
+too large for its digit carries into the next. Words add up modulo 2^64, so the sum of the nodes' words is the word of
+their sums. To unpack it, a node subtracts the word of the smallest sums that it expects. If each true sum exceeds that
+bound by less than 2^bits, the digits of the difference have no carries and can be read. A checksum shows if they had.
 
 Reference for decoding by a node's own numbers: Lu and De Sa 2020 (arXiv:2002.11787).
 """
@@ -15,24 +16,27 @@ WORD_BITS = 64
 
 
 def count_words(length: int, bits: int) -> int:
-    """Return the words of a row of so many integers, with its checksum."""
-    return -(-length // (WORD_BITS // bits)) + 1
+    """Return the number of words that `pack_rows` makes of a row of `length` integers, its checksum included."""
+    digits_per_word = WORD_BITS // bits
+    return (length + digits_per_word - 1) // digits_per_word + 1
 
 
 def pack_rows(integers: Tensor, bits: int) -> Tensor:
-    """Return the words `(rows, count_words)` of `integers: (rows, length)`, both int64."""
+    """Pack `integers: (rows, length)` into words `(rows, count_words(length, bits))`; both are int64."""
     return torch.cat([_join_digits(integers, bits), _compute_checksums(integers)[:, None]], 1)
 
 
 def unpack_rows(words: Tensor, guess: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    """Return the integers `(rows, length)` of some words that are nearest to a guess, and which rows are wrong.
+    """Unpack words into the integers that are nearest to `guess: (rows, length)`.
 
-    A row is right if each of its integers is less than 2^(bits - 1) from its guess.
+    Returns:
+        The integers `(rows, length)`, and `(rows,)` whether a row fails its checksum. A row is right if each of its
+        true integers is less than 2^(bits - 1) from its guess.
     """
-    least = guess - (1 << (bits - 1))
-    rest = words[:, :-1] - _join_digits(least, bits)
-    digits = (rest[:, None] >> _list_shifts(bits, rest.device)).bitwise_and_((1 << bits) - 1)
-    integers = least.add_(digits.flatten(1)[:, : guess.shape[1]])
+    lower_bounds = guess - (1 << (bits - 1))
+    excess = words[:, :-1] - _join_digits(lower_bounds, bits)
+    digits = (excess[:, None] >> _list_shifts(bits, excess.device)).bitwise_and_((1 << bits) - 1)
+    integers = lower_bounds.add_(digits.flatten(1)[:, : guess.shape[1]])
     return integers, _compute_checksums(integers) != words[:, -1]
 
 
@@ -43,6 +47,7 @@ def draw_factors(length: int, device: torch.device) -> Tensor:
 
 
 def _join_digits(integers: Tensor, bits: int) -> Tensor:
+    """Return the words of `integers: (rows, length)`, without checksums."""
     shifts = _list_shifts(bits, integers.device)
     digits = pad(integers, (0, -integers.shape[1] % len(shifts))).view(len(integers), len(shifts), -1)
     return (digits << shifts).sum(1)

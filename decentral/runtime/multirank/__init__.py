@@ -1,5 +1,5 @@
-"""A model of which several ranks of a node have copies, and each rank exchanges only its share with other nodes.
+"""Nodes with several ranks: each rank has a copy of the model, and exchanges only its share of it with other nodes.
 
-Begin with `share.py`. `divided_optimizer.py` does the same for the optimizer's state, when that is sent or saved.
-`launch/nodes/` connects the ranks.
+Begin with `share.py`. `divided_optimizer.py` divides the optimizer's state among the ranks, when that state is sent or
+saved. `launch/nodes/` connects the ranks.
 """

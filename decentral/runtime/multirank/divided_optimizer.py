@@ -12,14 +12,14 @@ from decentral.runtime.shards import get_shard, wrap_shard
 from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
-_PLACE = "the load of an optimizer"
+_PLACE = "the load of an optimizer"  # names these collectives in errors
 
 
 class DividedOptimizer:
-    """The state dict of an optimizer, with plain tensors, and with the state of only some of its parameters.
+    """Saves and loads an optimizer's state in parts: each rank has the state of some parameters, as plain tensors.
 
     Args:
-        ranks: those that have the same parameters, or the same shards of them. Each is in charge of some parameters.
+        ranks: the ranks of the node that have the same parameters, or the same shards of them.
     """
 
     def __init__(self, optimizer: Optimizer, ranks: NodeRanks) -> None:
@@ -30,37 +30,46 @@ class DividedOptimizer:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's part, which shares memory with the optimizer; it waits for no other rank."""
-        sizes = [parameter.numel() * parameter.requires_grad for parameter in self._list_parameters()]
+        """Return this rank's part of the state, which shares memory with the optimizer. No other rank is waited for."""
+        parameters = self._list_parameters()
+        sizes = [parameter.numel() if parameter.requires_grad else 0 for parameter in parameters]
         starts = [0, *accumulate(sizes)]
         saved = self._optimizer.state_dict()
-        own = {
-            index: {key: get_shard(value) for key, value in state.items()}
-            for index, state in saved["state"].items()
-            if (starts[index] + sizes[index] // 2) * self._ranks.size // (starts[-1] + 1) == self._ranks.index
-        }
-        return {**saved, "state": own}
+        part = {}
+        for index, state in saved["state"].items():
+            # The trained numbers are divided evenly, and a parameter belongs to the rank that has its middle.
+            middle = starts[index] + sizes[index] // 2
+            if middle * self._ranks.size // (starts[-1] + 1) == self._ranks.index:
+                part[index] = {key: get_shard(value) for key, value in state.items()}
+        return {**saved, "state": part}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Load the parts of all ranks, which call this together; the settings of the groups are the first rank's."""
+        """Gather the parts of all ranks, and load the whole state. All ranks call this together, each with its part.
+
+        The settings of the parameter groups are taken from the first rank's part.
+        """
         parameters = self._list_parameters()
-        own = [*state_dict["state"].items()]
+        own_states = [*state_dict["state"].items()]
+        turns = int(self._ranks.max(_PLACE, len(own_states)))
         states = {}
-        for turn in range(int(self._ranks.max(_PLACE, len(own)))):  # one parameter of each rank, to save main memory
-            for part in self._gather(dict(own[turn : turn + 1])):
+        for turn in range(turns):  # one parameter of each rank at a time, to save main memory
+            for part in self._gather(dict(own_states[turn : turn + 1])):
                 for index, state in part.items():
                     states[index] = {key: _wrap_if_of_shard(value, parameters[index]) for key, value in state.items()}
-        self._optimizer.load_state_dict({**self._gather({**state_dict, "state": {}})[0], "state": states})
+        settings = self._gather({**state_dict, "state": {}})[0]
+        self._optimizer.load_state_dict({**settings, "state": states})
 
-    def _gather(self, own: Mapping[Any, Any]) -> list[Mapping[Any, Any]]:
+    def _gather(self, part: Mapping[Any, Any]) -> list[Mapping[Any, Any]]:
+        """Return the `part` of every rank, in the order of ranks."""
         if self._ranks.size == 1:
-            return [own]
-        contents = self._ranks.gather_bytes(_PLACE, write_bytes(*pack(to_plain(own), "optimizer")))
+            return [part]
+        contents = self._ranks.gather_bytes(_PLACE, write_bytes(*pack(to_plain(part), "optimizer")))
         return [unpack(*read_bytes(content), None) for content in contents]
 
 
 def _wrap_if_of_shard(value: object, parameter: Tensor) -> object:
-    """Return a shard's state, such as a moment, as a tensor that is distributed like its parameter."""
+    """Distribute a state like its parameter if it has the shape of the parameter's shard, as a moment does."""
     shard = get_shard(parameter)
-    is_of_shard = isinstance(value, Tensor) and value.dim() > 0 and value.shape == shard.shape
-    return wrap_shard(value.to(shard.device), parameter) if isinstance(value, Tensor) and is_of_shard else value
+    if isinstance(value, Tensor) and value.dim() > 0 and value.shape == shard.shape:
+        return wrap_shard(value.to(shard.device), parameter)
+    return value

@@ -1,8 +1,9 @@
-"""One rank's share of a vector of which several ranks have copies, and how their copies stay equal to the bit.
+"""One rank's share of a vector of which all ranks of a node have copies, and how the copies stay equal to the bit.
 
-All ranks step their copies with the same gradient. A method works on a vector of its own, which has one rank's share.
-What it changes there is gathered by all: the ranks tell each other the places in main memory, and then move the numbers
-on their devices. Free-running streams change a few fragments in a step, so only those move.
+All ranks step their copies of the *whole* vector with the same gradient. Each rank's method works on a separate
+vector, *own*, which has only that rank's share. What the method changes there is then gathered by all ranks: they tell
+each other the changed places through main memory, and move the numbers on their devices. Free-running streams change
+a few fragments in a step, so only those fragments move.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,27 +25,27 @@ GATHERED_NUMBERS = 1 << 25
 """Numbers of all ranks together in one gather, which needs a buffer of that size."""
 
 Span = tuple[int, int]
-"""Start and stop of some numbers of a vector."""
+"""Start and stop of consecutive numbers of a vector."""
 
 
 def find_share(numbers: int, index: int, ranks: int) -> slice:
-    """Return the share of the rank with an index, in a vector of so many numbers."""
+    """Return the share of rank `index`, among `ranks` ranks of a node, in a vector of length `numbers`."""
     return slice(numbers * index // ranks, numbers * (index + 1) // ranks)
 
 
 class Share:
-    """This rank's share of a vector `(d,)`: the same number of neighboring numbers at each rank, give or take one.
+    """This rank's share of a vector `(d,)`: n consecutive numbers, where n differs by at most one between ranks.
 
     Args:
-        ranks: those that have copies of the vector.
+        ranks: the ranks that have copies of the vector.
         layout: of the whole vector.
 
     Attributes:
-        part: of the whole vector, `(n,)`.
-        layout: a block for each of the whole layout. That of a parameter which lies partly outside is a vector, and may
-            be empty.
-        pieces: by block, which of the parameter's numbers the share has.
-        written: where the method records what it writes.
+        part: where the share lies in the whole vector.
+        layout: of the share, with a block for each parameter of the whole layout. The block of a parameter that is not
+            wholly inside the share is flat, and may be empty.
+        pieces: for each parameter, which of its flattened numbers are in the share.
+        written: where the method records which parts of its vector it writes.
 
     Raises:
         ConfigError: the vector has fewer numbers than there are ranks.
@@ -61,13 +62,16 @@ class Share:
         self.pieces = [self._find_piece(block) for block in layout]
         self.layout = tuple(map(self._cut_block, layout, self.pieces))
         self.written = WrittenParts()
-        self._copied: Tensor | None = None  # the method's vector that the whole one has
+        # The method's vector, its version and its address, when it last agreed with the whole vector.
+        self._copied: Tensor | None = None
         self._copied_version = -1
         self._copied_address = 0
         self._unsent: set[Span] = set()  # changes of the whole vector that the other ranks lack
 
     def _find_piece(self, block: Block) -> slice:
-        start, stop = (min(max(end - block.start, 0), prod(block.shape)) for end in (self.part.start, self.part.stop))
+        size = prod(block.shape)
+        start = min(max(self.part.start - block.start, 0), size)
+        stop = min(max(self.part.stop - block.start, 0), size)
         return slice(start, stop)
 
     def _cut_block(self, block: Block, piece: slice) -> Block:
@@ -77,7 +81,7 @@ class Share:
 
     def read(self, whole: Tensor, own: Tensor) -> None:
         """Copy the share of `whole: (d,)` to `own: (n,)`, after a step of the optimizer or a load."""
-        own.data.copy_(whole[self.part])  # which keeps the version of a vector that has been posted
+        own.data.copy_(whole[self.part])  # `data` keeps the version, by which a posted vector is checked
         self._note_copied(own)
 
     @torch.no_grad()
@@ -102,23 +106,28 @@ class Share:
         self._unsent = {(0, self.part.stop - self.part.start)}
 
     def gather_(self, whole: Tensor) -> None:
-        """Give `whole: (d,)` what the other ranks have written to their shares; all call this together."""
-        own = np.array(_join_spans(self._unsent), np.int64)
+        """Bring into `whole: (d,)` what the other ranks have written to their shares. All ranks call this together."""
+        unsent = np.array(_join_spans(self._unsent), np.int64)
         self._unsent = set()
-        if self.ranks.any("a step", len(own) > 0):
-            by_rank = self.ranks.gather_bytes("a step", own.tobytes())
-            self._gather_spans_(whole, [np.frombuffer(each, np.int64).reshape(-1, 2).tolist() for each in by_rank])
+        if self.ranks.any("a step", len(unsent) > 0):
+            contents = self.ranks.gather_bytes("a step", unsent.tobytes())
+            spans_by_rank = [np.frombuffer(content, np.int64).reshape(-1, 2).tolist() for content in contents]
+            self._gather_spans_(whole, spans_by_rank)
 
     def assemble(self, own: Tensor) -> Tensor:
-        """Return a new vector `(d,)` from each rank's `own: (n,)`; all call this together."""
+        """Return a new vector `(d,)` made of each rank's `own: (n,)`. All ranks call this together."""
         self.ranks.agree("the gathering of a vector")
         whole = own.new_empty(self._numbers)
         whole[self.part] = own
-        self._gather_spans_(whole, [[(0, self._numbers)]] * self.ranks.size)
+        self._gather_spans_(whole, [[(0, self._numbers)]] * self.ranks.size)  # slicing cuts each span to its share
         return whole
 
     @torch.no_grad()
     def _gather_spans_(self, whole: Tensor, spans_by_rank: Sequence[Sequence[Sequence[int]]]) -> None:
+        """Copy some spans of each rank's share into `whole` at all other ranks; spans count from a share's start.
+
+        Each all-gather carries one batch of every rank, packed into that rank's row of a buffer.
+        """
         ranks = self.ranks
         batches_by_rank = []
         for index, spans in enumerate(spans_by_rank):
@@ -127,7 +136,7 @@ class Share:
         for batches in zip_longest(*batches_by_rank, fillvalue=list[Tensor]()):
             sizes = [[len(view) for view in views] for views in batches]
             rows = whole.new_empty(ranks.size, max(map(sum, sizes)))
-            packed = [row[: sum(each)].split_with_sizes(each) for row, each in zip(rows, sizes, strict=True)]
+            packed = [row[: sum(lengths)].split_with_sizes(lengths) for row, lengths in zip(rows, sizes, strict=True)]
             if batches[ranks.index]:
                 torch._foreach_copy_(packed[ranks.index], batches[ranks.index])
             ranks.all_gather_(rows)
@@ -142,24 +151,26 @@ class NormOverParts:
     Args:
         layout: of this rank's part.
         copies: for each block, how many ranks have the same numbers in their parts.
-        ranks: of the node; all call the object together.
+        ranks: the ranks of the node, which all call this object together.
     """
 
     def __init__(self, layout: Layout, copies: Sequence[int], ranks: NodeRanks, device: torch.device) -> None:
         self._layout = layout
         self._ranks = ranks
-        self._shares = torch.tensor([1 / count for count in copies], dtype=find_widest_dtype(device), device=device)
+        dtype = find_widest_dtype(device)
+        # Numbers that several ranks have must count only once in the sum over ranks.
+        self._block_weights = torch.tensor([1 / count for count in copies], dtype=dtype, device=device)
 
     def __call__(self, x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-        """Return `||x||` as `()`, of which `x: (d,)` is this rank's part."""
+        """Return the Euclidean norm `()` of the vector of which `x` is this rank's part."""
         norms = torch._foreach_norm([block.of(x) for block in self._layout], dtype=dtype)
-        square = torch.stack(norms).square().mul_(self._shares).sum()
+        square = torch.stack(norms).square().mul_(self._block_weights).sum()
         self._ranks.sum_(square)
         return square.sqrt()
 
 
 def _join_spans(spans: Iterable[Span]) -> list[Span]:
-    """Return spans in ascending order, as few as possible."""
+    """Return the spans in ascending order, with those that overlap or touch joined into one."""
     joined: list[Span] = []
     for start, stop in sorted(spans):
         if joined and start <= joined[-1][1]:
@@ -170,16 +181,16 @@ def _join_spans(spans: Iterable[Span]) -> list[Span]:
 
 
 def _batch_views(views: Sequence[Tensor], ranks: int) -> Iterator[list[Tensor]]:
-    """Yield the numbers of one rank's views in lists that fit its row of a gather."""
-    most = max(GATHERED_NUMBERS // ranks, 1)
+    """Group one rank's views into batches that fit its row of a gather's buffer; a longer view is split."""
+    row_numbers = max(GATHERED_NUMBERS // ranks, 1)
     batch: list[Tensor] = []
-    room = most
+    room = row_numbers
     for view in views:
-        for piece in torch.split(view, most):
+        for piece in torch.split(view, row_numbers):
             if len(piece) > room:
                 yield batch
                 batch = []
-                room = most
+                room = row_numbers
             batch.append(piece)
             room -= len(piece)
     if batch:
@@ -190,7 +201,7 @@ def check_method_takes_shares(method: Algorithm) -> None:
     """Check that each rank of a node can run a method on its own part of the model.
 
     Raises:
-        ConfigError: the method needs whole parameters, or would part the ranks' steps.
+        ConfigError: the method needs whole parameters, or the ranks of a node would compute at different times.
     """
     name = type(method).__name__
     if method.needs_whole_model:

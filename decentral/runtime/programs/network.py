@@ -19,66 +19,81 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.topology.schedule import weakest_kind
 from decentral.topology.topology import Topology
 
-MOST_TURNS = 100_000
+MAX_TURNS = 100_000
+"""Turns of a graph's schedule after which the search for agreement among the nodes is given up."""
 PROBED_NODES = 64
+"""Maximum number of nodes whose values `count_mixings` follows; it extrapolates to the others."""
 
 
 @dataclass(frozen=True, eq=False)
 class Network:
-    """The nodes of a simulation share one, so that they search for the consensus step only once."""
+    """The graph, compression and seed of a program, and what is computed from them.
+
+    The nodes of a simulation share one object, so that they search for the consensus step only once.
+    """
 
     topology: Topology
-    compression: Any  # the section of a compressor
+    compression: Any  # the configuration of a compressor, as in an experiment file
     seed: int
-    _searches: ConsensusSteps = field(default_factory=ConsensusSteps)
-    _mixings: dict[float, int] = field(default_factory=dict)  # by tolerance
+    _consensus_steps: ConsensusSteps = field(default_factory=ConsensusSteps)
+    _mixing_counts: dict[float, int] = field(default_factory=dict)  # by tolerance
 
     @property
     def has_copies(self) -> bool:
-        """Whether messages are differences to public copies."""
+        """Whether the compression sends differences to public copies, which are what neighbors know of a value."""
         return self.compression.name not in ("none", *DTYPES)
 
     def build_mixer(self, space: Space) -> Mixer:
-        """Build the mixer of the compression; raise ConfigError if the graph's weights do not suit it."""
+        """Build the mixer for the compression and for vectors of `space`.
+
+        Raises:
+            ConfigError: the graph's mixing weights do not suit the compression.
+        """
         if self.compression.name == "none":
             return Exact()
-        kind = PublicCopies if self.has_copies else Rounded
-        found = self.topology.schedule.kind
-        if weakest_kind(kind.mixing, found) != kind.mixing:
+        required_kind = (PublicCopies if self.has_copies else Rounded).mixing
+        kind = self.topology.schedule.kind
+        if weakest_kind(required_kind, kind) != required_kind:
             raise ConfigError(
-                f"the mixing matrix of {self.topology.name} is {found}, and mixing with {self.compression.name} needs "
-                f"one that is {kind.mixing}; use undirected links, no compression, or `exchange` and a sum of your own"
+                f"the mixing matrix of {self.topology.name} is {kind}, and mixing with {self.compression.name} needs "
+                f"one that is {required_kind}; use undirected links, no compression, or `exchange` and a sum of your "
+                "own"
             )
         if not self.has_copies:
             return Rounded(compression=self.compression)
         mixer = PublicCopies(compression=self.compression, consensus_step="auto", first_copies="zero")
-        return self._searches.resolve(mixer, self.topology, space)
+        return self._consensus_steps.resolve(mixer, self.topology, space)
 
     def count_mixings(self, tolerance: float) -> int:
-        """Count the turns after which nodes differ by at most `tolerance` times the largest number of any."""
-        if tolerance not in self._mixings:
-            nodes = self.topology.nodes
-            schedule = self.topology.schedule
-            stride = ceil(nodes / PROBED_NODES)
-            shares = np.eye(nodes)[:, ::stride]
-            weights = np.ones((nodes, 1))
-            for turn in range(MOST_TURNS):
-                if weights.all() and stride * np.ptp(shares / weights, axis=0).sum() <= tolerance:
-                    return self._mixings.setdefault(tolerance, turn)
-                shares, weights = (schedule.matrix(turn).sparse @ each for each in (shares, weights))
-            raise ConfigError(
-                f"gossip on {self.topology.name} does not agree to {tolerance:g} within {MOST_TURNS} steps; give a "
-                "larger tolerance or a denser graph, or use `gather`"
-            )
-        return self._mixings[tolerance]
+        """Return the gossip steps after which nodes differ by at most `tolerance` times any node's largest number."""
+        if tolerance not in self._mixing_counts:
+            self._mixing_counts[tolerance] = self._simulate_mixings(tolerance)
+        return self._mixing_counts[tolerance]
+
+    def _simulate_mixings(self, tolerance: float) -> int:
+        nodes = self.topology.nodes
+        stride = ceil(nodes / PROBED_NODES)
+        shares = np.eye(nodes)[:, ::stride]  # how much each node holds of the first value of each probed node
+        weights = np.ones((nodes, 1))  # of push-sum
+        for turn in range(MAX_TURNS):
+            if weights.all() and stride * np.ptp(shares / weights, axis=0).sum() <= tolerance:
+                return turn
+            matrix = self.topology.schedule.matrix(turn).sparse
+            shares = matrix @ shares
+            weights = matrix @ weights
+        raise ConfigError(
+            f"gossip on {self.topology.name} does not agree to {tolerance:g} within {MAX_TURNS} steps; give a "
+            "larger tolerance or a denser graph, or use `gather`"
+        )
 
     @cached_property
     def relay_turns(self) -> int:
-        """The turns after which every node has heard of all, if each passes on what it knows."""
-        knows = np.eye(self.topology.nodes, dtype=bool)
-        for turn in range(MOST_TURNS):
+        """The number of turns after which every node has heard from all nodes, if each passes on what it knows."""
+        knows = np.eye(self.topology.nodes, dtype=bool)  # whether node i has heard from node j
+        for turn in range(MAX_TURNS):
             if knows.all():
                 return turn
-            links = self.topology.schedule.matrix(turn).sparse
-            knows |= csr_array((np.ones(links.nnz, bool), links.indices, links.indptr), links.shape) @ knows
-        raise ConfigError(f"the first {MOST_TURNS} turns of {self.topology.name} do not connect all nodes")
+            matrix = self.topology.schedule.matrix(turn).sparse
+            links = csr_array((np.ones(matrix.nnz, bool), matrix.indices, matrix.indptr), matrix.shape)
+            knows |= links @ knows
+        raise ConfigError(f"the first {MAX_TURNS} turns of {self.topology.name} do not connect all nodes")

@@ -1,7 +1,7 @@
-"""One node's gossip of any tensors.
+"""The calls with which one node of a program gossips any tensors.
 
-Nothing is known of the shapes before a call. So a label of fixed size, which describes the call, travels just ahead of
-its numbers, and the receiver compares it with its own before it reads them.
+A receiver knows nothing of the sender's shapes before a call. So a label of fixed size, which describes the call, is
+sent just ahead of the numbers. The receiver compares it with the label of its own call before it reads the numbers.
 """
 
 from collections import Counter, defaultdict
@@ -9,30 +9,31 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import lru_cache, partial
 from math import inf
-from typing import Any, Generic
+from typing import Any, Generic, NamedTuple
 
 import torch
 from torch import Tensor
 
 from decentral.algorithms.compressed.public_copy import EdgeCopies, build_contractive_compressor
 from decentral.algorithms.sixteen_bits import round_vector
-from decentral.compression import Space
+from decentral.compression import Compressor, Space
 from decentral.errors import ConfigError
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.runtime.programs.network import Network
-from decentral.runtime.programs.values import Parts, V, write_label
+from decentral.runtime.programs.values import Parts, V, read_label, write_label
 from decentral.seeding import derive_seed
 from decentral.topology.schedule import CACHED_MATRICES
 
-MOST_PENDING = 32  # calls under way, beyond which the oldest is finished first: each takes room in a socket's buffer
+MAX_PENDING = 32
+"""Calls that may be under way, each of which takes room in a socket's buffer; one more finishes the oldest first."""
 
 
 class Pending(Generic[V]):
     """A call whose messages are under way."""
 
     def __init__(self, finish: Callable[[], Awaitable[V]], key: object) -> None:
-        self.finish: Callable[[], Awaitable[V]] | None = finish  # None when it is done
-        self.key = key  # of the state that it uses
+        self.finish: Callable[[], Awaitable[V]] | None = finish  # None once the result is known
+        self.key = key  # the description of the call, under which its compression keeps its state
 
     async def wait(self) -> V:
         """Return the result, once the neighbors' messages have come."""
@@ -40,6 +41,14 @@ class Pending(Generic[V]):
             self._result = await self.finish()
             self.finish = None
         return self._result
+
+
+class _ExchangeState(NamedTuple):
+    """What `exchange` remembers of a call with compression. A link may be used in one direction only."""
+
+    compressor: Compressor
+    sent: EdgeCopies  # what the receivers know of this node's value
+    received: EdgeCopies  # what this node knows of the senders' values
 
 
 class ProgramPeer:
@@ -63,9 +72,9 @@ class ProgramPeer:
         rows = lru_cache(CACHED_MATRICES)(partial(network.topology.row, node))
         is_static = network.topology.schedule.period == 1
         self._peer = Peer(node, self.nodes, (lambda _: rows(0)) if is_static else rows, static=is_static)
-        self._turns = Counter[str]()
+        self._turns = Counter[str]()  # calls so far, by name
         self._seeds = lru_cache(None)(partial(derive_seed, network.seed, -1))
-        self._states: dict[object, Any] = {}
+        self._states: dict[object, Any] = {}  # what compression and tracking remember, by call
         self._pending: list[Pending[Any]] = []
         self.records: dict[str, list[Tensor]] = defaultdict(list)
 
@@ -101,21 +110,24 @@ class ProgramPeer:
     async def _start_mix(self, verb: str, parts: Parts[V], name: str) -> Pending[V]:
         x = parts.flatten(None if self._network.compression.name == "none" else torch.float32)
         peer, call = await self._begin(verb, parts, name)
-        if (known := self._states.get(call)) is None:
+        if call in self._states:
+            mixer, state = self._states[call]
+        else:
             mixer = self._network.build_mixer(Space.of(x, peer.layout))
-            known = mixer, mixer.init(x, peer)
+            state = mixer.init(x, peer)
             if mixer.has_memory:
-                self._states[call] = known
-        mixer, state = known
+                self._states[call] = mixer, state
         label = await peer.post((write_label(call, x.device),))
         started = await mixer.start(state, x, peer, peer.round)
 
         async def finish() -> V:
             await self._check_label(label, call)
-            await mixer.apply_(state, x, await mixer.wait(state, x, started, peer, peer.round), peer, peer.round)
+            received = await mixer.wait(state, x, started, peer, peer.round)
+            await mixer.apply_(state, x, received, peer, peer.round)
             return parts.unflatten(x)
 
-        self._pending.append(pending := Pending(finish, call))
+        pending = Pending(finish, call)
+        self._pending.append(pending)
         return pending
 
     async def start_exchange(self, value: V, name: str = "") -> Pending[dict[int, V]]:
@@ -132,8 +144,8 @@ class ProgramPeer:
         else:
             if call not in self._states:
                 compressor = build_contractive_compressor(self._network.compression, x, peer)
-                copies = partial(EdgeCopies.of, torch.zeros_like(x), compressor, peer)
-                self._states[call] = compressor, copies(), copies()  # a link may be used in one direction only
+                build_copies = partial(EdgeCopies.of, torch.zeros_like(x), compressor, peer)
+                self._states[call] = _ExchangeState(compressor, build_copies(), build_copies())
             compressor, sent, _ = self._states[call]
             ticket = await peer.post_each(sent.encode_messages(x, compressor, peer), like=(sent.packed,))
 
@@ -145,10 +157,12 @@ class ProgramPeer:
             vectors = self._decode(received, peer, call) if self._network.has_copies else received
             return {j: parts.unflatten(vector.clone()) for j, (vector,) in vectors.items()}
 
-        self._pending.append(pending := Pending(finish, call))
+        pending = Pending(finish, call)
+        self._pending.append(pending)
         return pending
 
     def _decode(self, received: Mapping[int, Payload], peer: Peer, call: str) -> dict[int, Payload]:
+        """Add received differences to the public copies of their senders, and return these copies by sender."""
         compressor, _, copies = self._states[call]
         for sender in received.keys() - copies.theirs.keys():
             copies.theirs[sender] = copies.start.clone()
@@ -163,13 +177,17 @@ class ProgramPeer:
         parts = Parts(value)
         x = parts.flatten(torch.float32)
         key = ("track", name, parts.description)
-        offset, weight = self._states.get(key, (0.0, x.new_ones(1)))
+        offset, weight = self._states.get(key, (0.0, x.new_ones(1)))  # the last result minus the last value
         needs_push_sum = self._network.topology.schedule.kind == "column-stochastic"
         summed = Parts([x + offset, weight] if needs_push_sum else [x + offset])
-        summed.description = parts.description
-        tracked, *weights = await (await self._start_mix("track", summed, name)).wait()
-        self._states[key] = tracked - x, weights[0] if weights else weight
-        return parts.unflatten(tracked / weights[0] if weights else tracked)
+        summed.description = parts.description  # errors name the caller's value
+        pending = await self._start_mix("track", summed, name)
+        mixed = await pending.wait()
+        tracked = mixed[0]
+        if needs_push_sum:
+            weight = mixed[1]
+        self._states[key] = tracked - x, weight
+        return parts.unflatten(tracked / weight if needs_push_sum else tracked)
 
     async def agree(self, value: V, tolerance: float | None = None) -> V:
         """Return the mean over all nodes, by repeated gossip without compression; its last bits differ by node.
@@ -180,7 +198,8 @@ class ProgramPeer:
         parts = Parts(value)
         x = parts.flatten(torch.float32)
         x = torch.cat([x, x.new_ones(1)])  # the weight of push-sum, which stays 1 on other graphs
-        tolerance = (1e-12 if x.dtype == torch.float64 else 1e-6) if tolerance is None else tolerance
+        if tolerance is None:
+            tolerance = 1e-12 if x.dtype == torch.float64 else 1e-6
         for turn in range(self._network.count_mixings(tolerance)):
             received = await self._exchange_at(turn, (x,), f"agree to {tolerance:g} on {parts.description}")
             x = self._peer.combine(x, received, turn)
@@ -190,13 +209,14 @@ class ProgramPeer:
         """Return the values of all nodes, to the bit. Neighbors relay a table of them, without compression."""
         parts = Parts(value)
         tables = [tensor.expand(self.nodes, *tensor.shape).contiguous().clone() for tensor in parts.tensors.values()]
+        # Each table has a row for each node; `is_known` says which rows hold that node's value already.
         is_known = torch.arange(self.nodes, device=parts.device) == self.node
         for turn in range(self._network.relay_turns):
             received = await self._exchange_at(turn, (is_known, *tables), f"gather of {parts.description}")
-            for has, *theirs in received.values():
-                for table, their_table in zip(tables, theirs, strict=True):
-                    table[has] = their_table[has]
-                is_known = is_known | has
+            for sender_knows, *their_tables in received.values():
+                for table, their_table in zip(tables, their_tables, strict=True):
+                    table[sender_knows] = their_table[sender_knows]
+                is_known = is_known | sender_knows
         return [parts.rebuild(table[node] for table in tables) for node in range(self.nodes)]
 
     async def finish(self) -> None:
@@ -205,6 +225,7 @@ class ProgramPeer:
             await pending.wait()
 
     async def _exchange_at(self, turn: int, payload: Payload, call: str) -> Mapping[int, Payload]:
+        """Exchange a payload over the links of a turn, without compression; return the neighbors' payloads."""
         if turn >= (self._network.topology.schedule.period or inf):  # all links have carried the label
             return await self._peer.collect(await self._peer.post(payload, turn))
         label = await self._peer.post((write_label(call, payload[0].device),), turn)
@@ -213,19 +234,29 @@ class ProgramPeer:
         return await self._peer.collect(ticket)
 
     async def _begin(self, verb: str, parts: Parts[Any], name: str) -> tuple[Peer, str]:
-        """Make room for a call; return the peer of its turn, and its description."""
-        call = f"{verb}{name and f' {name!r}'} of {parts.description}"
+        """Begin a call: finish the earlier calls that are too old, or whose public copies this call needs.
+
+        Returns:
+            A `Peer` for the call's turn of the graph, and the call's description.
+        """
+        action = f"{verb} {name!r}" if name else verb
+        call = f"{action} of {parts.description}"
         self._pending = [pending for pending in self._pending if pending.finish]
         for age, pending in enumerate(reversed(self._pending), 1):
-            if age >= MOST_PENDING or (pending.key == call and self._network.has_copies):
+            if age >= MAX_PENDING or (pending.key == call and self._network.has_copies):
                 await pending.wait()
+        turn = self._turns[name]
         self._turns[name] += 1
-        return replace(self._peer, layout=parts.layout, seed=self._seeds(name), round=self._turns[name] - 1), call
+        return replace(self._peer, layout=parts.layout, seed=self._seeds(name), round=turn), call
 
     async def _check_label(self, ticket: Ticket, call: str) -> None:
-        for sender, (label,) in (await self._peer.collect(ticket)).items():
-            if not torch.equal(label, own := write_label(call, label.device)):
-                here, there = (bytes(each[4:].tolist()).decode(errors="replace").rstrip() for each in (own, label))
+        """Collect the neighbors' labels; raise ConfigError if a neighbor makes another call than this node."""
+        received = await self._peer.collect(ticket)
+        for sender, (label,) in received.items():
+            own_label = write_label(call, label.device)
+            if not torch.equal(label, own_label):
+                here = read_label(own_label)
+                there = read_label(label)
                 raise ConfigError(
                     f"node {self.node} calls {here}, and node {sender} {there}; all nodes must make the same calls in "
                     "the same order, with the same keys, shapes and dtypes"

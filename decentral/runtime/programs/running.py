@@ -1,4 +1,4 @@
-"""Runs a program on a rank or on simulated nodes, and brings together what nodes return."""
+"""Runs a program on a real rank or on simulated nodes, and collects the results of all nodes."""
 
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack, closing
@@ -24,6 +24,7 @@ from decentral.runtime.state_serialization import pack, read_bytes, unpack, writ
 
 Program = Callable[[ProgramPeer], Awaitable[Any]]
 GLOBAL = "global generator"
+"""The purpose from which a node's seed for torch's global generator is derived."""
 
 
 @dataclass(frozen=True)
@@ -46,13 +47,20 @@ class ProgramResult:
 
 
 def _read_reports(reports: list[bytes]) -> ProgramResult:
-    return ProgramResult(*map(list, zip(*(unpack(*read_bytes(report), None) for report in reports), strict=True)))
+    """Decode what `write_report` has returned at each node."""
+    decoded = [unpack(*read_bytes(report), None) for report in reports]
+    results, records, bytes_sent = zip(*decoded, strict=True)
+    return ProgramResult(list(results), list(records), list(bytes_sent))
 
 
 def write_report(result: object, peer: ProgramPeer, bytes_sent: int) -> bytes:
-    """Return a node's part of the result, for other processes; a simulation takes the same way, to fail alike."""
+    """Serialize a node's result, records and count of bytes, for the other ranks.
+
+    A simulation serializes them too, so that it refuses the same results as a real run.
+    """
     records = {name: torch.stack(values) for name, values in peer.records.items()}
-    return write_bytes(*pack([tree_map(_copy_leaf, to_plain(result)), records, bytes_sent], "report"))
+    plain_result = tree_map(_copy_leaf, to_plain(result))
+    return write_bytes(*pack([plain_result, records, bytes_sent], "report"))
 
 
 def _copy_leaf(leaf: object) -> object:
@@ -63,17 +71,20 @@ def _copy_leaf(leaf: object) -> object:
 
 
 async def gather_result(peer: ProgramPeer, report: bytes, device: torch.device) -> ProgramResult:
-    """Bring the reports of all nodes together, over the graph."""
+    """Gather the reports of all nodes over the graph, and decode them. All nodes call this together."""
     sizes = await peer.gather({"size of the program's result": torch.tensor(len(report), device=device)})
     lengths = [int(*size.values()) for size in sizes]
-    own = pad(torch.frombuffer(bytearray(report), dtype=torch.uint8), (0, max(lengths) - len(report)))
-    padded = await peer.gather(own.to(device))
-    return _read_reports([each[:size].cpu().numpy().tobytes() for each, size in zip(padded, lengths, strict=True)])
+    # All nodes must gather the same shape.
+    padded = pad(torch.frombuffer(bytearray(report), dtype=torch.uint8), (0, max(lengths) - len(report)))
+    gathered = await peer.gather(padded.to(device))
+    reports = [tensor[:length].cpu().numpy().tobytes() for tensor, length in zip(gathered, lengths, strict=True)]
+    return _read_reports(reports)
 
 
 async def call_program(program: Program, peer: ProgramPeer) -> object:
-    """Return the result of a node's program, once its calls are no longer under way."""
-    if not isinstance(started := program(peer), Awaitable):
+    """Run a node's program, wait for the calls that it has left under way, and return its result."""
+    started = program(peer)
+    if not isinstance(started, Awaitable):
         raise ConfigError(f"found a program that returns a {type(started).__name__}; define it with `async def`")
     result = await started
     await peer.finish()
@@ -81,27 +92,36 @@ async def call_program(program: Program, peer: ProgramPeer) -> object:
 
 
 class Rounds:
-    """A coroutine, cut into rounds of one exchange each, since drivers keep all messages of a round until its end.
+    """Cuts a program's coroutine into steps of one exchange each, which a driver runs as rounds.
+
+    A driver keeps all messages of a round until the round ends, so a long program must not be a single round.
 
     Args:
-        generator: if given, the coroutine has torch's gradient mode for itself, and this as the global generator,
-            although other nodes run in between. The caller must restore its own.
+        generator: if given, the coroutine gets its own state of torch's global generator, starting from this one, and
+            its own gradient mode, although other nodes run in between. The caller must restore both for itself.
+
+    Attributes:
+        effect: what the coroutine awaits at present.
+        is_over: whether the coroutine has returned.
+        result: what it has returned.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], generator: torch.Generator | None = None) -> None:
         self._coroutine = coroutine
-        self._globals = None if generator is None else (generator.get_state(), True)
+        self._rng_state = None if generator is None else generator.get_state()
+        self._is_grad_enabled = True
         self._advance(None)
 
     def _advance(self, answer: object) -> None:
-        if self._globals is not None:
-            torch.set_rng_state(self._globals[0])
-            torch.set_grad_enabled(self._globals[1])
+        if self._rng_state is not None:
+            torch.set_rng_state(self._rng_state)
+            torch.set_grad_enabled(self._is_grad_enabled)
         self.effect = advance_step(self._coroutine, answer)
         self.is_over = isinstance(self.effect, FinishedStep)
         self.result: Any = self.effect.loss if isinstance(self.effect, FinishedStep) else None
-        if self._globals is not None:
-            self._globals = torch.get_rng_state(), torch.is_grad_enabled()
+        if self._rng_state is not None:
+            self._rng_state = torch.get_rng_state()
+            self._is_grad_enabled = torch.is_grad_enabled()
 
     async def step(self) -> Tensor:
         """Run up to the beginning of the next exchange, or to the end."""
@@ -112,9 +132,10 @@ class Rounds:
         return NO_LOSS
 
     def run_on_rank(self, driver: RankDriver, round: int) -> int:
-        """Run to the end, after a round; return the last one."""
+        """Run the coroutine to its end on a real rank, whose last round was `round`; return the new last round."""
         while not self.is_over:
-            round += isinstance(self.effect, Post)
+            if isinstance(self.effect, Post):
+                round += 1
             driver.communicate(self.step(), round)
         return round
 
@@ -124,10 +145,13 @@ def simulate_program(program: Program, network: Network) -> ProgramResult:
     peers = [ProgramPeer(network, node) for node in range(network.topology.nodes)]
     driver = LockstepDriver([lambda _: None] * len(peers))  # a program asks for no gradient
     with ExitStack() as stack:
-        calls = (stack.enter_context(closing(call_program(program, peer))) for peer in peers)
-        runs = [*map(Rounds, calls, (peer.generator(GLOBAL) for peer in peers))]
+        runs = []
+        for peer in peers:
+            coroutine = stack.enter_context(closing(call_program(program, peer)))
+            runs.append(Rounds(coroutine, peer.generator(GLOBAL)))
         for round in count():
-            if all(are_over := [run.is_over for run in runs]):
+            are_over = [run.is_over for run in runs]
+            if all(are_over):
                 break
             if any(are_over):
                 raise ConfigError(
@@ -135,5 +159,5 @@ def simulate_program(program: Program, network: Network) -> ProgramResult:
                     "still communicates; all nodes must make the same calls: decide by what `gather` returns"
                 )
             driver.advance({node: run.step() for node, run in enumerate(runs)}, round)
-    results = (run.result for run in runs)
-    return _read_reports([*map(write_report, results, peers, driver.bytes_sent.values())])
+    reports = [write_report(runs[peer.node].result, peer, driver.bytes_sent[peer.node]) for peer in peers]
+    return _read_reports(reports)

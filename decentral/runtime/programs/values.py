@@ -1,4 +1,4 @@
-"""Values that nodes send: a tensor, or lists, tuples and dicts of them."""
+"""The values that programs send, each a tensor or nested lists, tuples and dicts of tensors, and a call's label."""
 
 from collections.abc import Iterable
 from functools import cached_property, lru_cache, reduce
@@ -15,10 +15,21 @@ from decentral.interface.peer import Block
 
 V = TypeVar("V")
 LABEL_BYTES = 192
+"""Size of the label that describes a call to the neighbors."""
+CHECKSUM_BYTES = 4
+"""Size of the checksum with which a label begins."""
 
 
 class Parts(Generic[V]):
-    """The tensors of a value, and how to put others in their places; a ConfigError if it has anything else."""
+    """A value taken apart into its tensors, from which values of the same structure can be built.
+
+    Attributes:
+        tensors: by their place in the value, such as `['w'][0]`.
+        device: of the first tensor.
+
+    Raises:
+        ConfigError: the value is empty, or contains anything but dense tensors.
+    """
 
     def __init__(self, value: V) -> None:
         leaves, self._tree = tree_flatten_with_path(value)
@@ -26,11 +37,11 @@ class Parts(Generic[V]):
             if not isinstance(leaf, Tensor) or leaf.layout != torch.strided:
                 found = type(leaf).__name__ + (f" at {keystr(path)}" if path else "")
                 raise ConfigError(f"found a {found}; required: a dense tensor, or lists, tuples and dicts of them")
-        self.tensors: dict[str, Tensor] = {keystr(path): leaf.detach() for path, leaf in leaves}  # such as `['w'][0]`
+        self.tensors: dict[str, Tensor] = {keystr(path): leaf.detach() for path, leaf in leaves}
         self.device: torch.device = leaves[0][1].device
 
     def rebuild(self, tensors: Iterable[Tensor]) -> V:
-        """Return a value like this one, with other tensors."""
+        """Return a value of this structure, with `tensors` in the places of its own."""
         return cast(V, tree_unflatten(tensors, self._tree))
 
     @cached_property
@@ -40,32 +51,45 @@ class Parts(Generic[V]):
         return tuple(Block(place, tuple(tensor.shape), next(starts)) for place, tensor in self.tensors.items())
 
     def flatten(self, least: torch.dtype | None = None) -> Tensor:
-        """Return all numbers as a new vector `(d,)` of their widest dtype, or of `least`; they must be floats."""
+        """Return all numbers as a new vector `(d,)`, of the widest dtype among the tensors and `least`.
+
+        Raises:
+            ConfigError: a tensor is not floating point.
+        """
         for place, tensor in self.tensors.items():
             if not tensor.is_floating_point():
-                found = f"a tensor of {tensor.dtype}" + (place and f" at {place}")
+                found = f"a tensor of {tensor.dtype}" + (f" at {place}" if place else "")
                 raise ConfigError(f"found {found}; means and compression need floats: convert it, or leave it out")
         dtypes = [tensor.dtype for tensor in self.tensors.values()]
         dtype = reduce(torch.promote_types, dtypes, least or dtypes[0])
         return torch.cat([tensor.reshape(-1).to(self.device, dtype) for tensor in self.tensors.values()])
 
     def unflatten(self, vector: Tensor) -> V:
-        """Return a value like this one, with the numbers of `vector: (d,)`."""
+        """Return a value of this structure, these dtypes and these devices, with the numbers of `vector: (d,)`."""
         pairs = zip(self.layout, self.tensors.values(), strict=True)
         return self.rebuild(block.of(vector).to(tensor.device, tensor.dtype) for block, tensor in pairs)
 
     @cached_property
     def description(self) -> str:
-        """Dtypes and shapes, such as `float32 (3,)`."""
-        kinds = [f"{place} {str(t.dtype)[6:]} {tuple(t.shape)}".strip() for place, t in self.tensors.items()]
+        """The dtypes and shapes of the tensors as text, such as `float32 (3,)`."""
+        kinds = []
+        for place, tensor in self.tensors.items():
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            kinds.append(f"{place} {dtype} {tuple(tensor.shape)}".strip())
         numbers = sum(tensor.numel() for tensor in self.tensors.values())
         return kinds[0] if len(kinds) == 1 else f"{len(kinds)} tensors with {numbers} numbers: {', '.join(kinds)}"
 
 
 @lru_cache(maxsize=1 << 10)
 def write_label(call: str, device: torch.device) -> Tensor:
-    """Return `(LABEL_BYTES,)` uint8: a checksum of the description of a call, and as much of it as fits."""
+    """Return a call's label, `(LABEL_BYTES,)` uint8: a checksum of its description, then as much text as fits."""
     text = call.encode()
-    room = LABEL_BYTES - 4
+    room = LABEL_BYTES - CHECKSUM_BYTES
     shown = text.ljust(room) if len(text) <= room else text[: room - 3] + b"..."
-    return torch.frombuffer(bytearray(crc32(text).to_bytes(4, "little") + shown), dtype=torch.uint8).to(device)
+    checksum = crc32(text).to_bytes(CHECKSUM_BYTES, "little")
+    return torch.frombuffer(bytearray(checksum + shown), dtype=torch.uint8).to(device)
+
+
+def read_label(label: Tensor) -> str:
+    """Return the description of a call from its label, for an error message."""
+    return bytes(label[CHECKSUM_BYTES:].tolist()).decode(errors="replace").rstrip()
