@@ -40,7 +40,7 @@ MOVED_DOWN: dict[str, str] = {
     "processor_budget pushes responses slot small_vectors",
     "runtime.transport.groups": "barrier collectives gather graph_group shared_memory_group spanning_tree "
     "surviving_group tree_messages",
-    "runtime.transport.survival": "activity bridges control_links courier edges liveness losses membership notices "
+    "runtime.transport.survival": "activity bridges control_links edges liveness membership notices "
     "partitions readmission relinking round_agreement surviving_neighbors",
     "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store timed_store",
     "runtime.transport.gpu": "devices pinned_memory streams transfer_watch",
@@ -78,6 +78,8 @@ RENAMED = {
     "own_script": "experiment.scripts",
     "wrapping": "integrations.loop",
     "integrations.loop.model.recomputation": "patches.backward_pass",
+    "runtime.transport.courier": "runtime.transport.survival.control_links",
+    "runtime.transport.losses": "runtime.transport.survival.membership",
     "training.data": "data.dataset",
     "simulator.surviving": "runtime.simulator.surviving_rounds",
 }
