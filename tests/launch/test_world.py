@@ -113,7 +113,7 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
 @pytest.mark.long
 def test_a_port_of_another_program_is_named_on_every_rank(meeting: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts connections and says nothing, for which torch would wait for ever."""
-    monkeypatch.setattr("decentral.runtime.launch.rendezvous.meeting._PATIENCE_S", 0.5)
+    monkeypatch.setattr("decentral.runtime.launch.rendezvous.meeting._GRACE_S", 0.5)
     with socket.create_server(("127.0.0.1", int(meeting))):
         with pytest.raises(MissingEnvironmentError, match=f"another program on this host uses port {meeting}; set MAS"):
             join(0, 2, timeout_s=1.0)

@@ -1,12 +1,13 @@
-"""How processes become the ranks of a job. Begin with `world.py`, which is what a rank knows of the others.
+"""How processes become the ranks of a job. Begin with `world.py`, which holds what a rank knows of the other ranks.
 
-`driver_building.py` then links a rank with its neighbors for one run.
+`driver_building.py` then links a rank with its neighbors for one run. `step_counts.py` tells the ranks of a user's
+script how far the others have come. `own_device.py` and `process_settings.py` set up the process itself.
 
 launchers/      what torchrun, mpirun and srun tell a process
-rendezvous/     how ranks find each other, and who is let in
-nodes/          nodes of several ranks
-groups/         the process groups that they build
-supervision/    starting a failed rank again, and letting further ones join
+rendezvous/     how ranks find each other, and which are admitted
+nodes/          nodes that consist of several ranks
+groups/         the process groups that ranks build
+supervision/    starting a failed rank again, and letting further ranks join
 scripts/        job scripts for clusters
 checks/         `decentral doctor`
 """

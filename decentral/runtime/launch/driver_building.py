@@ -1,4 +1,7 @@
-"""Builds a rank's driver for one run: its links to the neighbors, its groups, and its membership."""
+"""Build a rank's `RankDriver` for one run: its links to the neighbors, its process groups and its membership.
+
+All ranks of a `World` call `build_driver` together, at the start of each run.
+"""
 
 import logging
 import socket
@@ -58,26 +61,28 @@ def build_driver(
         pushed: upper bound on the bytes of a pushed message; 0 if unknown.
         runs_free: whether no node ever waits for another; `auto` then links hosts by TCP in place of gloo.
     """
-    neighbors = len(topology.neighbors(world.rank)) if topology else 0
+    neighbor_count = len(topology.neighbors(world.rank)) if topology else 0
     is_over_tcp = world.transport.name in ("gloo", "tcp") or not world.one_machine
-    warn_of_file_limit(world.size, neighbors if is_over_tcp else 0)
+    warn_of_file_limit(world.size, neighbor_count if is_over_tcp else 0)
     if not waits:
         world = replace(world, backend=None)
     if runs_free and world.transport.name == "auto" and world.mpi_context is None and not world.one_machine:
         world = replace(world, prefers_tcp=True)
     if world.links_by_tcp:
         _warn_if_open(world)
-    returns = world.transport.survive and was_linked(world.store, world.rank)
+
+    is_returning = world.transport.survive and was_linked(world.store, world.rank)
     if topology is None:
         links = Links()
-    elif returns:
+    elif is_returning:  # the membership makes the links later, once the neighbors admit this node again
         links = world.build_connector(epoch, largest).connect_nobody()
     else:
         links = _connect(world, topology, epoch, largest, pushed)
-    if world.on_linked is not None and epoch == 0 and not returns:
+    if world.on_linked is not None and epoch == 0 and not is_returning:
         world.on_linked(_describe_links(world, links))
     if timeline is not None:
         links = trace_links(links, timeline)
+
     transport = world.transport
     membership = None
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
@@ -85,13 +90,14 @@ def build_driver(
     if transport.survive and topology is not None:
         connector = world.build_connector(epoch)
         survival = Survival(world.store, connector, transport, world.notify, world.open_announcements(), world.ranks)
-        membership, living = survival.build(info, topology, links, returns)
+        membership, surviving_group = survival.build(info, topology, links, is_returning)
         if world.lifeline is not None:
             world.lifeline.on_silence = partial(membership.leave, "one of its ranks does not answer")
-        world_group: WorldGroup = living
-        build_group = partial(SteppingGroup, living, world.rank)
+        world_group: WorldGroup = surviving_group
+        build_group = partial(SteppingGroup, surviving_group, world.rank)
     else:
         world_group, build_group = _build_groups(world, epoch, topology)
+
     stream = None if world.backend is None else world.backend.stream
     watch = TransferWatch(info, stream, partial(end_rank, world.store, epoch, world.rank))
     driver = RankDriver(info, links, world_group, build_group, membership, watch, world.ranks)
@@ -103,26 +109,32 @@ def build_driver(
 def _build_health(
     world: World, epoch: int, topology: Topology | None, membership: SurvivingNeighbors | None
 ) -> NodeHealth:
+    """Build the part of the driver that reports this node's health and watches the quorum."""
     reporter = Reporter(Reports(world.shared_store, epoch, world.size, world.ranks.index), world.rank)
     announcements = world.open_announcements()
     if world.returns:
-        announcements.pop_news()  # which are old
+        announcements.pop_news()  # skip what was announced before this rank came back
     quorum = Quorum(world.store, world.transport.list_starting_nodes(world.size))
-    neighbors = {*range(world.size)} - {world.rank} if topology is None else topology.neighbors(world.rank)
+    other_nodes = set(range(world.size)) - {world.rank}
+    neighbors = other_nodes if topology is None else topology.neighbors(world.rank)
     return NodeHealth(reporter, announcements, quorum, world.transport, neighbors, membership)
 
 
 def _warn_if_open(world: World) -> None:
-    is_closed = world.one_machine and Place.read(LOOPBACK, world.transport.interface or "").loopback
-    if world.speaks_for_job and not is_closed and read_secret() is None and is_first_to_ask(world.store, "is open"):
+    """Warn once for each job if other hosts can reach its ports, and no secret protects them."""
+    is_loopback_only = world.one_machine and Place.read(LOOPBACK, world.transport.interface or "").loopback
+    if not world.speaks_for_job or is_loopback_only:
+        return
+    if read_secret() is None and is_first_to_ask(world.store, "is open"):
         line = f"this job is open to strangers who reach its ports; set the same random {SECRET_VARIABLE} on all hosts"
         log_event(logging.WARNING, "no_secret", line)
 
 
 def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
+    """Link this node with its neighbors at the start of a run."""
     connector = world.build_connector(epoch, largest, pushed)
     neighbors = topology.neighbors(world.rank)
-    for vacant in world.transport.vacant:  # as if it had failed at once
+    for vacant in world.transport.vacant:  # a vacant node is recorded as if it had failed at once
         Liveness(world.store).record(Rumor(vacant, 1))
         announce_linked(world.store, vacant)
     if world.transport.survive:
@@ -130,30 +142,34 @@ def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed:
         return connector.connect(present) if present else connector.connect_nobody()
     if world.backend is None:  # only NCCL links need an order of edges, and coloring a large graph takes long
         return connector.connect(neighbors)
-    colored = enumerate(split_into_matchings(topology.graph))
-    colors = {sum(edge) - world.rank: color for color, edges in colored for edge in edges if world.rank in edge}
+    colors = {}  # of the edge to each neighbor
+    for color, edges in enumerate(split_into_matchings(topology.graph)):
+        for i, j in edges:
+            if world.rank in (i, j):
+                colors[j if i == world.rank else i] = color
     return connector.connect(neighbors, colors)
 
 
 def _describe_links(world: World, links: Links) -> str:
     """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
     interface = world.transport.interface
-    sent = f"linked by {described}" if (described := links.describe()) else "without links to neighbors"
+    media = links.describe()
+    linked = f"linked by {media}" if media else "without links to neighbors"
     over = f", over {interface}" if interface else ""
-    host = "" if world.one_machine else f" on {socket.gethostname()}"  # where the run is recorded
-    return f"node {world.rank}{host} computes on {describe_device(world.compute_device)}, {sent}{over}"
+    host = "" if world.one_machine else f" on {socket.gethostname()}"  # tells the user where the run is recorded
+    return f"node {world.rank}{host} computes on {describe_device(world.compute_device)}, {linked}{over}"
 
 
 def _build_groups(world: World, epoch: int, topology: Topology | None) -> tuple[WorldGroup, BuildGroup]:
-    """Return the group of all ranks that measures, and what builds the groups of a method's all-reduces."""
+    """Return the group of all ranks, used for measurements, and the builder of groups for a method's all-reduces."""
     groups = world.prepare_groups(epoch)
     connector = world.build_tcp_connector(epoch)
     may_use_graph = world.transport.name not in ("mpi", "shared-memory")  # hosts may reach only their neighbors
-    along_graph = None
+    graph_group = None
     if topology is not None and may_use_graph and (world.links_by_tcp or not world.connects_all_pairs):
-        along_graph = build_graph_group(connector, topology.graph)
+        graph_group = build_graph_group(connector, topology.graph)
     if not world.links_by_tcp:
         all_pairs = groups.build_world_group()
-        return along_graph or all_pairs, partial(groups.build_group, all_pairs)
-    world_group = along_graph or build_linked_group(connector, world.size)
+        return graph_group or all_pairs, partial(groups.build_group, all_pairs)
+    world_group = graph_group or build_linked_group(connector, world.size)
     return world_group, partial(groups.build_group, world_group)

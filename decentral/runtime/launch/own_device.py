@@ -1,4 +1,4 @@
-"""Choose the device of this process by its local rank."""
+"""Choose the device of this process by its local rank, so that each rank of a host gets its own GPU."""
 
 import torch
 
@@ -7,7 +7,10 @@ from decentral.runtime.transport.gpu.devices import count_devices, resolve_devic
 
 
 def resolve_own_device(device: str) -> torch.device:
-    """Call `resolve_device` with the local rank from the launcher; there is none if its variables are incomplete."""
+    """Return the device that a setting such as `cuda` means for this process.
+
+    The choice uses the local rank from the launcher. If the launcher's variables are incomplete, no local rank is used.
+    """
     launched = detect_launcher() if is_rank() else None
     return resolve_device(device, launched.local_rank if launched else None)
 

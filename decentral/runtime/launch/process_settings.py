@@ -1,4 +1,7 @@
-"""What the operating system grants this process, and settings for as long as it is a rank."""
+"""Limits and settings of this process in the operating system: cores, memory, open files, variables and signals.
+
+`bind_to_parent` also runs this file as a program, so it may import only the standard library.
+"""
 
 import ctypes
 import os
@@ -10,13 +13,13 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
-_SET_PARENT_DEATH_SIGNAL = 1
-_TRIM_THRESHOLD = -1
-_MMAP_THRESHOLD = -3
-_FREES_AT_ONCE = threading.Lock()  # held by the outermost context
+_SET_PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl
+_TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD of mallopt
+_MMAP_THRESHOLD = -3  # M_MMAP_THRESHOLD of mallopt
+_FREES_AT_ONCE = threading.Lock()  # held by the outermost `free_at_once`
 _FILES_OF_A_RANK = 30
 _FILES_OF_A_LINK = 5
-_FILES_ON_MACOS = 10_240  # OPEN_MAX; its hard limit is infinite, which it may refuse, and its soft one is 256
+_FILES_ON_MACOS = 10_240  # OPEN_MAX. macOS has a soft limit of 256, and may refuse to raise it to its infinite hard one
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
 
 IS_COMMAND_LINE = threading.Event()
@@ -29,39 +32,51 @@ def count_cores() -> int:
 
 
 def return_freed_memory() -> None:
-    """Give back what glibc keeps of freed tensors below 32 MB; small ones split that, so that it is not used again."""
+    """Make glibc return freed memory to the operating system; do nothing with other C libraries.
+
+    glibc keeps the memory of freed tensors below 32 MB. Small allocations then split that memory, so that later tensors
+    cannot reuse it.
+    """
     if (trim := getattr(_LIBC, "malloc_trim", None)) is not None:
         trim(0)
 
 
 @contextmanager
 def free_at_once() -> Iterator[None]:
-    """Within the context, glibc keeps no freed tensors; afterwards as many as it would by itself."""
-    if (set_option := getattr(_LIBC, "mallopt", None)) is None or not _FREES_AT_ONCE.acquire(blocking=False):
+    """Within the context, make glibc return the memory of each freed tensor to the operating system at once.
+
+    Afterwards glibc keeps as much freed memory as it would by itself. A nested context does nothing.
+    """
+    set_option = getattr(_LIBC, "mallopt", None)
+    if set_option is None or not _FREES_AT_ONCE.acquire(blocking=False):
         yield
         return
     return_freed_memory()
-    set_option(_MMAP_THRESHOLD, 1 << 17)
+    set_option(_MMAP_THRESHOLD, 1 << 17)  # blocks from 128 KiB on are mapped separately, and unmapped when freed
     try:
         yield
     finally:
         return_freed_memory()
+        # These are the largest values to which glibc raises the two thresholds by itself.
         set_option(_MMAP_THRESHOLD, 1 << 25)
         set_option(_TRIM_THRESHOLD, 1 << 26)
         _FREES_AT_ONCE.release()
 
 
 def raise_file_limit() -> None:
-    """Let this process open as many files as its hard limit allows: a rank has several connections to each other."""
-    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (most, max(allowed, _FILES_ON_MACOS)):
+    """Raise the limit on open files as far as allowed, since a rank may have several connections to each other rank."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard_limit, max(soft_limit, _FILES_ON_MACOS)):
         with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, most))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
             return
 
 
 def warn_of_file_limit(ranks: int, tcp_links: int) -> None:
-    """Warn if this process may open too few files for gloo, which then only says that another rank does not answer."""
+    """Warn if this process may open too few files for its connections.
+
+    Without the warning, the user would see only gloo's error that another rank does not answer.
+    """
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     needed = _FILES_OF_A_RANK + ranks + _FILES_OF_A_LINK * tcp_links
     if 0 <= allowed < needed:
@@ -73,7 +88,7 @@ def warn_of_file_limit(ranks: int, tcp_links: int) -> None:
 
 @contextmanager
 def use_environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables for the processes that are started within the context."""
+    """Set environment variables within the context, also for child processes, and restore the old values afterwards."""
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
@@ -88,19 +103,23 @@ def use_environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 @contextmanager
 def handle_signals(numbers: Iterable[int], handle: Callable[[int], None]) -> Iterator[None]:
-    """Pass some signals to `handle` in place of their handlers. Python allows this in the main thread only."""
-    numbers = numbers if threading.current_thread() is threading.main_thread() else ()
-    handlers = {number: signal.signal(number, lambda caught, _: handle(caught)) for number in numbers}
+    """Within the context, call `handle` with the number of each of these signals in place of its usual handler.
+
+    Outside the main thread this does nothing, since Python lets only the main thread set handlers.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        numbers = ()
+    previous_handlers = {number: signal.signal(number, lambda caught, _: handle(caught)) for number in numbers}
     try:
         yield
     finally:
-        for number, handler in handlers.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 @contextmanager
 def collect_signals(numbers: Iterable[int]) -> Iterator[list[int]]:
-    """Put some signals into the yielded list in place of handling them; see `handle_signals`."""
+    """Within the context, append these signals to the yielded list in place of handling them; see `handle_signals`."""
     received: list[int] = []
     with handle_signals(numbers, received.append):
         yield received
@@ -113,11 +132,14 @@ def end_with_parent(number: int = signal.SIGTERM) -> None:
 
 
 def bind_to_parent(command: Sequence[str]) -> list[str]:
-    """Return a command that becomes the given one, and that Linux kills if its parent is killed."""
+    """Wrap a command so that Linux kills its process when the parent process dies.
+
+    The returned command runs this file, which calls `end_with_parent` and then replaces itself by `command`.
+    """
     return [sys.executable, "-I", "-S", __file__, *command]
 
 
-if __name__ == "__main__":  # see `bind_to_parent`; so this file imports the standard library alone
+if __name__ == "__main__":  # started by the command that `bind_to_parent` returns
     end_with_parent(signal.SIGKILL)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, which the command would inherit
     try:

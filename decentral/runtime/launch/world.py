@@ -1,4 +1,8 @@
-"""Connect the ranks of a run on real processes: a store where they meet, their links and process groups."""
+"""`World`: what a rank knows of its job, and the means to reach the other ranks.
+
+`decentral.init` and the ranks of an experiment call `World.join` once, at their start. The world then outlives the runs
+of the job, which are numbered by `epoch`; `driver_building.py` builds the links and process groups of each run from it.
+"""
 
 import os
 import socket
@@ -58,39 +62,67 @@ from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.own_port import OwnPort
 from decentral.topology.topology import Topology
 
-MOST_IN_PAIRS = 16
-"""Up to so many ranks of one machine all connect with each other, which makes their collectives faster."""
+MAX_RANKS_FOR_ALL_PAIRS = 16
+"""Up to this number of ranks on one machine, every pair of them is connected, which makes collectives faster."""
 
 
 @dataclass(frozen=True)
 class World:
-    """One rank of each node of this job. The store is for addresses and short texts, not for tensors or pickles.
+    """This rank's view of the job: its number, the store that ranks share, and how links are made.
 
-    `join` returns the world of all ranks, in which each counts as a node. `nodes.forming` makes nodes of several ranks.
+    `join` returns the world of all ranks, in which each rank counts as a node. If a node has several ranks,
+    `form_nodes` narrows that world to this rank and its counterparts, one in each node; `job` is then still the world
+    of all ranks.
+
+    Attributes:
+        rank: number of this rank in this world, which is also the number of its node.
+        size: number of nodes, including vacant ones.
+        store: key-value store of these ranks. It is for addresses and short texts, not for tensors or pickles.
+        device: gloo's network device, or a function that returns it, as `create_gloo_group` takes it.
+        transport: the settings of the links.
+        port: makes and accepts the connections of links over TCP.
+        one_machine: whether all ranks are known to be on one host.
+        mpi_context: access to MPI, if MPI started the ranks and may be used.
+        backend: makes links from process groups (NCCL), if this node computes on a GPU.
+        compute_device: the device of this rank's model.
+        on_linked: called with a description of the links of the first run.
+        notify: called with a line about a node that fails or comes back.
+        returns: whether this process joins a job that is already running. It then only reads what the other ranks
+            agreed on at the start.
+        supervisors_store: the store in which supervisors agree on the job's end; None for a single rank.
+        close: frees the port.
+        keeper: the process that hosts `store`, if this rank has started one. The reference keeps that process alive.
+        prefers_tcp: whether the transport `auto` links hosts by TCP in place of gloo.
+        pacer: slows the links down, if the network is emulated.
+        address: the address at which gloo listens; empty for loopback, and if it is not known.
+        ranks: the ranks that form this node.
+        node_groups: builds the process groups of this node's ranks; None if the node has one rank.
+        lifeline: ends this node's ranks together under `survive`; None if the node has one rank.
+        all_ranks: the world of all ranks of the job; None if that is this world. Use `job`.
     """
 
     rank: int
     size: int
     store: Store
-    device: Any  # on which gloo listens, as `create_gloo_group` takes it
+    device: Any
     transport: Transport
-    port: Port  # for links over TCP
+    port: Port
     one_machine: bool = True
-    mpi_context: MPIContext | None = None  # if MPI started the ranks and may be used
-    backend: Backend | None = None  # of process-group links (NCCL), if this node computes on a GPU
+    mpi_context: MPIContext | None = None
+    backend: Backend | None = None
     compute_device: torch.device = CPU
-    on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
-    notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
-    returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
-    supervisors_store: Store | None = None  # in which they agree on the job's end; None for a single rank
-    close: Callable[[], None] = lambda: None  # frees the port
-    keeper: StoreKeeper | None = None  # of `store`, which so lives as long as this world
-    prefers_tcp: bool = False  # whether `auto` takes it in place of gloo
-    pacer: Pacer | None = None  # if the network is emulated
-    address: str = ""  # at which gloo listens; empty for loopback, and if it is not known
-    ranks: NodeRanks = field(default_factory=NodeRanks)  # of this node; what follows is None if it has only this one
-    node_groups: GroupBuilder | None = None  # of those ranks
-    lifeline: Lifeline | None = None  # to those ranks, under `survive`
+    on_linked: Callable[[str], None] | None = None
+    notify: Callable[[str], None] = log_membership
+    returns: bool = False
+    supervisors_store: Store | None = None
+    close: Callable[[], None] = lambda: None
+    keeper: StoreKeeper | None = None
+    prefers_tcp: bool = False
+    pacer: Pacer | None = None
+    address: str = ""
+    ranks: NodeRanks = field(default_factory=NodeRanks)
+    node_groups: GroupBuilder | None = None
+    lifeline: Lifeline | None = None
     all_ranks: "World | None" = None
 
     @classmethod
@@ -106,16 +138,18 @@ class World:
         ranks_per_node: int = 1,
         settings: Settings | None = None,
     ) -> "World":
-        """Connect to the other ranks.
+        """Meet the other ranks, and return the world of all ranks. Every rank of the job calls this at its start.
 
         Args:
-            nodes: that the job must have; None for any number.
+            launched: what the launcher has told this process.
+            nodes: number of nodes that the job must have; None for any number.
             digest: digest of the experiment, which must be the same on all ranks.
-            device: on which this rank computes; None if it is not known yet: see `with_device`.
-            folder: in which relative paths of `transport.emulate` start.
-            max_nodes: of a script's job, whose further places are vacant at first.
-            ranks_per_node: by which `nodes`, `max_nodes` and `transport.vacant` count ranks.
-            settings: of the experiment, to name the one that differs.
+            device: the device on which this rank computes. If it is not known yet, pass None and call `with_device`
+                later.
+            folder: base of the relative paths in `transport.emulate`.
+            max_nodes: number of nodes to which a script's job may grow. The further nodes are vacant at first.
+            ranks_per_node: converts `nodes`, `max_nodes` and `transport.vacant` from nodes to ranks.
+            settings: the experiment's settings, so that an error can name the setting that differs between ranks.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -128,16 +162,17 @@ class World:
         if nodes is not None:
             check_rank_count(launched, nodes, ranks_per_node)
         transport = transport.model_copy(update={"vacant": list_ranks(transport.vacant, ranks_per_node)})
-        if named := get_named_interface(transport):
-            check_interface(named)
+        if named_interface := get_named_interface(transport):
+            check_interface(named_interface)
         supervisor = SupervisorClient.find(transport.connect_timeout_s)
         launched, transport = read_place(launched, transport, supervisor, max_nodes, ranks_per_node)
         size = launched.size
         compute_device = device or CPU
         pacer = None
-        if (table := read_emulated_links(transport, size, folder, compute_device, launched.one_machine)) is not None:
+        emulated_links = read_emulated_links(transport, size, folder, compute_device, launched.one_machine)
+        if emulated_links is not None:
             transport = transport.model_copy(update={"name": "gloo"})
-            pacer = Pacer(launched.rank, table)
+            pacer = Pacer(launched.rank, emulated_links)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
         arrival = arrive(launched, transport, digest, settings, supervisor, mpi_context)
@@ -146,16 +181,16 @@ class World:
             transport = transport.model_copy(update={"interface": interface})
             select_nccl_interface(interface, address)
         return cls(
-            launched.rank,
-            size,
-            arrival.store,
-            cache(partial(create_gloo_device, interface, launched.one_machine, address)),
-            transport,
-            arrival.port,
-            launched.one_machine,
-            mpi_context,
-            backend,
-            compute_device,
+            rank=launched.rank,
+            size=size,
+            store=arrival.store,
+            device=cache(partial(create_gloo_device, interface, launched.one_machine, address)),
+            transport=transport,
+            port=arrival.port,
+            one_machine=launched.one_machine,
+            mpi_context=mpi_context,
+            backend=backend,
+            compute_device=compute_device,
             returns=transport.survive and was_linked(arrival.store, launched.rank),
             supervisors_store=arrival.supervisors_store,
             close=arrival.close,
@@ -171,16 +206,16 @@ class World:
         store = HashStore()
         device = create_gloo_device(transport.interface, one_machine=True)
         port = OwnPort(Place(LOOPBACK), store)
-        return cls(0, 1, store, device, transport, port, close=port.close)
+        return cls(rank=0, size=1, store=store, device=device, transport=transport, port=port, close=port.close)
 
     @property
     def connects_all_pairs(self) -> bool:
-        """Whether ranks connect with more than their neighbors, also if nothing needs that."""
-        return self.one_machine and self.size <= MOST_IN_PAIRS and not self.transport.vacant
+        """Whether the job is small enough to connect every pair of ranks, even if the method needs only neighbors."""
+        return self.one_machine and self.size <= MAX_RANKS_FOR_ALL_PAIRS and not self.transport.vacant
 
     @property
     def job(self) -> "World":
-        """The world of all ranks."""
+        """The world of all ranks of the job. It is this world itself, unless nodes have several ranks."""
         return self.all_ranks or self
 
     @property
@@ -190,7 +225,7 @@ class World:
 
     @property
     def speaks_for_job(self) -> bool:
-        """Whether this is the first rank of node 0, which says what all ranks would."""
+        """Whether this is the first rank of node 0, which prints the lines that would be the same on all ranks."""
         return self.rank == 0 and self.ranks.is_first
 
     @property
@@ -199,17 +234,21 @@ class World:
         return self.supervisors_store or self.job.store
 
     def open_announcements(self) -> Announcements:
-        """Return this rank's part in the lines that all hosts print."""
+        """Return the `Announcements` by which this rank posts and reads the lines that every host prints."""
         return Announcements(self.shared_store, self.notify if self.ranks.is_first else None)
 
     def leave_node(self, *, graceful: bool) -> None:
-        """Close what connects this rank with the others of its node; under `survive`, they end unless `graceful`."""
+        """Close the connections to the other ranks of this node.
+
+        Args:
+            graceful: whether this rank ends normally. If not, the node's other ranks end too under `survive`.
+        """
         if self.lifeline is not None:
             self.lifeline.close(graceful=graceful)
         self.ranks.close()
 
     def with_device(self, device: torch.device) -> "World":
-        """Return this world for a model on a device; one that has a backend already keeps it.
+        """Return a copy of this world for a model on `device`, or this world itself if it already has a backend.
 
         Raises:
             ConfigError: the transport cannot carry that device's memory.
@@ -221,11 +260,12 @@ class World:
         return replace(self, backend=choose_backend(self.transport, device), compute_device=device)
 
     def broadcast_text(self, key: str, value: str) -> str:
-        """Return rank 0's value on all ranks.
+        """Return rank 0's `value` on all ranks. All ranks call this with the same `key`, which is used only once.
 
         Raises:
             LostNeighborError: rank 0 did not send it in time.
         """
+        # A rank 0 that comes back must not change what the others have already read.
         if self.rank == 0 and not (self.returns and self.store.check([key])):
             self.store.set(key, value)
             return value
@@ -237,26 +277,29 @@ class World:
             ) from error
 
     def broadcast_first_text(self, key: str, value: str) -> str:
-        """Return on all ranks the first text that is not empty, in order of ranks, once every rank has sent its own.
+        """Return on all ranks the first non-empty `value`, in the order of ranks; an empty text if all are empty.
 
-        A rank that comes to a running job gets its own text.
+        All ranks that start the job call this, for example to agree on the first error. A rank that joins a running job
+        gets its own `value` back.
 
         Raises:
             LostNeighborError: a rank did not send its text in time.
         """
         if self.returns:
             return value
-        starting = self.transport.list_starting_nodes(self.size)
+        starting_ranks = self.transport.list_starting_nodes(self.size)
         try:
             self.store.set(f"{key}/{self.rank}", value)
-            texts = (self.store.get(f"{key}/{rank}").decode() for rank in starting)
-            verdict = next(filter(None, texts), "") if self.rank == 0 else ""
+            texts = (self.store.get(f"{key}/{rank}").decode() for rank in starting_ranks)
+            first_text = next(filter(None, texts), "") if self.rank == 0 else ""
         except RuntimeError as error:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
-        return self.broadcast_text(f"{key}/verdict", verdict)
+        return self.broadcast_text(f"{key}/verdict", first_text)
 
     def gather_texts(self, key: str, value: str) -> list[str]:
-        """Return on all ranks the text of each; a rank that comes to a running job gets those of its start.
+        """Return on all ranks the `value` of every rank, in the order of ranks.
+
+        A rank that joins a running job sends nothing, and gets the texts from the job's start.
 
         Raises:
             LostNeighborError: a rank did not send its text in time.
@@ -269,73 +312,90 @@ class World:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
 
     def open_store(self, name: str) -> Store:
-        """Return the part of the store for one purpose of the whole job."""
+        """Return a view of the store whose keys have the prefix `name`, for a purpose that outlasts single runs."""
         return add_prefix(self.store, name)
 
     def run_store(self, epoch: int, name: str) -> Store:
-        """Return the part of the store for one purpose in one run."""
+        """Return a view of the store whose keys belong to the purpose `name` in the run `epoch`."""
         return self.open_store(f"run/{epoch}/{name}")
 
     @property
     def links_by_tcp(self) -> bool:
-        """Whether neighbors that share no memory are linked through their ports, and not by gloo or MPI."""
+        """Whether neighbors that share no memory are linked by TCP through `port`, and not by gloo or MPI."""
         return self.transport.survive or self.transport.name == "tcp" or self.prefers_tcp
 
     def prepare_groups(self, epoch: int) -> GroupBuilder:
-        """Return what builds this rank's process groups in one run."""
-        parts = self.device, self.transport, self.one_machine, self.mpi_context, self.backend, self.compute_device
-        return GroupBuilder(self.rank, self.size, self.open_store(f"run/{epoch}"), *parts, self.pacer)
+        """Return the builder of this rank's process groups in the run `epoch`."""
+        return GroupBuilder(
+            rank=self.rank,
+            size=self.size,
+            store=self.open_store(f"run/{epoch}"),
+            device=self.device,
+            transport=self.transport,
+            one_machine=self.one_machine,
+            mpi_context=self.mpi_context,
+            backend=self.backend,
+            compute_device=self.compute_device,
+            pacer=self.pacer,
+        )
 
     def connect_tree(self, epoch: int, purpose: str, topology: Topology | None) -> TreeMessages:
-        """Link all ranks in a tree, for messages of their own; all call this together."""
+        """Link all ranks in a tree that carries only the messages of one `purpose`. All ranks call this together."""
         graph = None if topology is None else topology.graph
         return TreeMessages(self.rank, *link_tree(self.build_tcp_connector(epoch), purpose, self.size, graph))
 
     def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
-        """Build the connector that links this node to others in one run."""
+        """Build the connector that links this node to other nodes in the run `epoch`.
+
+        Args:
+            largest: bytes of the receives that are posted ahead at first; 0 for none.
+            pushed: upper bound on the bytes of a pushed message; 0 if unknown.
+        """
         transport = self.transport
-        store = self.run_store(epoch, "wires")
-        make_mpi_link = (
-            None if self.mpi_context is None else self._mpi_link_factory(self.mpi_context, epoch, largest, pushed)
-        )
+        make_mpi_link = None
+        if self.mpi_context is not None:
+            make_mpi_link = self._mpi_link_factory(self.mpi_context, epoch, largest, pushed)
         connector = Connector(
-            self.rank,
-            store,
-            self.device,
-            transport.connect_timeout_s,
-            transport.name,
-            make_mpi_link,
-            largest,
-            self.backend,
-            transport.timeout_s,
-            self.compute_device.type == "cuda",
-            self.port if self.links_by_tcp else None,
-            "" if self.one_machine else self.address or socket.gethostname(),
+            node=self.rank,
+            store=self.run_store(epoch, "wires"),
+            device=self.device,
+            timeout_s=transport.connect_timeout_s,
+            transport=transport.name,
+            make_mpi_link=make_mpi_link,
+            largest=largest,
+            backend=self.backend,
+            transfer_timeout_s=transport.timeout_s,
+            pinned=self.compute_device.type == "cuda",
+            port=self.port if self.links_by_tcp else None,
+            address="" if self.one_machine else (self.address or socket.gethostname()),
         )
         return connector if self.pacer is None else replace(connector, pace=self.pacer.pace)
 
     def build_tcp_connector(self, epoch: int) -> Connector:
-        """Build a connector that has this rank's port, whatever the transport."""
+        """Build a connector that can make TCP links through `port`, whichever transport the job uses."""
         return replace(self.build_connector(epoch), port=self.port)
 
     def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
-        # Otherwise shared memory links the ranks of this host.
+        # Pushes within a host need an MPI window only under `transport: mpi`; other transports use shared memory.
         host_group = mpi_context.host_group if pushed and self.transport.name == "mpi" else None
 
-        def link(neighbor: int) -> Link:
+        def make_link(neighbor: int) -> Link:
             window = host_group.open_window(neighbor, pushed) if host_group else None
             return MPILink(mpi_context, neighbor, epoch, largest, window)
 
-        return link
+        return make_link
 
     def gloo_interface(self) -> AbstractContextManager[None]:
-        """Make torch's own gloo groups use the same network interface as ours within the block."""
-        named = self.transport.interface or os.environ.get(INTERFACE_VARIABLE)
-        interface = named or (loopback_interface() if self.one_machine else None)
+        """Return a context in which torch's own gloo groups use the same network interface as this world's links."""
+        named_interface = self.transport.interface or os.environ.get(INTERFACE_VARIABLE)
+        interface = named_interface or (loopback_interface() if self.one_machine else None)
         return use_environment({INTERFACE_VARIABLE: interface} if interface else {})
 
     def report(self, epoch: int, error: DecentralError) -> None:
-        """Store the error with which this node ends the run, unless it is left out or another node was first."""
+        """Publish the error with which this node ends the run, so that the other nodes can name the cause.
+
+        Nothing is published if another node has reported first, or if the job goes on without this node.
+        """
         report_fault(self.store, epoch, self.rank, error)
 
     def first_fault(self, epoch: int) -> tuple[int, str] | None:

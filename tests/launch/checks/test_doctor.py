@@ -185,6 +185,6 @@ def test_the_hardware() -> None:
 def test_what_a_cgroup_allows(
     monkeypatch: pytest.MonkeyPatch, content: str, cores: float | None, memory: int | None
 ) -> None:
-    monkeypatch.setattr(doctor, "_content", lambda path: content)
-    assert doctor.cgroup_cores() == cores
-    assert doctor.cgroup_memory() == memory
+    monkeypatch.setattr(doctor, "_read_system_file", lambda path: content)
+    assert doctor.read_core_quota() == cores
+    assert doctor.read_memory_limit() == memory

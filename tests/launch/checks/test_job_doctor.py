@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decentral.runtime.launch.checks.job_doctor import _find_clocks, _find_limits, _find_versions
+from decentral.runtime.launch.checks.job_doctor import _check_clocks, _check_file_limits, _check_versions
 from decentral.runtime.launch.rendezvous.link_probes import ALL_PAIRS, choose_pairs
 from tests.launch.conftest import netlab
 
@@ -20,15 +20,15 @@ def rank(host: str, **more: Any) -> dict[str, Any]:
 
 def test_what_differs_between_hosts_is_named_with_them() -> None:
     old = {"torch": "2.8.0", "python": "3.11.7"}
-    found = _find_versions([rank("a"), rank("b", versions=old), rank("b", versions=old)])
+    found = _check_versions([rank("a"), rank("b", versions=old), rank("b", versions=old)])
     assert (found.verdict, found.text) == (
         "missing", "torch: 2.13.0 on a, 2.8.0 on b; install the same on all hosts",
     )  # fmt: skip
-    found = _find_clocks([rank("a"), rank("b", clock_ahead_s=-7.4)])
+    found = _check_clocks([rank("a"), rank("b", clock_ahead_s=-7.4)])
     assert (found.verdict, found.text[:29]) == ("missing", "that of b differs by 7 s; tim")
-    assert _find_limits([rank("a"), *[rank("b", open_files=1024)] * 200]).verdict == "missing"
+    assert _check_file_limits([rank("a"), *[rank("b", open_files=1024)] * 200]).verdict == "missing"
     alike = [rank("a"), rank("b", open_files=1024)]
-    assert {find(alike).verdict for find in (_find_versions, _find_clocks, _find_limits)} == {"ok"}
+    assert {find(alike).verdict for find in (_check_versions, _check_clocks, _check_file_limits)} == {"ok"}
 
 
 def test_all_pairs_of_few_hosts_are_measured_and_some_of_many() -> None:

@@ -6,9 +6,9 @@ import pytest
 
 from decentral.runtime.launch.scripts import job_script
 
-get_environment = cache(job_script._environment)
+get_environment = cache(job_script._build_environment)
 
 
 @pytest.fixture(autouse=True)
 def _compiled_templates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_script, "_environment", get_environment)
+    monkeypatch.setattr(job_script, "_build_environment", get_environment)

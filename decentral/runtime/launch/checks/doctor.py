@@ -36,12 +36,23 @@ tc qdisc add dev lo root tbf rate 1mbit burst 32k latency 50ms && echo tbf && tc
 tc qdisc add dev lo root netem delay 1ms && echo netem
 true
 """
-"""Runs in a network namespace that ends with its process, so nothing of it remains."""
+"""Shell script that prints each feature that the kernel has for the network lab, in which tests emulate hosts.
+
+It runs in a network namespace that ends with its process, so nothing of it remains.
+"""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the report: `text` says what was found and how to fix it; no run works without what is `required`."""
+    """One line of the report.
+
+    Attributes:
+        topic: what was checked.
+        verdict: whether it works, is missing, or is there but broken.
+        text: what was found, and how to fix it.
+        required: whether no run works without it.
+        facts: the details, for the report in JSON.
+    """
 
     topic: str
     verdict: Verdict
@@ -51,19 +62,20 @@ class Finding:
 
     @property
     def is_fatal(self) -> bool:
+        """Whether this finding means that no run can work."""
         return self.required and self.verdict != "ok"
 
 
 def examine() -> Iterator[Finding]:
     """Yield all findings in the order of the report, each as soon as it is known; some take seconds."""
     version = platform.python_version()
-    yield Finding("python", "ok", f"{version} at {sys.executable}", True, {"version": version})
+    yield Finding("python", "ok", f"{version} at {sys.executable}", required=True, facts={"version": version})
     yield torch_finding(run_probe("torch"))
     yield finding("gloo", run_probe("gloo"), lambda _: "two ranks sum a vector over loopback", required=True)
     yield finding(
         "numba",
         run_probe("numba"),
-        lambda f: f"{f['version']}, a kernel compiled in {f['compile_s']:.1f} s",
+        lambda facts: f"{facts['version']}, a kernel compiled in {facts['compile_s']:.1f} s",
         required=True,
     )
     mpi = run_probe("mpi", 30)
@@ -80,13 +92,15 @@ def examine() -> Iterator[Finding]:
 def finding(
     topic: str, answer: ProbeResult, describe: Callable[[dict[str, Any]], str], required: bool = False
 ) -> Finding:
-    """Convert the result of a probe to a finding."""
+    """Convert the result of a probe to a finding. `describe` makes the text from the facts, if the probe succeeded."""
     if not answer.facts:
         return Finding(topic, "broken", answer.error or "no answer", required)
     return Finding(topic, "ok", describe(answer.facts), required, answer.facts)
 
 
 def torch_finding(answer: ProbeResult) -> Finding:
+    """Report torch's version and GPUs, from the result of the probe `torch`."""
+
     def describe(facts: dict[str, Any]) -> str:
         cuda = f"CUDA {facts['cuda']}" if facts["cuda"] else "no CUDA"
         nccl = f"NCCL {facts['nccl']}" if facts["nccl"] else "no NCCL"
@@ -96,6 +110,7 @@ def torch_finding(answer: ProbeResult) -> Finding:
 
 
 def mpi_finding(answer: ProbeResult) -> Finding:
+    """Report whether mpi4py loads an MPI library, from the result of the probe `mpi`."""
     if "No module named 'mpi4py'" in answer.error:
         return Finding("mpi4py", "missing", "pip install mpi4py" if _list_site_launchers() else MPI_EXTRA)
     if not answer.facts:
@@ -109,13 +124,14 @@ def mpi_findings(mpi: ProbeResult) -> Iterator[Finding]:
     """Yield findings about mpirun, fault tolerance and CUDA, which may be available without mpi4py."""
     path = shutil.which("mpirun")
     if path is None:
-        yield Finding("mpirun", "missing", f"not on the PATH{_where_mpirun_is()}")
+        yield Finding("mpirun", "missing", f"not on the PATH{_advise_on_missing_mpirun()}")
     elif not mpi.facts:
         yield Finding("mpirun", "ok", f"{path}, not tried without mpi4py", facts={"path": path})
     else:
         yield mpirun_finding(path)
     yield from hidden_mpi_findings()
-    if mpi.facts.get("vendor") == "Open MPI" or (not mpi.facts and path and shutil.which("ompi_info")):
+    may_be_open_mpi = not mpi.facts and path and shutil.which("ompi_info")
+    if mpi.facts.get("vendor") == "Open MPI" or may_be_open_mpi:
         yield from open_mpi_findings(run_command(["ompi_info", "--parsable", "--all"], 30))
 
 
@@ -132,10 +148,11 @@ def hidden_mpi_findings() -> Iterator[Finding]:
 
 
 def _list_site_launchers() -> list[Path]:
+    """Return each mpirun and mpiexec on the PATH that is outside Python's environment, such as a cluster's own."""
     return [program for program in list_mpi_launchers() if not is_in_python_environment(program.parent)]
 
 
-def _where_mpirun_is() -> str:
+def _advise_on_missing_mpirun() -> str:
     folder = Path(sys.executable).parent
     if (folder / "mpirun").exists():
         return f", but in {folder}: source {folder}/activate"
@@ -146,9 +163,9 @@ def mpirun_finding(path: str, timeout_s: float = 60.0) -> Finding:
     """Check whether mpirun starts two ranks here; skipped in a process that is a rank itself."""
     if rank_variables():
         return Finding("mpirun", "ok", f"{path}, not tried: this process is part of a job", facts={"path": path})
-    rank = [sys.executable, "-m", "decentral.runtime.launch.checks.probes", "mpi-rank"]
-    answer = run_command([path, "-n", "2", *rank], timeout_s, AS_TWO_RANKS)
-    if answer.facts.get("sum") == 3:
+    rank_command = [sys.executable, "-m", "decentral.runtime.launch.checks.probes", "mpi-rank"]
+    answer = run_command([path, "-n", "2", *rank_command], timeout_s, AS_TWO_RANKS)
+    if answer.facts.get("sum") == 3:  # each of the two ranks adds its number plus 1
         return Finding("mpirun", "ok", f"{path} starts two ranks", facts={"path": path})
     mismatch = f"two processes found {answer.facts}: mpirun and mpi4py belong to two different MPIs"
     error = answer.error or f"{mismatch}; {USE_LAUNCHERS_MPI}"
@@ -160,47 +177,47 @@ def open_mpi_findings(answer: ProbeResult) -> Iterator[Finding]:
     if answer.error:
         yield Finding("ompi_info", "missing", f"{answer.error}; it is unknown whether the MPI supports ULFM and CUDA")
         return
-    ulfm = "options:ft_mpi_support:yes" in answer.output
-    cuda = "mpi_built_with_cuda_support:value:true" in answer.output
-    yield (
-        Finding("ULFM", "ok", "supported by the MPI; mpirun --with-ft ulfm turns it on")
-        if ulfm
-        else Finding("ULFM", "missing", "a lost rank ends the whole job; mpirun --with-ft ulfm needs Open MPI 5")
-    )
-    unused = "decentral's MPI links go through main memory; NCCL links GPUs directly"
-    yield (
-        Finding("CUDA in MPI", "ok", f"built in, but not used: {unused}")
-        if cuda
-        else Finding("CUDA in MPI", "missing", f"not needed: {unused}")
-    )
+    if "options:ft_mpi_support:yes" in answer.output:
+        yield Finding("ULFM", "ok", "supported by the MPI; mpirun --with-ft ulfm turns it on")
+    else:
+        yield Finding("ULFM", "missing", "a lost rank ends the whole job; mpirun --with-ft ulfm needs Open MPI 5")
+    why_unused = "decentral's MPI links go through main memory; NCCL links GPUs directly"
+    if "mpi_built_with_cuda_support:value:true" in answer.output:
+        yield Finding("CUDA in MPI", "ok", f"built in, but not used: {why_unused}")
+    else:
+        yield Finding("CUDA in MPI", "missing", f"not needed: {why_unused}")
 
 
 def launcher_finding() -> Finding:
+    """Report which launcher has started this process, and whether its variables are complete."""
     try:
-        found = detect_launcher()
+        launched = detect_launcher()
     except MissingEnvironmentError as error:
         return Finding("launcher", "broken", str(error), required=True, facts={"variables": rank_variables()})
-    if (warning := describe_separate_jobs(found)) is not None:
+    if (warning := describe_separate_jobs(launched)) is not None:
         return Finding("launcher", "missing", warning, facts={"variables": rank_variables()})
-    if found is None:
+    if launched is None:
         return Finding("launcher", "ok", "none: decentral train starts the ranks itself")
-    where = f"{found.master}:{found.port}" if found.master else "an address that MPI provides"
-    text = f"{found.launcher}: rank {found.rank} of {found.size}, to meet at {where}"
+    where = f"{launched.master}:{launched.port}" if launched.master else "an address that MPI provides"
+    text = f"{launched.launcher}: rank {launched.rank} of {launched.size}, to meet at {where}"
     return Finding("launcher", "ok", text, facts={"variables": rank_variables()})
 
 
 def secret_finding() -> Finding:
-    if os.environ.get("DECENTRAL_SECRET"):  # the module that names it imports torch, which may be broken
+    """Report whether a secret for the authentication of links is set."""
+    if os.environ.get("DECENTRAL_SECRET"):  # not `SECRET_VARIABLE`: its module imports torch, which may be broken
         return Finding("secret", "ok", "DECENTRAL_SECRET is set: links are authenticated")
     remedy = "decentral train and job scripts make one; set it if you call a launcher yourself"
     return Finding("secret", "missing", f"no DECENTRAL_SECRET: {remedy}")
 
 
 def tls_finding(answer: ProbeResult) -> Finding:
+    """Report whether gloo can encrypt its connections, from the result of the probe `tls`."""
     facts = answer.facts
     setting = "GLOO_DEVICE_TRANSPORT=TCP_TLS"
     if not facts or facts["available"]:
-        return finding("TLS", answer, lambda f: f"in gloo; {setting} {'is set' if f['requested'] else 'turns it on'}")
+        state = "is set" if facts.get("requested") else "turns it on"
+        return finding("TLS", answer, lambda _: f"in gloo; {setting} {state}")
     if facts["requested"]:
         return Finding("TLS", "broken", f"{setting}, but this torch's gloo has no TLS; unset it", facts=facts)
     return Finding("TLS", "missing", "not in this torch's gloo: messages are not encrypted; use a VPN", facts=facts)
@@ -234,41 +251,50 @@ def lab_finding() -> Finding:
 
 
 def hardware_findings() -> Iterator[Finding]:
+    """Yield findings about cores, memory and network interfaces."""
     cores = count_cores()
-    quota = cgroup_cores()
+    quota = read_core_quota()
     limit = f", limited to {quota:g} by the cgroup" if quota and quota < cores else ""
     yield Finding("cores", "ok", f"{cores}{limit}", facts={"cores": cores, "quota": quota})
-    total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    cap = cgroup_memory()
-    limit = f", limited to {cap / 1e9:.1f} GB by the cgroup" if cap and cap < total else ""
-    yield Finding("memory", "ok", f"{total / 1e9:.1f} GB{limit}", facts={"bytes": total, "limit": cap})
+    total_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    allowed_bytes = read_memory_limit()
+    limit = ""
+    if allowed_bytes and allowed_bytes < total_bytes:
+        limit = f", limited to {allowed_bytes / 1e9:.1f} GB by the cgroup"
+    yield Finding(
+        "memory", "ok", f"{total_bytes / 1e9:.1f} GB{limit}", facts={"bytes": total_bytes, "limit": allowed_bytes}
+    )
     interfaces = [describe_interface(name) for _, name in socket.if_nameindex()]
     yield Finding("interfaces", "ok", "; ".join(map(str, interfaces)), facts={"interfaces": interfaces})
 
 
-def cgroup_cores() -> float | None:
-    quota, _, period = _content("/sys/fs/cgroup/cpu.max").partition(" ")
+def read_core_quota() -> float | None:
+    """Return the number of cores to which the cgroup limits this process; None without a limit."""
+    quota, _, period = _read_system_file("/sys/fs/cgroup/cpu.max").partition(" ")
     return int(quota) / int(period) if quota.isdecimal() and period.isdecimal() else None
 
 
-def cgroup_memory() -> int | None:
-    text = _content("/sys/fs/cgroup/memory.max")
+def read_memory_limit() -> int | None:
+    """Return the bytes of memory to which the cgroup limits this process; None without a limit."""
+    text = _read_system_file("/sys/fs/cgroup/memory.max")
     return int(text) if text.isdecimal() else None
 
 
 def describe_interface(name: str) -> str:
     """Describe an interface as `eth0 up, MTU 1500, 10000 Mbit/s`, as far as the kernel reports it."""
     folder = f"/sys/class/net/{name}"
-    speed = _content(f"{folder}/speed")
+    speed = _read_system_file(f"{folder}/speed")
     parts = [
-        f"{name} {_content(f'{folder}/operstate') or 'unknown'}",
-        f"MTU {_content(f'{folder}/mtu') or 'unknown'}",
-        *([f"{speed} Mbit/s"] if speed.isdecimal() and speed != "0" else ()),
+        f"{name} {_read_system_file(f'{folder}/operstate') or 'unknown'}",
+        f"MTU {_read_system_file(f'{folder}/mtu') or 'unknown'}",
     ]
+    if speed.isdecimal() and speed != "0":
+        parts.append(f"{speed} Mbit/s")
     return ", ".join(parts)
 
 
-def _content(path: str) -> str:
+def _read_system_file(path: str) -> str:
+    """Return the text of a file of the kernel; an empty text if it cannot be read."""
     try:
         return Path(path).read_text(encoding="ascii", errors="replace").strip()
     except OSError:

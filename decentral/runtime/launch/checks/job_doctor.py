@@ -1,6 +1,6 @@
 """Check the hosts of a job together: who reaches whom, how fast, and with which versions, clocks and limits.
 
-All ranks take part, one of each host measures its links, and rank 0 gets the findings.
+All ranks take part. The first rank of each host measures the host's links, and rank 0 gets the findings.
 """
 
 import json
@@ -47,35 +47,39 @@ def examine_job(launched: LaunchedRank) -> list[Finding]:
     """
     world = World.join(launched, Transport(connect_timeout_s=60), launched.size, digest=0)
     try:
-        ranks = _share(world, "rank", _describe_rank(world))
-        first_ranks = {rank["host"]: number for number, rank in reversed([*enumerate(ranks)])}
-        hosts = sorted(first_ranks, key=lambda host: first_ranks[host])
-        links = _share(world, "links", _measure_links(world, hosts, first_ranks))
+        ranks = _gather(world, "rank", _describe_rank(world))
+        first_ranks: dict[str, int] = {}  # by host
+        for number, rank in enumerate(ranks):
+            first_ranks.setdefault(rank["host"], number)
+        hosts = list(first_ranks)
+        links = _gather(world, "links", _measure_links(world, hosts, first_ranks))
     except RuntimeError as error:
         raise LostNeighborError(f"rank {world.rank} waited for the others until the timeout") from error
     if world.rank > 0:
         world.store.add("done", 1)
         return []
-    found = [
-        _find_hosts(ranks, hosts),
-        _find_versions(ranks),
-        _find_clocks(ranks),
-        _find_limits(ranks),
+    findings = [
+        _summarize_hosts(ranks, hosts),
+        _check_versions(ranks),
+        _check_clocks(ranks),
+        _check_file_limits(ranks),
         *(Finding(**link) for links_of_rank in links for link in links_of_rank),
     ]
-    end = perf_counter() + ANSWER_S
-    while world.store.add("done", 0) < world.size - 1 and perf_counter() < end:  # this rank may host the store
+    deadline = perf_counter() + ANSWER_S
+    # This rank may host the store, so it stays until the others have read what they need.
+    while world.store.add("done", 0) < world.size - 1 and perf_counter() < deadline:
         sleep(_POLL_S)
-    return found
+    return findings
 
 
-def _share(world: World, key: str, own: Any) -> list[Any]:
-    """Return what all ranks give, by rank."""
-    world.store.set(f"{key}/{world.rank}", json.dumps(own))
+def _gather(world: World, key: str, value: Any) -> list[Any]:
+    """Return the `value` of every rank, in the order of ranks. Values travel as JSON."""
+    world.store.set(f"{key}/{world.rank}", json.dumps(value))
     return [json.loads(world.store.get(f"{key}/{rank}")) for rank in range(world.size)]
 
 
 def _describe_rank(world: World) -> dict[str, Any]:
+    """Return the facts about this rank that the findings compare. All ranks call this together."""
     clock = measure_clock_offset(world.run_store(0, "clock"), world.rank, world.size, time_ns)
     return {
         "host": socket.gethostname(),
@@ -88,31 +92,35 @@ def _describe_rank(world: World) -> dict[str, Any]:
 
 
 def _measure_links(world: World, hosts: Sequence[str], first_ranks: dict[str, int]) -> list[dict[str, Any]]:
-    """Measure this rank's links, if it is the first of its host, and return a finding for each to a later host."""
-    numbers = [first_ranks[host] for host in hosts]
-    if world.rank not in numbers:
+    """Measure this host's links, if this rank is the first of its host.
+
+    Return the fields of a `Finding` for each link to a later host, so that each link is reported once.
+    """
+    measuring_ranks = [first_ranks[host] for host in hosts]
+    if world.rank not in measuring_ranks:
         return []
-    found = []
+    findings = []
     for matching in split_into_matchings(nx.Graph(choose_pairs(len(hosts)))):
         for pair in matching:
-            ends = sorted(numbers[host] for host in pair)
+            ends = sorted(measuring_ranks[host] for host in pair)
             if world.rank in ends:
                 names = "-".join(hosts[host] for host in sorted(pair))
                 finding = _measure_link(world, ends, names)
-                found += [finding] if world.rank == ends[0] else []
-    return found
+                if world.rank == ends[0]:
+                    findings.append(finding)
+    return findings
 
 
 def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, Any]:
-    """Measure round trips and rates of the link between two ranks, which both call this."""
-    own = ends.index(world.rank)
+    """Measure the link between the two ranks `ends`, which both call this. Return the fields of a `Finding`."""
+    own_end = ends.index(world.rank)
     store = world.run_store(0, f"link/{ends[0]}/{ends[1]}")
-    if problems := _connect_both_ways(world, store, own):
+    if problems := _connect_both_ways(world, store, own_end):
         remedy = "for gloo open all TCP ports above 1023, or set GLOO_SOCKET_IFNAME; transport: tcp needs one port"
         return _describe_broken_link(names, f"{'; '.join(problems)}; {remedy}")
     try:
-        with closing(GlooLink(store, own, world.device, ANSWER_S)) as link:
-            probe = Probe(link, own, _MAX_BYTES, ANSWER_S)
+        with closing(GlooLink(store, own_end, world.device, ANSWER_S)) as link:
+            probe = Probe(link, own_end, _MAX_BYTES, ANSWER_S)
             round_trip_s = probe.measure_round_trip()
             rate_bit_s = probe.measure_rate(_MEASURED_S, round_trip_s)
     except (BrokenLinkError, RuntimeError) as error:
@@ -122,20 +130,20 @@ def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, An
     return {"topic": "link", "verdict": "ok", "text": text, "facts": facts}
 
 
-def _connect_both_ways(world: World, store: Store, own: int) -> list[str]:
+def _connect_both_ways(world: World, store: Store, own_end: int) -> list[str]:
     """Let both ends of a link connect to each other's address, as gloo may, and return what failed."""
     host = world.address or "127.0.0.1"
     with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
-        store.set(f"address/{own}", f"{host} {server.getsockname()[1]}")
-        host, port = store.get(f"address/{1 - own}").decode().split()
+        store.set(f"address/{own_end}", f"{host} {server.getsockname()[1]}")
+        other_host, other_port = store.get(f"address/{1 - own_end}").decode().split()
         try:
-            socket.create_connection((host, int(port)), _CONNECT_S).close()
+            socket.create_connection((other_host, int(other_port)), _CONNECT_S).close()
             problem = ""
         except OSError as error:
-            problem = f"{socket.gethostname()} does not reach {host} ({error.strerror or error})"
-        store.set(f"problem/{own}", problem)
-        found = [store.get(f"problem/{end}").decode() for end in (0, 1)]
-    return [problem for problem in found if problem]
+            problem = f"{socket.gethostname()} does not reach {other_host} ({error.strerror or error})"
+        store.set(f"problem/{own_end}", problem)
+        problems = [store.get(f"problem/{end}").decode() for end in (0, 1)]
+    return [problem for problem in problems if problem]
 
 
 def _describe_broken_link(names: str, problem: str) -> dict[str, Any]:
@@ -143,32 +151,34 @@ def _describe_broken_link(names: str, problem: str) -> dict[str, Any]:
     return {"topic": "link", "verdict": "broken", "text": text, "required": True, "facts": {"hosts": names}}
 
 
-def _find_hosts(ranks: Sequence[dict[str, Any]], hosts: Sequence[str]) -> Finding:
+def _summarize_hosts(ranks: Sequence[dict[str, Any]], hosts: Sequence[str]) -> Finding:
     def describe(host: str) -> str:
-        own = [rank for rank in ranks if rank["host"] == host]
-        over = f", over {own[0]['interface']}" if own[0]["interface"] else ""
-        return f"{host} ({len(own)} of {len(ranks)} ranks, {own[0]['cores']} cores{over})"
+        host_ranks = [rank for rank in ranks if rank["host"] == host]
+        over = f", over {host_ranks[0]['interface']}" if host_ranks[0]["interface"] else ""
+        return f"{host} ({len(host_ranks)} of {len(ranks)} ranks, {host_ranks[0]['cores']} cores{over})"
 
     return Finding("hosts", "ok", ", ".join(map(describe, hosts)), facts={"ranks": list(ranks)})
 
 
-def _find_versions(ranks: Sequence[dict[str, Any]]) -> Finding:
+def _check_versions(ranks: Sequence[dict[str, Any]]) -> Finding:
     different = [name for name in ranks[0]["versions"] if len({rank["versions"][name] for rank in ranks}) > 1]
     if not different:
-        return Finding("versions", "ok", ", ".join(f"{name} {own}" for name, own in ranks[0]["versions"].items()))
-    told = "; ".join(f"{name}: {_list_versions(ranks, name)}" for name in different)
-    return Finding("versions", "missing", f"{told}; install the same on all hosts")
+        return Finding(
+            "versions", "ok", ", ".join(f"{name} {version}" for name, version in ranks[0]["versions"].items())
+        )
+    listing = "; ".join(f"{name}: {_list_versions(ranks, name)}" for name in different)
+    return Finding("versions", "missing", f"{listing}; install the same on all hosts")
 
 
 def _list_versions(ranks: Sequence[dict[str, Any]], name: str) -> str:
     """List the versions of a package, each with its hosts."""
-    hosts: dict[str, dict[str, None]] = {}
+    hosts: dict[str, dict[str, None]] = {}  # by version; the inner dictionaries are ordered sets
     for rank in ranks:
         hosts.setdefault(rank["versions"][name], {})[rank["host"]] = None
-    return ", ".join(f"{version} on {', '.join(own)}" for version, own in hosts.items())
+    return ", ".join(f"{version} on {', '.join(host_names)}" for version, host_names in hosts.items())
 
 
-def _find_clocks(ranks: Sequence[dict[str, Any]]) -> Finding:
+def _check_clocks(ranks: Sequence[dict[str, Any]]) -> Finding:
     farthest = max(ranks, key=lambda rank: abs(rank["clock_ahead_s"]))
     difference_s = abs(farthest["clock_ahead_s"])
     if difference_s <= MAX_CLOCK_DIFFERENCE_S:
@@ -177,7 +187,7 @@ def _find_clocks(ranks: Sequence[dict[str, Any]]) -> Finding:
     return Finding("clocks", "missing", text)
 
 
-def _find_limits(ranks: Sequence[dict[str, Any]]) -> Finding:
+def _check_file_limits(ranks: Sequence[dict[str, Any]]) -> Finding:
     lowest = min(ranks, key=lambda rank: int(rank["open_files"]))
     text = f"{lowest['open_files']} open files or more"
     if lowest["open_files"] < FEW_FILES and len(ranks) > FEW_FILES // 32:

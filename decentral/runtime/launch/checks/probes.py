@@ -31,7 +31,7 @@ def torch_probe() -> Facts:
 
 
 def gloo_probe() -> Facts:
-    """Sum a vector on two ranks, here threads, over loopback, in a group created as in a run."""
+    """Sum a vector over two ranks, with a gloo group on loopback made as in a run. Two threads play the ranks."""
     import torch
     from torch.distributed import HashStore  # type: ignore[attr-defined]
 
@@ -40,13 +40,13 @@ def gloo_probe() -> Facts:
     store = HashStore()
     device = create_gloo_device(None, one_machine=True)
 
-    def rank(number: int) -> float:
+    def sum_as_rank(number: int) -> float:
         x = torch.full((1000,), float(number + 1))
         create_gloo_group(store, number, 2, device, 20.0).allreduce([x]).wait()
         return float(x.sum())
 
     with ThreadPoolExecutor(2) as pool:
-        sums = list(pool.map(rank, range(2)))
+        sums = list(pool.map(sum_as_rank, range(2)))
     if sums != [3000.0, 3000.0]:
         raise RuntimeError(f"two ranks summed to {sums}, not to 3000 each")
     return {"ranks": 2}
@@ -65,15 +65,15 @@ def numba_probe() -> Facts:
     import numpy as np
 
     @numba.njit(nogil=True)  # type: ignore[untyped-decorator, unused-ignore]
-    def mixed(x: Any, y: Any) -> Any:
+    def average(x: Any, y: Any) -> Any:
         for index in range(x.size):
             x[index] = 0.5 * (x[index] + y[index])
         return x
 
     start = perf_counter()
-    found = mixed(np.ones(8, np.float32), np.zeros(8, np.float32))
-    if found.sum() != 4:
-        raise RuntimeError(f"a compiled kernel returned {found.sum()}, not 4")
+    result = average(np.ones(8, np.float32), np.zeros(8, np.float32))
+    if result.sum() != 4:
+        raise RuntimeError(f"a compiled kernel returned {result.sum()}, not 4")
     return {"version": numba.__version__, "compile_s": perf_counter() - start}
 
 
@@ -97,7 +97,7 @@ def mpi_probe() -> Facts:
 
 
 def mpi_rank_probe() -> Facts:
-    """Sum a number over all ranks, as one of those that mpirun started."""
+    """Sum a number over all ranks. This probe runs in each of the ranks that mpirun starts."""
     select_mpi_library()
     from mpi4py import MPI
 

@@ -19,11 +19,13 @@ class ProbeResult(NamedTuple):
     @property
     def facts(self) -> dict[str, Any]:
         """JSON object on the last line of the output; empty if there is none."""
+        if self.error or not self.output:
+            return {}
         try:
-            found = json.loads(self.output.splitlines()[-1]) if self.output and not self.error else {}
+            last_line = json.loads(self.output.splitlines()[-1])
         except ValueError:
             return {}
-        return found if isinstance(found, dict) else {}
+        return last_line if isinstance(last_line, dict) else {}
 
 
 def run_command(command: Sequence[str], timeout_s: float, environment: Mapping[str, str] | None = None) -> ProbeResult:
@@ -42,7 +44,7 @@ def run_command(command: Sequence[str], timeout_s: float, environment: Mapping[s
     except OSError as error:
         return ProbeResult(error=f"{command[0]}: {error.strerror}")
     try:
-        out, err = process.communicate(timeout=timeout_s)
+        stdout, stderr = process.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
         return ProbeResult(error=f"no answer within {timeout_s:.0f} s")
     finally:
@@ -52,18 +54,19 @@ def run_command(command: Sequence[str], timeout_s: float, environment: Mapping[s
         for pipe in (process.stdout, process.stderr):
             assert pipe is not None
             pipe.close()
-    return ProbeResult(out, _fault(process.returncode, err))
+    return ProbeResult(stdout, _describe_failure(process.returncode, stderr))
 
 
 def run_probe(name: str, timeout_s: float = 60.0) -> ProbeResult:
-    """Run one of `decentral.runtime.launch.checks.probes`."""
+    """Run the probe of this name from `probes.py` in a new Python process."""
     return run_command([sys.executable, "-m", "decentral.runtime.launch.checks.probes", name], timeout_s)
 
 
-def _fault(code: int, err: str) -> str:
+def _describe_failure(code: int, stderr: str) -> str:
+    """Return why a command failed, from its return code and error output; an empty text if it succeeded."""
     if code == 0:
         return ""
     if code < 0:
         return f"ended by {signal.Signals(-code).name}"
-    lines = [line.strip() for line in err.splitlines() if line.strip()]
+    lines = [line.strip() for line in stderr.splitlines() if line.strip()]
     return lines[-1][:200] if lines else f"exit code {code}"

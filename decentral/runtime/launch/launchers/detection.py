@@ -16,20 +16,20 @@ from decentral.runtime.launch.launchers import slurm
 
 Environment = Mapping[str, str]
 RETURNS = "DECENTRAL_RETURNS"
-"""Set in processes of ranks that are started again, whose notices the user has read."""
+"""Variable that is set in a rank that was started again. Such a rank does not repeat the notices of the first start."""
 STARTED_BY = "DECENTRAL_STARTED_BY"
-"""Set in ranks that decentral itself starts, checks and reports on."""
+"""Variable with the id of the parent process, in ranks that decentral itself starts, checks and reports on."""
 SUPERVISED_SCRIPT = "DECENTRAL_SUPERVISED_SCRIPT"
-"""Set in the ranks of `decentral supervise`."""
+"""Variable that is set in the ranks of `decentral supervise`."""
 SUPERVISED_ALONE = "DECENTRAL_SUPERVISED_ALONE"
-"""Set in the only rank of a supervisor, whose death is that of one node and not the end of the job."""
+"""Variable that is set in a rank with a supervisor to itself. If that supervisor dies, only this node is lost."""
 
 
 @dataclass(frozen=True)
 class LaunchedRank:
     """This process's rank and job, as the launcher's variables give them."""
 
-    launcher: str  # for messages
+    launcher: str  # the launcher's name, as messages give it
     rank: int  # of this process, from 0
     size: int  # number of ranks
     master: str | None  # host where the ranks meet; None if the launcher sets none, so that MPI has to provide it
@@ -51,7 +51,7 @@ class LaunchedRank:
                 f"{self.launcher} sets no address where the ranks meet; set MASTER_ADDR and MASTER_PORT on every rank "
                 "(mpirun -x MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 ...)"
             )
-        host = f"[{self.master}]" if isinstance(_address(self.master), IPv6Address) else self.master
+        host = f"[{self.master}]" if isinstance(_parse_address(self.master), IPv6Address) else self.master
         return f"tcp://{host}:{self.port}"
 
 
@@ -63,7 +63,12 @@ class _Names(NamedTuple):
     size: str
     local_rank: str
     local_size: str
-    mpi: bool = False
+    mpi: bool = False  # whether the launcher belongs to an MPI
+
+    @property
+    def variables(self) -> tuple[str, ...]:
+        """The names of all four variables."""
+        return self.rank, self.size, self.local_rank, self.local_size
 
 
 TORCHRUN = _Names("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -78,8 +83,17 @@ OPEN_MPI = _Names(
 )
 PMI = _Names("PMI", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS", mpi=True)
 ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
-DECISIVE_VARIABLES = ("TORCHELASTIC_RUN_ID", *TORCHRUN[1:3], *OPEN_MPI[1:3], *PMI[1:3], "SLURM_STEP_ID")
-"""Without these, `detect_launcher` finds none."""
+DECISIVE_VARIABLES = (
+    "TORCHELASTIC_RUN_ID",
+    TORCHRUN.rank,
+    TORCHRUN.size,
+    OPEN_MPI.rank,
+    OPEN_MPI.size,
+    PMI.rank,
+    PMI.size,
+    "SLURM_STEP_ID",
+)
+"""If none of these variables is set, `detect_launcher` finds no launcher."""
 
 
 def count_restarts() -> int:
@@ -95,7 +109,7 @@ def detect_launcher(environment: Environment = os.environ) -> LaunchedRank | Non
     Raises:
         MissingEnvironmentError: a launcher's variables are incomplete or invalid.
     """
-    names = _find_nearest_launcher(environment)
+    names = _find_innermost_launcher(environment)
     if names is not None:
         return _read_variables(names, environment)
     if slurm.is_step(environment):
@@ -108,10 +122,10 @@ def detect_launcher(environment: Environment = os.environ) -> LaunchedRank | Non
 def is_first_rank(environment: Environment = os.environ) -> bool:
     """Return whether this process is rank 0 or no rank at all. With invalid variables, RANK alone decides."""
     try:
-        found = detect_launcher(environment)
+        launched = detect_launcher(environment)
     except MissingEnvironmentError:
         return environment.get("RANK", "0") == "0"
-    return found is None or found.rank == 0
+    return launched is None or launched.rank == 0
 
 
 def is_rank(environment: Environment = os.environ) -> bool:
@@ -122,8 +136,8 @@ def is_rank(environment: Environment = os.environ) -> bool:
         return False
 
 
-def _find_nearest_launcher(environment: Environment) -> _Names | None:
-    """Find the innermost launcher, except for Slurm."""
+def _find_innermost_launcher(environment: Environment) -> _Names | None:
+    """Return the variable names of the innermost launcher; None if there is none, or if it is Slurm's srun."""
     if "TORCHELASTIC_RUN_ID" in environment:
         return TORCHRUN
     if OPEN_MPI.rank in environment or OPEN_MPI.size in environment:
@@ -134,21 +148,26 @@ def _find_nearest_launcher(environment: Environment) -> _Names | None:
 
 
 def is_pmi_of_srun(environment: Environment) -> bool:
-    """Return whether srun has set PMI's variables, as `srun --mpi=pmi2` does; srun's own also give the hosts."""
+    """Return whether PMI's variables were set by srun, as with `srun --mpi=pmi2`, and not by an MPI launcher.
+
+    srun then counts as the launcher, since its own variables also name the hosts.
+    """
     return (
         "SLURM_STEP_ID" in environment
         and PMI.local_size not in environment  # Hydra sets it; its ranks inherit Slurm's variables from their proxy
         and environment.get(PMI.rank) == environment.get("SLURM_PROCID")
-        and environment.get(PMI.size) == environment.get(slurm.size_variable(environment))
+        and environment.get(PMI.size) == environment.get(slurm.choose_size_variable(environment))
     )
 
 
 def _read_variables(names: _Names, environment: Environment) -> LaunchedRank:
-    required = [names.rank, names.size, *(() if names.mpi else ADDRESS)]
-    _check_whole(required, environment, names.launcher)
-    rank, size = _rank_and_size(names.rank, names.size, environment)
+    required = [names.rank, names.size]
+    if not names.mpi:  # MPI can broadcast the address
+        required += ADDRESS
+    _require_variables(required, environment, names.launcher)
+    rank, size = _read_rank_and_size(names.rank, names.size, environment)
     master, port = _read_master(names, environment)
-    local_size = _number(names.local_size, environment)
+    local_size = _read_integer(names.local_size, environment)
     return LaunchedRank(
         names.launcher,
         rank,
@@ -156,28 +175,28 @@ def _read_variables(names: _Names, environment: Environment) -> LaunchedRank:
         master,
         one_machine=local_size == size or (master is not None and _is_loopback(master)),
         port=port,
-        local_rank=_number(names.local_rank, environment),
+        local_rank=_read_integer(names.local_rank, environment),
         local_size=local_size,
         mpi=names.mpi,
     )
 
 
-def _check_whole(required: list[str], environment: Environment, launcher: str) -> None:
+def _require_variables(required: list[str], environment: Environment, launcher: str) -> None:
     missing = [name for name in required if name not in environment]
     if missing:
-        found = [name for name in required if name in environment] or [f"the variables of {launcher}"]
+        present = [name for name in required if name in environment] or [f"the variables of {launcher}"]
         remedy = f"start all nodes with torchrun, mpirun or srun, or {advise_unset(environment)}"
-        raise MissingEnvironmentError(f"{', '.join(found)} set but not {', '.join(missing)}; {remedy}")
+        raise MissingEnvironmentError(f"{', '.join(present)} set but not {', '.join(missing)}; {remedy}")
 
 
 def advise_unset(environment: Environment = os.environ) -> str:
-    """Return what to do if the variables by which this process is taken for a rank are those of an earlier job."""
-    found = [name for name in DECISIVE_VARIABLES if name in environment]
-    them = "it" if len(found) == 1 else "them"
-    return f"`unset {' '.join(found)}` if an earlier job left {them} in this shell"
+    """Return the advice to unset a launcher's variables, in case an earlier job has left them in the shell."""
+    present = [name for name in DECISIVE_VARIABLES if name in environment]
+    them = "it" if len(present) == 1 else "them"
+    return f"`unset {' '.join(present)}` if an earlier job left {them} in this shell"
 
 
-def _rank_and_size(rank_name: str, size_name: str, environment: Environment) -> tuple[int, int]:
+def _read_rank_and_size(rank_name: str, size_name: str, environment: Environment) -> tuple[int, int]:
     try:
         rank, size = int(environment[rank_name]), int(environment[size_name])
     except ValueError as error:
@@ -187,7 +206,7 @@ def _rank_and_size(rank_name: str, size_name: str, environment: Environment) -> 
     return rank, size
 
 
-def _number(name: str, environment: Environment) -> int | None:
+def _read_integer(name: str, environment: Environment) -> int | None:
     try:
         return int(environment[name]) if name in environment else None
     except ValueError as error:
@@ -196,27 +215,28 @@ def _number(name: str, environment: Environment) -> int | None:
 
 def _read_master(names: _Names, environment: Environment) -> tuple[str | None, int | None]:
     """Read host and port where the ranks meet. Under MPI both may be missing, but not only one of them."""
-    found = [name for name in ADDRESS if name in environment]
-    if not found:
+    if not any(name in environment for name in ADDRESS):
         return None, None
-    _check_whole(list(ADDRESS), environment, names.launcher)
+    _require_variables(list(ADDRESS), environment, names.launcher)
     if not environment["MASTER_ADDR"]:
         raise MissingEnvironmentError("MASTER_ADDR is empty; it must be the host of rank 0")
-    return environment["MASTER_ADDR"], _port(environment["MASTER_PORT"])
+    return environment["MASTER_ADDR"], _parse_port(environment["MASTER_PORT"])
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):
         raise MissingEnvironmentError(f"MASTER_PORT={text!r} is not a port; it must be an integer from 1 to 65535")
     return int(text)
 
 
 def _read_srun(environment: Environment) -> LaunchedRank | None:
-    _check_whole(["SLURM_PROCID", slurm.size_variable(environment)], environment, "srun")
-    rank, size = _rank_and_size("SLURM_PROCID", slurm.size_variable(environment), environment)
+    """Read this process's rank from srun's variables; None for a step of a single task."""
+    size_name = slurm.choose_size_variable(environment)
+    _require_variables(["SLURM_PROCID", size_name], environment, "srun")
+    rank, size = _read_rank_and_size("SLURM_PROCID", size_name, environment)
     if size == 1:
         return None
-    hosts = slurm.hosts(environment)
+    hosts = slurm.read_hosts(environment)
     master = environment.get("MASTER_ADDR") or next(iter(hosts), None)
     if master is None:
         raise MissingEnvironmentError("srun set no SLURM_STEP_NODELIST and MASTER_ADDR is not set; set MASTER_ADDR")
@@ -227,14 +247,14 @@ def _read_srun(environment: Environment) -> LaunchedRank | None:
         size,
         master,
         one_machine=len(hosts) == 1 or _is_loopback(master),
-        port=slurm.port(environment) if port is None else _port(port),
-        local_rank=_number("SLURM_LOCALID", environment),
-        local_size=slurm.local_size(environment, hosts),
+        port=slurm.port(environment) if port is None else _parse_port(port),
+        local_rank=_read_integer("SLURM_LOCALID", environment),
+        local_size=slurm.read_local_size(environment, hosts),
         mpi="PMI_RANK" in environment or "PMIX_RANK" in environment,
     )
 
 
-def _address(host: str) -> IPv4Address | IPv6Address | None:
+def _parse_address(host: str) -> IPv4Address | IPv6Address | None:
     try:
         return ip_address(host)
     except ValueError:
@@ -242,11 +262,12 @@ def _address(host: str) -> IPv4Address | IPv6Address | None:
 
 
 def _is_loopback(host: str) -> bool:
-    address = _address(host)
+    address = _parse_address(host)
     return host == "localhost" or (address is not None and address.is_loopback)
 
 
-def variables(environment: Environment = os.environ) -> Iterator[str]:
-    """Yield `NAME=value` for each variable above that is set, for `decentral doctor`."""
-    for name in sorted({*TORCHRUN[1:5], *OPEN_MPI[1:5], *PMI[1:5], *ADDRESS, *slurm.VARIABLES} & environment.keys()):
+def describe_variables(environment: Environment = os.environ) -> Iterator[str]:
+    """Yield `NAME=value` for each variable of a known launcher that is set, for `decentral doctor`."""
+    names = {*TORCHRUN.variables, *OPEN_MPI.variables, *PMI.variables, *ADDRESS, *slurm.VARIABLES}
+    for name in sorted(names & environment.keys()):
         yield f"{name}={environment[name]}"

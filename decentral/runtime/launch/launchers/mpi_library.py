@@ -15,13 +15,14 @@ from decentral.runtime.launch.launchers.detection import OPEN_MPI, PMI, Environm
 
 LIBRARY_VARIABLE = "MPI4PY_LIBMPI"
 _ABI_VARIABLE = "MPI4PY_MPIABI"
-_MPICH_LIBRARY, _OPEN_MPI_LIBRARY = "libmpi.so.12", "libmpi.so.40"  # Intel MPI and MVAPICH have MPICH's
+_MPICH_LIBRARY = "libmpi.so.12"  # Intel MPI and MVAPICH use the same name
+_OPEN_MPI_LIBRARY = "libmpi.so.40"
 _LIBRARY_FOLDERS = ("lib", "lib64", "lib/release", f"lib/{os.uname().machine}-linux-gnu")
 _LAUNCHER_PROGRAMS = re.compile("hydra_|mpiexec|mpirun|prte|orte")
 
 
 def select_mpi_library() -> None:
-    """Make mpi4py load the launcher's library, unless the user has chosen one."""
+    """Make mpi4py load the launcher's library, unless the user has chosen one. Call this before importing its `MPI`."""
     if os.environ.get(LIBRARY_VARIABLE) or os.environ.get(_ABI_VARIABLE):
         return
     if (library := find_mpi_library(os.environ, _list_ancestor_programs())) is not None:
@@ -29,25 +30,36 @@ def select_mpi_library() -> None:
 
 
 def find_mpi_library(environment: Environment, ancestors: Iterable[Path]) -> Path | None:
-    """Return the library of this process's launcher, or without one that of mpirun; None if it is not found.
+    """Return the path of the MPI library that fits this process's launcher; None if it is not found.
+
+    If no MPI launcher started the process, the library of the first mpirun on the PATH is taken.
 
     Args:
-        ancestors: programs of this process's parent, of its parent, and so on.
+        ancestors: the executables of this process's parent, of its grandparent, and so on.
     """
     launched = detect_launcher(environment)
-    either = (_MPICH_LIBRARY, _OPEN_MPI_LIBRARY)
-    programs = list_mpi_launchers(environment)
-    modules = [Path(folder) for folder in environment.get("LD_LIBRARY_PATH", "").split(os.pathsep) if folder]
+    any_library = (_MPICH_LIBRARY, _OPEN_MPI_LIBRARY)
+    path_launchers = list_mpi_launchers(environment)
+    module_folders = [Path(folder) for folder in environment.get("LD_LIBRARY_PATH", "").split(os.pathsep) if folder]
     if launched is None or not launched.mpi:
-        return _find_file(_list_library_folders(programs[:1]), either)
+        return _find_file(_list_library_folders(path_launchers[:1]), any_library)
     if launched.launcher in (OPEN_MPI.launcher, PMI.launcher):
-        parents = [program for program in ancestors if _LAUNCHER_PROGRAMS.match(program.name)]
-        folders = [*_list_library_folders(parents[:1]), *modules, *_list_library_folders(programs)]
-        return _find_file(folders, [_MPICH_LIBRARY if launched.launcher == PMI.launcher else _OPEN_MPI_LIBRARY])
-    # srun belongs to no MPI. Open MPI may abort without PMIx, so it is then taken only from a module that is loaded.
-    loaded = _find_file([folder for folder in modules if not is_in_python_environment(folder)], either)
-    folders = _list_library_folders([program for program in programs if not is_in_python_environment(program.parent)])
-    return loaded or _find_file(folders, either if "PMIX_RANK" in environment else [_MPICH_LIBRARY])
+        parent_launchers = [program for program in ancestors if _LAUNCHER_PROGRAMS.match(program.name)]
+        folders = [
+            *_list_library_folders(parent_launchers[:1]),
+            *module_folders,
+            *_list_library_folders(path_launchers),
+        ]
+        library = _MPICH_LIBRARY if launched.launcher == PMI.launcher else _OPEN_MPI_LIBRARY
+        return _find_file(folders, [library])
+    # The launcher is srun, which belongs to no MPI. The library of a loaded environment module comes first.
+    site_folders = [folder for folder in module_folders if not is_in_python_environment(folder)]
+    if library_of_module := _find_file(site_folders, any_library):
+        return library_of_module
+    # Open MPI may abort without PMIx, so it is then not taken merely because its mpirun is on the PATH.
+    libraries = any_library if "PMIX_RANK" in environment else (_MPICH_LIBRARY,)
+    site_launchers = [program for program in path_launchers if not is_in_python_environment(program.parent)]
+    return _find_file(_list_library_folders(site_launchers), libraries)
 
 
 def list_mpi_launchers(environment: Environment = os.environ) -> list[Path]:
@@ -76,4 +88,6 @@ def _list_ancestor_programs() -> Iterator[Path]:
     with suppress(OSError):
         while process:
             yield Path(f"/proc/{process}/exe").readlink()
-            process = int(Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[1])
+            status = Path(f"/proc/{process}/stat").read_bytes()
+            fields = status.rpartition(b")")[2].split()  # those after the program's name; see `man proc_pid_stat`
+            process = int(fields[1])  # the parent

@@ -1,6 +1,7 @@
-"""Compare the number of ranks in launchers' variables with the number that meet, to detect jobs that run separately.
+"""Warn when a launcher has started more processes than meet in one job, or when allocated hosts stay idle.
 
-If `detection.py` does not know the launcher, or some variables are unset, every process runs the whole job by itself.
+If `detection.py` does not know the launcher, or some of its variables are unset, every process runs the whole job by
+itself. This file knows the variables of more launchers, and so can notice that.
 """
 
 import os
@@ -8,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from decentral.runtime.launch.launchers import slurm
-from decentral.runtime.launch.launchers.detection import Environment, LaunchedRank, is_pmi_of_srun, variables
+from decentral.runtime.launch.launchers.detection import Environment, LaunchedRank, describe_variables, is_pmi_of_srun
 
 REMEDY = (
     "for one job start the ranks with torchrun, mpirun or srun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT "
@@ -16,53 +17,55 @@ REMEDY = (
 )
 
 
-class _Counts(NamedTuple):
+class _CountVariables(NamedTuple):
     """Variables of a launcher that give a lower bound on the number of ranks."""
 
     launcher: str
-    ranks: tuple[str, ...]  # from 0
-    sizes: tuple[str, ...] = ()
+    ranks: tuple[str, ...]  # variables that hold the number of a rank, counted from 0
+    sizes: tuple[str, ...] = ()  # variables that hold a count of ranks
 
 
-COUNTS = (
-    _Counts(
+COUNT_VARIABLES = (
+    _CountVariables(
         "torchrun",
         ("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"),
         ("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"),
     ),
-    _Counts(
+    _CountVariables(
         "Open MPI",
         ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK"),
         ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     ),
-    _Counts(
+    _CountVariables(
         "PMI",
         ("PMI_RANK", "PMI_LOCAL_RANK", "MPI_LOCALRANKID"),
         ("PMI_SIZE", "PMI_LOCAL_SIZE", "MPI_LOCALNRANKS"),
     ),
-    _Counts("PMIx", ("PMIX_RANK",)),
-    _Counts("PALS", ("PALS_RANKID", "PALS_LOCAL_RANKID"), ("PALS_SIZE", "PALS_NRANKS", "PALS_LOCAL_SIZE")),
-    _Counts("Flux", ("FLUX_TASK_RANK", "FLUX_TASK_LOCAL_ID"), ("FLUX_JOB_SIZE",)),
-    _Counts(
+    _CountVariables("PMIx", ("PMIX_RANK",)),
+    _CountVariables("PALS", ("PALS_RANKID", "PALS_LOCAL_RANKID"), ("PALS_SIZE", "PALS_NRANKS", "PALS_LOCAL_SIZE")),
+    _CountVariables("Flux", ("FLUX_TASK_RANK", "FLUX_TASK_LOCAL_ID"), ("FLUX_JOB_SIZE",)),
+    _CountVariables(
         "jsrun",
         ("JSM_NAMESPACE_RANK", "JSM_NAMESPACE_LOCAL_RANK"),
         ("JSM_NAMESPACE_SIZE", "JSM_NAMESPACE_LOCAL_SIZE"),
     ),
-    _Counts(
+    _CountVariables(
         "MVAPICH2",
         ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_LOCAL_RANK"),
         ("MV2_COMM_WORLD_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE"),
     ),
-    _Counts("Horovod", ("HOROVOD_RANK", "HOROVOD_LOCAL_RANK"), ("HOROVOD_SIZE", "HOROVOD_LOCAL_SIZE")),
-    _Counts("aprun", ("ALPS_APP_PE",)),
+    _CountVariables("Horovod", ("HOROVOD_RANK", "HOROVOD_LOCAL_RANK"), ("HOROVOD_SIZE", "HOROVOD_LOCAL_SIZE")),
+    _CountVariables("aprun", ("ALPS_APP_PE",)),
 )
-SRUN = _Counts("srun", ("SLURM_PROCID",), ("SLURM_STEP_NUM_TASKS",))
+SRUN = _CountVariables("srun", ("SLURM_PROCID",), ("SLURM_STEP_NUM_TASKS",))
 
 
-class _Claim(NamedTuple):
+class _ImpliedCount(NamedTuple):
+    """The least number of processes that a launcher must have started, judged by one of its variables."""
+
     launcher: str
     processes: int
-    variable: str  # that implies the number of processes
+    variable: str  # name of that variable
 
 
 def describe_separate_jobs(
@@ -72,40 +75,46 @@ def describe_separate_jobs(
 
     Args:
         launched: result of `detect_launcher`; None for a process that runs alone or starts its own ranks.
-        remedy: advice for such a process.
+        remedy: the advice in the warning, if `launched` is None.
     """
-    known = launched.launcher if launched else None
+    detected = launched.launcher if launched else None
     # If an outer launcher started several torchrun agents, each of group size 1, they have not met each other.
-    alone = launched is None or (known == "torchrun" and environment.get("GROUP_WORLD_SIZE") == "1")
-    met = 1 if launched is None or alone else launched.size
-    own = {known, "torchrun"} if known == "environment variables" else {known}
-    claims = [claim for claim in _claims(environment) if claim.launcher not in own and claim.processes > met]
-    if not claims:
+    is_lone_agent = detected == "torchrun" and environment.get("GROUP_WORLD_SIZE") == "1"
+    met_count = 1 if launched is None or is_lone_agent else launched.size
+    # Variables that are set by hand have the same names as torchrun's.
+    explained = {detected, "torchrun"} if detected == "environment variables" else {detected}
+    excessive = [
+        count
+        for count in _list_implied_counts(environment)
+        if count.launcher not in explained and count.processes > met_count
+    ]
+    if not excessive:
         return None
-    most = max(claims, key=lambda claim: claim.processes)
-    found = f"{most.launcher} started several processes ({most.variable}={environment[most.variable]})"
+    largest = max(excessive, key=lambda count: count.processes)
+    finding = f"{largest.launcher} started several processes ({largest.variable}={environment[largest.variable]})"
     if launched is None:
-        unset = f"`unset {most.variable}` if an earlier job left it in this shell"
-        return f"{found}, and each of them does the whole job alone; {remedy}; or {unset}"
+        unset = f"`unset {largest.variable}` if an earlier job left it in this shell"
+        return f"{finding}, and each of them does the whole job alone; {remedy}; or {unset}"
     return (
-        f"{found}, but {known} connected only {launched.size} ranks, so the same job runs several times; start "
-        f"{known} once, or let it connect all of them"
+        f"{finding}, but {detected} connected only {launched.size} ranks, so the same job runs several times; start "
+        f"{detected} once, or let it connect all of them"
     )
 
 
-def _claims(environment: Environment) -> Iterator[_Claim]:
-    """Yield the largest number of ranks that the variables of each launcher imply."""
-    for counts in (*COUNTS, SRUN) if slurm.is_step(environment) else COUNTS:
-        if counts.launcher == "PMI" and is_pmi_of_srun(environment):
+def _list_implied_counts(environment: Environment) -> Iterator[_ImpliedCount]:
+    """Yield, for each launcher, the largest number of processes that its variables imply."""
+    launchers = (*COUNT_VARIABLES, SRUN) if slurm.is_step(environment) else COUNT_VARIABLES
+    for variables in launchers:
+        if variables.launcher == "PMI" and is_pmi_of_srun(environment):
             continue
-        found = [
-            _Claim(counts.launcher, int(environment[name]) + more, name)
-            for names, more in ((counts.sizes, 0), (counts.ranks, 1))
-            for name in names
-            if environment.get(name, "").isdecimal()
-        ]
-        if found:
-            yield max(found, key=lambda claim: claim.processes)
+        counts = []
+        for name in (*variables.sizes, *variables.ranks):
+            if environment.get(name, "").isdecimal():
+                value = int(environment[name])
+                processes = value + 1 if name in variables.ranks else value
+                counts.append(_ImpliedCount(variables.launcher, processes, name))
+        if counts:
+            yield max(counts, key=lambda count: count.processes)
 
 
 def describe_idle_hosts(nodes: int, environment: Environment = os.environ) -> str | None:
@@ -116,7 +125,8 @@ def describe_idle_hosts(nodes: int, environment: Environment = os.environ) -> st
     """
     if slurm.is_step(environment):
         return None
-    hosts, tasks = (_count(name, environment) for name in ("SLURM_JOB_NUM_NODES", "SLURM_STEP_NUM_TASKS"))
+    hosts = _read_count("SLURM_JOB_NUM_NODES", environment)
+    tasks = _read_count("SLURM_STEP_NUM_TASKS", environment)
     if hosts > 1:
         return f"all {nodes} ranks start on this host, and Slurm's job has {hosts} hosts; srun starts ranks on all"
     if tasks > nodes:
@@ -124,12 +134,13 @@ def describe_idle_hosts(nodes: int, environment: Environment = os.environ) -> st
     return None
 
 
-def _count(name: str, environment: Environment) -> int:
+def _read_count(name: str, environment: Environment) -> int:
     text = environment.get(name, "")
     return int(text) if text.isdecimal() else 0
 
 
 def rank_variables(environment: Environment = os.environ) -> list[str]:
     """List `NAME=value` for each variable about ranks that is set, for `decentral doctor`."""
-    counted = {name for counts in COUNTS for name in (*counts.ranks, *counts.sizes)}
-    return sorted({*variables(environment), *(f"{name}={environment[name]}" for name in counted & environment.keys())})
+    names = {name for variables in COUNT_VARIABLES for name in (*variables.ranks, *variables.sizes)}
+    assignments = {f"{name}={environment[name]}" for name in names & environment.keys()}
+    return sorted(assignments.union(describe_variables(environment)))

@@ -1,4 +1,8 @@
-"""Read srun's variables: https://slurm.schedmd.com/srun.html, "Output environment variables"."""
+"""Read the variables that Slurm's srun sets for a task, for `detection.py`.
+
+A step is one call of srun within a job, and a task is one of its processes. The variables are described at
+https://slurm.schedmd.com/srun.html, under "Output environment variables".
+"""
 
 import os
 import re
@@ -26,8 +30,9 @@ VARIABLES = (
 )
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
 """From this id on, a step is a batch script, an interactive step or an external one, none of which has ranks."""
-FIRST_PORT, PORTS = 20_000, 10_000
-"""Below Linux's range of ports for outgoing connections."""
+FIRST_PORT = 20_000
+PORT_COUNT = 10_000
+"""`port` chooses among so many ports from `FIRST_PORT` on, all below Linux's range for outgoing connections."""
 MAX_HOSTS = 1_000_000
 
 
@@ -50,16 +55,18 @@ def _is_interactive(environment: Mapping[str, str]) -> bool:
         status = Path(f"/proc/{task}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
         return False
-    group, _, terminal = map(int, status.rpartition(")")[2].split()[2:5])
-    return terminal != 0 and group != os.getpgrp()
+    fields = status.rpartition(")")[2].split()  # those after the program's name; see `man proc_pid_stat`
+    process_group = int(fields[2])
+    terminal = int(fields[4])
+    return terminal != 0 and process_group != os.getpgrp()
 
 
-def size_variable(environment: Mapping[str, str]) -> str:
+def choose_size_variable(environment: Mapping[str, str]) -> str:
     """Return the name of the variable with the number of tasks; SLURM_NTASKS may be that of the whole job."""
     return "SLURM_STEP_NUM_TASKS" if "SLURM_STEP_NUM_TASKS" in environment else "SLURM_NTASKS"
 
 
-def hosts(environment: Mapping[str, str]) -> list[str]:
+def read_hosts(environment: Mapping[str, str]) -> list[str]:
     """Return the hosts of this step in Slurm's order, or those of the job if the step's are not set."""
     for name in ("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST", "SLURM_NODELIST"):
         if text := environment.get(name):
@@ -68,16 +75,19 @@ def hosts(environment: Mapping[str, str]) -> list[str]:
 
 
 def port(environment: Mapping[str, str]) -> int:
-    """Derive a port from 20000 to 29999 that all tasks of a step share and that neighboring jobs and steps do not."""
+    """Derive a port from 20000 to 29999 that all tasks of a step share, and that differs for nearby jobs and steps."""
     job = environment.get("SLURM_JOB_ID", "0")
     step = environment["SLURM_STEP_ID"]
     if not job.isdecimal():
         raise MissingEnvironmentError(f"SLURM_JOB_ID={job!r} must be an integer")
-    return FIRST_PORT + (int(job) + 997 * int(step)) % PORTS
+    return FIRST_PORT + (int(job) + 997 * int(step)) % PORT_COUNT
 
 
-def local_size(environment: Mapping[str, str], host_names: Sequence[str]) -> int | None:
-    """Return the number of tasks on this host, from the list for all hosts (`2(x3),1`) or the requested number."""
+def read_local_size(environment: Mapping[str, str], host_names: Sequence[str]) -> int | None:
+    """Return the number of tasks on this host; None if it is unknown.
+
+    It is read from Slurm's list for all hosts, such as `2(x3),1`, or else it is the number that the job requested.
+    """
     node = environment.get("SLURM_NODEID", "0" if len(host_names) == 1 else "")
     for name in ("SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE"):
         counts = expand_counts(environment.get(name, ""))
@@ -91,10 +101,13 @@ def expand_counts(text: str) -> list[int]:
     """Expand `2(x3),1` to [2, 2, 2, 1]; return [] for other formats."""
     counts: list[int] = []
     for part in text.split(","):
-        found = re.fullmatch(r"(\d+)(?:\(x(\d+)\))?", part)
-        if found is None or len(counts) + int(found[2] or 1) > MAX_HOSTS:
+        match = re.fullmatch(r"(\d+)(?:\(x(\d+)\))?", part)
+        if match is None:
             return []
-        counts += [int(found[1])] * int(found[2] or 1)
+        repeats = int(match[2] or 1)
+        if len(counts) + repeats > MAX_HOSTS:
+            return []
+        counts += [int(match[1])] * repeats
     return counts
 
 
@@ -105,16 +118,17 @@ def expand_hosts(text: str) -> list[str]:
         MissingEnvironmentError: a bracket is not closed, a range is invalid, or there are more than MAX_HOSTS hosts.
     """
     names: list[str] = []
+    # Split at the commas outside brackets. A stray bracket becomes an item of its own, which is then refused.
     for part in re.findall(r"(?:[^,\[\]]|\[[^\[\]]*\])+|[\[\]]", text):
-        for name in _products(part, text):
+        for name in _expand_item(part, text):
             names.append(name)
             if len(names) > MAX_HOSTS:
                 raise MissingEnvironmentError(f"more than {MAX_HOSTS} hosts in Slurm's node list {text[:80]!r}")
     return names
 
 
-def _products(part: str, text: str) -> Iterator[str]:
-    """Yield every host of one item; `r[1-2]n[1-2]` has four."""
+def _expand_item(part: str, text: str) -> Iterator[str]:
+    """Yield every host of one item, such as the four of `r[1-2]n[1-2]`. `text` is the whole list, for errors."""
     head, opened, rest = part.partition("[")
     if not opened:
         if not head or "]" in head:
@@ -124,11 +138,15 @@ def _products(part: str, text: str) -> Iterator[str]:
     inside, closed, tail = rest.partition("]")
     if not closed:
         raise _unreadable_error(text)
-    for number in _numbers(inside, text):
-        yield from _products(f"{head}{number}{tail}", text) if "[" in tail else (f"{head}{number}{tail}",)
+    for number in _expand_ranges(inside, text):
+        name = f"{head}{number}{tail}"
+        if "[" in tail:
+            yield from _expand_item(name, text)
+        else:
+            yield name
 
 
-def _numbers(inside: str, text: str) -> Iterator[str]:
+def _expand_ranges(inside: str, text: str) -> Iterator[str]:
     """Expand `01-03,07` to 01, 02, 03, 07, with the width of the first number of each range."""
     for item in inside.split(","):
         first, dash, last = item.partition("-")

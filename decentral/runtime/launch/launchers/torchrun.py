@@ -1,4 +1,7 @@
-"""Start the ranks of this machine with torchrun's own launcher, and read how they ended."""
+"""Start the ranks of a job on this machine with torchrun's launcher, and find out how they ended.
+
+The parent process calls `start_ranks`. A rank that fails calls `write_error_file`, from which the parent learns why.
+"""
 
 import json
 import os
@@ -43,7 +46,8 @@ def start_ranks(nproc: int, arguments: Sequence[str], environment: Mapping[str, 
 
 
 def _launch_ranks(nproc: int, arguments: Sequence[str], logs: str) -> JobOutcome:
-    # torchrun shares a store that its process has at the port; its own would listen on all interfaces.
+    # torchrun reuses a store that this process already hosts at the port. A store of its own would listen on all
+    # interfaces, and not only on loopback.
     store = host_store(StoreAddress(LOOPBACK, LOOPBACK), _STORE_TIMEOUT_S)
     config = LaunchConfig(
         min_nodes=1,
@@ -88,7 +92,10 @@ def combine_outcomes(ranks: Mapping[int, RankOutcome]) -> JobOutcome:
 
 
 def forward_signal(number: int, frame: FrameType | None) -> None:  # noqa: ARG001
-    """Forward a signal to the ranks that already have a handler; it would end the others."""
+    """Signal handler that forwards the signal to each child process that has a handler for it.
+
+    Ranks that have not set their handler yet are skipped, since the signal would end them.
+    """
     pid = os.getpid()
     try:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
@@ -97,31 +104,32 @@ def forward_signal(number: int, frame: FrameType | None) -> None:  # noqa: ARG00
         warnings.warn(f"{name} cannot be forwarded on this system; send it to the ranks themselves", stacklevel=1)
         return
     for child in children:
-        with suppress(OSError):  # it may have ended
+        with suppress(OSError):  # the child may have ended
             status = Path(f"/proc/{child}/status").read_text()
-            caught = next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt:"))
-            if caught >> (number - 1) & 1:
+            caught_mask = next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt:"))
+            if caught_mask & (1 << (number - 1)):
                 os.kill(int(child), number)
 
 
 def write_error_file(reason: str, *, of_user_code: bool = False) -> None:
-    """Write why this rank ends to the file that torchrun's launcher reads.
+    """Write why this rank ends to the file that torchrun's launcher reads; do nothing under other launchers.
 
     Args:
-        of_user_code: in the form in which torch itself writes exceptions; with the other, torchrun prints warnings.
+        of_user_code: whether to write the reason in the format that torch uses for exceptions. With the plain format,
+            the command torchrun prints warnings.
     """
     if path := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         now = int(time())
         extra = {"py_callstack": reason, "timestamp": str(now)}
         message = {"message": reason, "extraInfo": extra} if of_user_code else reason
         content = {"message": message, "timestamp": now}
-        # The launcher may end this rank meanwhile. It reports the exit code without a file, but fails on half of one.
+        # The launcher may end this rank while it writes. The launcher copes with a missing file, but not a partial one.
         with suppress(OSError), replace_atomically(Path(path)) as temporary:
             temporary.write_text(json.dumps(content), encoding="utf-8")
 
 
 def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
-    """Return the outcome of a job with failed ranks: that of the first failure that others did not cause."""
+    """Return the outcome of a job with failed ranks, taken from the earliest failure that no other rank caused."""
     # Once a rank has failed, torchrun ends the others with SIGTERM: they are not the cause.
     causes = {rank: failure for rank, failure in failures.items() if failure.exitcode != -signal.SIGTERM} or failures
     rank, first = min(causes.items(), key=lambda item: (item[1].timestamp, item[0]))

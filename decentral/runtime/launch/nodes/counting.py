@@ -1,4 +1,4 @@
-"""How many ranks a node has, and what they are called."""
+"""Convert between nodes and ranks for the setting `ranks_per_node`. A node consists of consecutive ranks of the job."""
 
 from typing import Literal
 
@@ -9,7 +9,7 @@ RanksPerNode = int | Literal["host"]
 
 
 def count_ranks_per_node(setting: RanksPerNode, launched: LaunchedRank | None) -> int:
-    """Return the number that a setting means on this host.
+    """Return the number of ranks in a node: the setting itself, or for "host" the number of ranks on this host.
 
     Raises:
         ConfigError: the setting is invalid, or the launcher does not tell how many ranks this host has.
@@ -29,14 +29,15 @@ def count_ranks_per_node(setting: RanksPerNode, launched: LaunchedRank | None) -
 
 
 def check_rank_count(launched: LaunchedRank, nodes: int, ranks_per_node: int) -> None:
-    """Raise ConfigError unless a launcher has started the ranks of so many nodes."""
+    """Raise ConfigError unless the launcher has started exactly `nodes * ranks_per_node` ranks."""
     if launched.size == nodes * ranks_per_node:
         return
     rule = "one rank is one node" if ranks_per_node == 1 else f"a node has {ranks_per_node} ranks"
-    fitting, rest = divmod(launched.size, ranks_per_node)
+    fitting_nodes, spare_ranks = divmod(launched.size, ranks_per_node)
+    alternative = "" if spare_ranks else f" or set -s nodes={fitting_nodes}"
     raise ConfigError(
         f"{launched.launcher} started {launched.size} ranks for nodes: {nodes}; {rule}, so start "
-        f"{nodes * ranks_per_node} ranks" + ("" if rest else f" or set -s nodes={fitting}")
+        f"{nodes * ranks_per_node} ranks{alternative}"
     )
 
 
@@ -47,5 +48,5 @@ def name_rank(rank: int, ranks_per_node: int) -> str:
 
 
 def list_ranks(nodes: list[int], ranks_per_node: int) -> list[int]:
-    """Return the ranks of the job that form some nodes."""
+    """Return the numbers, in the job, of all ranks of the given nodes."""
     return [node * ranks_per_node + index for node in nodes for index in range(ranks_per_node)]

@@ -21,18 +21,24 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 
 def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None, *, is_patient: bool = False) -> World:
-    """Return the world of this rank's counterparts; all ranks of the job call this together.
+    """Group the job's ranks into nodes, and return the world of this rank and its counterparts in the other nodes.
+
+    All ranks of the job call this together.
 
     Args:
-        job: of all ranks; it is returned itself if each is a node.
-        is_patient: whether the ranks of a node wait for each other without a limit, as they do under `survive`.
+        job: the world of all ranks. It is returned unchanged if each node has one rank.
+        setting: number of ranks in a node, or "host" for all ranks of a host.
+        launched: what the launcher has told this process; None without a launcher.
+        is_patient: whether the ranks of a node wait for each other without a timeout, as they always do under
+            `survive`.
 
     Raises:
         ConfigError: at all ranks, if nodes would have unequal numbers of ranks, or the transport cannot link them.
         LostNeighborError: another rank of this node did not come.
     """
     count = count_ranks_per_node(setting, launched)
-    _check_equal_nodes(job, count, launched.local_rank if launched and setting == "host" else None)
+    local_rank = launched.local_rank if launched and setting == "host" else None
+    _check_equal_nodes(job, count, local_rank)
     if count == 1:
         return job
     _check_transport(job)
@@ -78,8 +84,8 @@ def _check_equal_nodes(job: World, count: int, local_rank: int | None) -> None:
             f"found rank {job.rank} as local rank {local_rank} of {gethostname()}; the ranks of a node need "
             "consecutive numbers: give mpirun --map-by slot, or srun --distribution=block"
         )
-    if fault := job.broadcast_first_text("nodes/faults", fault):
-        raise ConfigError(fault)
+    if first_fault := job.broadcast_first_text("nodes/faults", fault):
+        raise ConfigError(first_fault)
     if job.size % count:
         raise ConfigError(f"found ranks_per_node={count} for {job.size} ranks; required: a divisor of their number")
 
@@ -92,7 +98,7 @@ def _check_transport(job: World) -> None:
 
 
 def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None]:
-    """Return what builds the groups of this node's ranks, and under `survive` what ends them together."""
+    """Meet the other ranks of this node. Return the builder of their process groups, and under `survive` a lifeline."""
     node, index = divmod(job.rank, count)
     lifeline = None
     if job.transport.survive:
@@ -101,8 +107,21 @@ def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None
         is_one_host = True
     else:
         store = job.open_store(f"nodes/{node}")
-        hosts = replace(job, rank=index, size=count, store=store).gather_texts("hosts", gethostname())
-        is_one_host = len({*hosts}) == 1
+        node_world = replace(job, rank=index, size=count, store=store)
+        hosts = node_world.gather_texts("hosts", gethostname())
+        is_one_host = len(set(hosts)) == 1
     device = cache(partial(create_gloo_device, None, True, LOOPBACK)) if is_one_host else job.device
     transport = job.transport.model_copy(update={"name": "auto"})
-    return GroupBuilder(index, count, store, device, transport, is_one_host, None, None, CPU, None), lifeline
+    groups = GroupBuilder(
+        rank=index,
+        size=count,
+        store=store,
+        device=device,
+        transport=transport,
+        one_machine=is_one_host,
+        mpi_context=None,
+        backend=None,
+        compute_device=CPU,
+        pacer=None,
+    )
+    return groups, lifeline

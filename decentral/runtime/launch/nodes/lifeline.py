@@ -1,11 +1,12 @@
-"""Under `survive`, the processes of a node begin and end together.
+"""Makes the ranks of one node begin and end together, in a job with `survive`.
 
-Groups of torch and NCCL outlive no member, and a wait in NCCL cannot be ended. So each rank keeps a connection to the
-node's first rank, and a thread ends the process as soon as one of these breaks. The other nodes then see all of this
-node's links close. Supervisors start all its ranks again, which meet anew, in a store of their own on their host.
+A process group of torch or NCCL does not survive the loss of a member, and a wait in NCCL cannot be interrupted. So
+each rank keeps a connection to the node's first rank, and a background thread ends the process as soon as a connection
+breaks. The other nodes then see all of this node's links close. Supervisors start all its ranks again, and the new
+processes meet in a store of their own on their host.
 
-A rank that is frozen breaks nothing, and the node's other ranks wait for it, perhaps between two steps. So the
-connections also carry heartbeats, and the other ranks leave the job when these end.
+A frozen rank breaks no connection, and the node's other ranks would wait for it, perhaps between two steps. So the
+connections also carry heartbeats, and the other ranks leave the job when the heartbeats stop.
 """
 
 import logging
@@ -37,22 +38,23 @@ ENDED_WITH_NODE = 75
 NOTICE_S = 2.0
 """Seconds in which a rank notices that another one of its node has died."""
 _RETRY_S = 0.1
-_MOST_BYTES = 16
+_MAX_MESSAGE_BYTES = 16
 _GOODBYE = b"goodbye"
 _HEARTBEAT = b"heartbeat"
-_SILENCE = b"silence"
-_BEATS = 10  # in the time for which a rank may be silent
+_SILENCE = b"silence"  # a heartbeat that also says that another rank is silent
+_MAX_MISSED_BEATS = 10  # heartbeats that are sent in the time for which a rank may be silent
 
 
 class Lifeline:
-    """Watches the other ranks of a node.
+    """Watches the other ranks of this node from background threads, which start at once.
 
     Args:
-        end_process: called once another rank ends without saying goodbye.
-        silence_s: for how long a rank may send no heartbeat.
+        streams: the first rank's connections to all other ranks, or another rank's one connection to the first.
+        end_process: called when another rank ends without saying goodbye.
+        silence_s: seconds without a heartbeat after which a rank counts as silent.
 
     Attributes:
-        on_silence: called by another thread, again and again, while a rank is silent for longer.
+        on_silence: called repeatedly, from a background thread, for as long as a rank is silent.
     """
 
     def __init__(self, streams: Sequence[SealedStream], end_process: Callable[[], None], silence_s: float) -> None:
@@ -60,17 +62,22 @@ class Lifeline:
         self._streams = streams
         self._end_process = end_process
         self._is_closed = Event()
-        self._missed = dict.fromkeys(streams, 0)  # counted in own beats, so that a frozen rank blames no other
-        self._departed: set[SealedStream] = set()
+        # Silence is counted in this rank's heartbeats, not in seconds, so that a rank that was frozen blames no other.
+        self._missed_beats = dict.fromkeys(streams, 0)
+        self._departed: set[SealedStream] = set()  # streams whose rank has said goodbye
         for stream in streams:
-            Thread(target=self._watch, args=(stream,), name="decentral lifeline", daemon=True).start()
-        self._beating = Thread(target=self._beat, args=(silence_s / _BEATS,), name="decentral lifeline", daemon=True)
-        self._beating.start()
+            Thread(target=self._receive, args=(stream,), name="decentral lifeline", daemon=True).start()
+        interval_s = silence_s / _MAX_MISSED_BEATS
+        self._heartbeat_thread = Thread(
+            target=self._send_heartbeats, args=(interval_s,), name="decentral lifeline", daemon=True
+        )
+        self._heartbeat_thread.start()
 
-    def _watch(self, stream: SealedStream) -> None:
+    def _receive(self, stream: SealedStream) -> None:
+        """Receive one rank's heartbeats until it says goodbye. End this process if the connection breaks first."""
         try:
-            while (message := bytes(stream.receive(_MOST_BYTES))) != _GOODBYE:
-                self._missed[stream] = 0
+            while (message := bytes(stream.receive(_MAX_MESSAGE_BYTES))) != _GOODBYE:
+                self._missed_beats[stream] = 0
                 if message == _SILENCE:
                     self.on_silence()
             self._departed.add(stream)
@@ -78,26 +85,31 @@ class Lifeline:
             if not self._is_closed.is_set():
                 self._end_process()
 
-    def _beat(self, interval_s: float) -> None:
-        """Send heartbeats. Only the first rank hears all others, so it tells them of one that is silent."""
+    def _send_heartbeats(self, interval_s: float) -> None:
+        """Send heartbeats until closed. Only the first rank hears all others, so it tells them of a silent rank."""
         while not self._is_closed.wait(interval_s):
             present = [stream for stream in self._streams if stream not in self._departed]
-            heard = [stream for stream in present if self._missed[stream] < _BEATS]
-            if len(heard) < len(present):
+            heard = [stream for stream in present if self._missed_beats[stream] < _MAX_MISSED_BEATS]
+            is_any_silent = len(heard) < len(present)
+            if is_any_silent:
                 self.on_silence()
             for stream in heard:
-                self._missed[stream] += 1
-                with suppress(BrokenLinkError):
-                    stream.send(_SILENCE if len(heard) < len(present) else _HEARTBEAT)
+                self._missed_beats[stream] += 1
+                with suppress(BrokenLinkError):  # `_receive` notices it too
+                    stream.send(_SILENCE if is_any_silent else _HEARTBEAT)
 
     def wait_for_loss(self) -> None:
-        """Return only if no other rank has died. An error that such a death has caused must not end the whole job."""
+        """Wait long enough for the lifeline to end this process, in case another rank of the node has died.
+
+        Call this before raising an error of the node's collectives. If a rank's death caused the error, only this node
+        must end, and not the whole job.
+        """
         self._is_closed.wait(NOTICE_S)
 
     def close(self, *, graceful: bool) -> None:
-        """Stop watching; unless `graceful`, that ends the node's other ranks."""
+        """Stop watching and close the connections. Unless `graceful`, the node's other ranks then end as well."""
         self._is_closed.set()
-        self._beating.join()
+        self._heartbeat_thread.join()
         for stream in self._streams:
             with closing(stream), suppress(BrokenLinkError):
                 if graceful:
@@ -105,14 +117,14 @@ class Lifeline:
 
 
 def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Transport) -> tuple[Store, Lifeline]:
-    """Wait for the other processes of this rank's node; return a store for these alone, and their lifeline.
+    """Wait for the other ranks of this node, and return a store that only they share, and their lifeline.
 
     Args:
-        rank: in the job.
-        count: of the ranks of a node.
+        rank: number of this rank in the job.
+        count: number of ranks in a node.
 
     Raises:
-        LostNeighborError: they have not all come in time.
+        LostNeighborError: the other ranks have not all come in time.
     """
     node, index = divmod(rank, count)
     key = f"nodes/{node}/{gethostname()}"
@@ -135,9 +147,9 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
         ) from error
 
     def end_process() -> None:
-        with suppress(RuntimeError):
+        with suppress(RuntimeError):  # the store may be gone
             Liveness(job_store).declare_dead(rank)
-        if SOCKET_VARIABLE not in os.environ:  # a supervisor says so itself
+        if SOCKET_VARIABLE not in os.environ:  # a supervisor logs the loss itself
             log_event(logging.WARNING, "node_lost_rank", f"node {node} has lost a rank, so its rank {index} ends too")
         with suppress(OSError, ValueError):
             sys.stdout.flush()
@@ -147,7 +159,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
 
 
 def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline: float) -> list[SealedStream]:
-    """Return a stream to each other rank. The line is closed afterwards, so no later process can reach this one."""
+    """Return a stream to each of `count` other ranks. Then stop listening, so that no later process can connect."""
     calls: SimpleQueue[Call] = SimpleQueue()
     streams: dict[int, SealedStream] = {}
     line = port.listen(calls.put)
@@ -155,18 +167,24 @@ def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline:
         job_store.set(key, line.contact.to_text())
         while len(streams) < count:
             call = calls.get(timeout=max(deadline - monotonic(), 0))
-            streams[call.words[0]] = SealedStream(call.ends[0])
+            index = call.words[0]
+            streams[index] = SealedStream(call.ends[0])
     finally:
         line.close()
-    return [*streams.values()]
+    return list(streams.values())
 
 
 def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: float) -> tuple[SealedStream, int]:
-    """Return a stream to the first rank, and the port of its store. The key may still name an earlier process."""
+    """Connect to the node's first rank, and return the stream and the port of the node's store.
+
+    The contact at `key` may still be that of an earlier process, so a failed call is repeated until the deadline.
+    """
     while monotonic() < deadline:
         with suppress(ConnectionError, BrokenLinkError):
             if job_store.check([key]):
-                stream = SealedStream(port.call(Contact.from_text(job_store.get(key)), [index], [False])[0])
-                return stream, int(stream.receive(_MOST_BYTES))
+                contact = Contact.from_text(job_store.get(key))
+                ends = port.call(contact, [index], [False])
+                stream = SealedStream(ends[0])
+                return stream, int(stream.receive(_MAX_MESSAGE_BYTES))
         sleep(_RETRY_S)
     raise TimeoutError

@@ -1,1 +1,6 @@
-"""How ranks find each other, which of them are let in, and where they listen. Begin with `meeting.py`."""
+"""How ranks find each other, which of them are admitted, and where they listen.
+
+Begin with `arrival.py`, which leads a rank through these steps. Ranks meet at torch's store (`meeting.py`) or, under
+`survive`, at each other's endpoints (`endpoint_meeting.py`). `admission.py` then compares their experiments, and
+`link_address.py` chooses the network interface.
+"""

@@ -1,4 +1,7 @@
-"""What a rank gets when it arrives at its job: the store, its port, and the address at which gloo would listen."""
+"""The steps by which a rank enters its job: it meets the other ranks, is admitted, and chooses where to listen.
+
+`World.join` calls `read_place` and then `arrive`.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -25,12 +28,16 @@ from decentral.runtime.transport.tcp.own_port import OwnPort
 
 @dataclass(frozen=True)
 class Arrival:
-    """One rank in its job.
+    """What a rank has after it has met the other ranks.
 
-    Args:
-        supervisors_store: that in which supervisors agree on the job's end; `store`, if the job survives failures.
-        close: frees the port, if it is the rank's own.
-        keeper: of `store`, if this rank has started one.
+    Attributes:
+        store: the store that all ranks share.
+        supervisors_store: the store in which supervisors agree on the job's end. It is `store` itself, unless the job
+            has supervisors but not `survive`.
+        port: makes and accepts the connections of links over TCP.
+        link_address: where gloo and NCCL listen.
+        close: frees the port, unless it belongs to the rank's supervisor.
+        keeper: the process that hosts `store`, if this rank has started one.
     """
 
     store: Store
@@ -48,10 +55,13 @@ def read_place(
     max_nodes: int | None,
     ranks_per_node: int,
 ) -> tuple[LaunchedRank, Transport]:
-    """Return the rank and its settings, with what its supervisor knows, and with the job's vacant places.
+    """Return `launched` and `transport`, corrected by what the rank's supervisor knows of the job.
+
+    With `max_nodes`, the size becomes that of the largest job, and the ranks that have not joined yet are listed as
+    vacant. Without a supervisor nothing changes.
 
     Raises:
-        ConfigError: the job cannot have so many nodes at most.
+        ConfigError: `max_nodes` is given without a supervisor, or does not fit the job.
     """
     if supervisor is None:
         if max_nodes is not None:
@@ -62,7 +72,8 @@ def read_place(
         transport = transport.model_copy(update={"vacant": open_places(supervisor.store, max_nodes, ranks_per_node)})
         size = max_nodes * ranks_per_node
     _, keeps_out_hosts = supervisor.describe_host()
-    return replace(launched, size=size, one_machine=keeps_out_hosts or launched.local_size == size), transport
+    one_machine = keeps_out_hosts or launched.local_size == size
+    return replace(launched, size=size, one_machine=one_machine), transport
 
 
 def arrive(
@@ -73,26 +84,33 @@ def arrive(
     supervisor: SupervisorClient | None,
     mpi_context: MPIContext | None,
 ) -> Arrival:
-    """Meet the other ranks; all that start the job call this together.
+    """Meet the other ranks. All ranks that start the job call this together.
+
+    Args:
+        digest: digest of the experiment, which must be the same on all ranks.
+        settings: the experiment's settings, so that an error can name the setting that differs between ranks.
+        supervisor: the connection to this rank's supervisor; None if it has none.
 
     Raises:
         ConfigError: rank 0 has another experiment or secret.
         LostNeighborError: a rank did not come in time.
         MissingEnvironmentError: the others cannot be reached.
     """
-    starting = transport.list_starting_nodes(launched.size)
-    if transport.survive and supervisor is None:
+    starting_ranks = transport.list_starting_nodes(launched.size)
+    if transport.survive and supervisor is None:  # this process keeps a replica of the store itself
         job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
-        admit(job.store, launched.rank, starting, digest, settings)
-        link_address = choose_link_address(launched, transport, Meeting(job.store, ""), job.describe_host()[0])
+        admit(job.store, launched.rank, starting_ranks, digest, settings)
+        met_at, _ = job.describe_host()
+        link_address = choose_link_address(launched, transport, Meeting(job.store, ""), met_at)
         return Arrival(job.store, job.store, job.calls, link_address, job.close)
     if transport.survive and supervisor is not None:
-        meeting = Meeting(supervisor.store, "")
+        meeting = Meeting(supervisor.store, "")  # the supervisors have met already
     else:
         meeting = _meet_at_store(launched, transport, mpi_context)
-    admit(meeting.store, launched.rank, starting, digest, settings)
+    admit(meeting.store, launched.rank, starting_ranks, digest, settings)
     if supervisor is not None:
-        link_address = choose_link_address(launched, transport, meeting, supervisor.describe_host()[0])
+        met_at, _ = supervisor.describe_host()
+        link_address = choose_link_address(launched, transport, meeting, met_at)
         return Arrival(meeting.store, supervisor.store, supervisor, link_address, lambda: None, meeting.keeper)
     link_address = choose_link_address(launched, transport, meeting)
     port = OwnPort(_choose_place(launched, transport, link_address), meeting.store)
@@ -100,7 +118,7 @@ def arrive(
 
 
 def _meet_at_store(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
-    """Meet at torch's store on the first host; no call of it waits for a host that has fallen silent."""
+    """Meet at torch's store on the first host. Across hosts its calls get a timeout, in case that host falls silent."""
     meeting = meet(launched, transport, mpi_context)
     if launched.one_machine:
         return meeting
@@ -108,9 +126,9 @@ def _meet_at_store(launched: LaunchedRank, transport: Transport, mpi_context: MP
 
 
 def _choose_place(launched: LaunchedRank, transport: Transport, link_address: LinkAddress) -> Place:
-    """Return where a rank listens beside the store: at MASTER_PORT, if that is free on its host."""
+    """Return where this rank listens for TCP links. Across hosts it prefers MASTER_PORT, if that is free here."""
     loopback = LOOPBACK if launched.one_machine else ""
-    known_as = link_address.address if launched.rank or launched.master is None else launched.master
-    port = 0 if launched.one_machine else launched.port or 0
+    known_as = launched.master if launched.rank == 0 and launched.master is not None else link_address.address
+    port = 0 if launched.one_machine else (launched.port or 0)
     place = Place.read(loopback, get_named_interface(transport), launched.local_rank, port, known_as)
     return replace(place, needs_port=False) if place.port == launched.port else place

@@ -1,7 +1,8 @@
-"""How the processes that a launcher starts for a job with `survive` find the endpoint of the first.
+"""How the ranks of a job with `survive` find the endpoint of rank 0, and join the job through it.
 
-If MASTER_PORT is free, the first listens there, and each host needs only that one port. Otherwise torchrun, MPI or the
-script's own store tells the others where it listens.
+An endpoint is the port with which a process takes part in the job. If MASTER_PORT is free, rank 0 listens there, and
+each host needs only that one port. Otherwise rank 0 listens elsewhere, and tells the others its address through MPI,
+torchrun's store or the script's own store.
 """
 
 from collections.abc import Callable
@@ -22,18 +23,18 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK, PORT_VARIABLE, A
 from decentral.runtime.transport.tcp.calls import Contact
 
 _RETRY_S = 0.2
-_MEETINGS = count()  # of this process
+_MEETING_NUMBERS = count()  # gives each meeting of this process its own key in the store
 
 
 def meet_endpoints(launched: LaunchedRank, transport: Transport, has_own_store: bool = False) -> JobStore:
-    """Return this process's part in the job.
+    """Open this process's endpoint, meet the other ranks, and return its replica of the job's store.
 
     Args:
         has_own_store: whether the script has taken MASTER_PORT for a process group.
 
     Raises:
         ConfigError: the job has another secret, or the variables about ports contradict each other.
-        MissingEnvironmentError: the first process cannot be reached.
+        MissingEnvironmentError: rank 0 cannot be reached.
     """
     is_direct = launched.master is not None and not has_own_store and not uses_launcher_store()
     job = JobStore(_choose_place(launched, transport, is_direct), transport.connect_timeout_s)
@@ -51,17 +52,27 @@ def meet_endpoints(launched: LaunchedRank, transport: Transport, has_own_store: 
 
 
 def _choose_place(launched: LaunchedRank, transport: Transport, is_direct: bool) -> Place:
+    """Return where this process's endpoint listens.
+
+    Args:
+        is_direct: whether the ranks meet at rank 0's endpoint on MASTER_PORT, with no store or MPI in between.
+    """
     master = launched.master or ""
     interface = get_named_interface(transport)
     known_as = master if launched.rank == 0 else ""
     if not is_direct:
         return Place.read(LOOPBACK if launched.one_machine else "", interface, launched.local_rank, known_as=known_as)
-    loopback = (LOOPBACK if master == "localhost" else master) if is_loopback(master) else ""
-    is_here = _is_this_host(master)
-    # Each host answers at MASTER_PORT if it can, so that any of them can be the MASTER_ADDR of one that returns.
-    takes_port = launched.rank == 0 or not (is_here or launched.local_rank)
-    place = Place.read(loopback, interface, launched.local_rank, (launched.port or 0) * takes_port)
-    if launched.rank > 0 or not is_here:
+    loopback = ""
+    if is_loopback(master):
+        loopback = LOOPBACK if master == "localhost" else master
+    is_master_host = _is_this_host(master)
+    # Each host answers at MASTER_PORT if it can, so that a rank that comes back can name any host as MASTER_ADDR.
+    is_first_on_other_host = not is_master_host and not launched.local_rank
+    port = 0
+    if launched.rank == 0 or is_first_on_other_host:
+        port = launched.port or 0
+    place = Place.read(loopback, interface, launched.local_rank, port)
+    if launched.rank > 0 or not is_master_host:
         return place
     if place.port != launched.port:
         raise ConfigError(
@@ -77,12 +88,15 @@ def _is_this_host(host: str) -> bool:
 
 
 def _meet_at_master(job: JobStore, launched: LaunchedRank, transport: Transport) -> None:
+    """Join the endpoint at MASTER_ADDR and MASTER_PORT, or as rank 0 begin the job there."""
     first = Contact("", [Address(str(launched.master), launched.port or 0)], "")
     if launched.rank > 0:
         _join(job, launched, transport, lambda: first)
         return
     if launched.launcher == BY_HAND.launcher and not _is_this_host(first.addresses[0].host):
-        try:  # node 0 comes back through another host; or a router leads that address here
+        # Either node 0 comes back to a running job through another host, or a router forwards that address to this
+        # host. In the second case nobody answers, and the job begins here.
+        try:
             job.join(first.addresses, "node 0")
         except ConnectionError:
             pass
@@ -92,18 +106,23 @@ def _meet_at_master(job: JobStore, launched: LaunchedRank, transport: Transport)
 
 
 def _meet_by_mpi(job: JobStore, launched: LaunchedRank, transport: Transport) -> None:
+    """Let MPI broadcast the address of rank 0's endpoint, and join that endpoint."""
     mpi_context = init_mpi(launched, transport)
     assert mpi_context is not None
     text = mpi_context.broadcast_text(_begin(job) if launched.rank == 0 else "")
-    mpi_context.finalize()  # while all live: it waits for every rank
+    mpi_context.finalize()  # now, while all ranks are alive, since it waits for every rank
     if launched.rank > 0:
         _join(job, launched, transport, partial(Contact.from_text, text))
 
 
 def _meet_by_store(job: JobStore, launched: LaunchedRank, transport: Transport) -> None:
-    """torchrun keeps its store when it starts all ranks again; so the address in it may be of the attempt before."""
+    """Pass the address of rank 0's endpoint through the store at MASTER_PORT, and join that endpoint.
+
+    torchrun keeps its store when it restarts all ranks. The address in the store may thus be that of the previous
+    attempt, so it is read again for each try.
+    """
     meeting = open_meeting(launched, transport, None)
-    key = f"decentral/first endpoint/{next(_MEETINGS)}"
+    key = f"decentral/first endpoint/{next(_MEETING_NUMBERS)}"
     if launched.rank == 0:
         job.follows_another = meeting.store.check([key])
         meeting.store.set(key, _begin(job))
@@ -118,13 +137,13 @@ def _meet_by_store(job: JobStore, launched: LaunchedRank, transport: Transport) 
 
 
 def _begin(job: JobStore) -> str:
-    """Begin the job, and return the text by which the others find it."""
+    """Begin the job at this endpoint, and return the endpoint's `Contact` as text, for the other ranks."""
     job.begin()
     return Contact(job.endpoint.id, job.endpoint.list_addresses(), "").to_text()
 
 
 def _join(job: JobStore, launched: LaunchedRank, transport: Transport, find_first: Callable[[], Contact]) -> None:
-    """Dial the first endpoint until it answers."""
+    """Dial rank 0's endpoint until it answers or the time is up. `find_first` returns its contact for each try."""
     deadline = monotonic() + transport.connect_timeout_s
     while True:
         first = find_first()

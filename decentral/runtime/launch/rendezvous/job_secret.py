@@ -1,4 +1,4 @@
-"""Hand on a secret that was made for one job, by a file that only its owner can read."""
+"""Keep a secret that was made for one job in a file that only its owner can read, so that later commands can use it."""
 
 import os
 from collections.abc import Iterator
@@ -7,30 +7,31 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 MADE_VARIABLE = "DECENTRAL_SECRET_MADE"
-"""Not empty if a job script has made the secret, so that the user does not know it."""
+"""Variable that is not empty if a job script has made the secret, so that the user does not know it."""
 
 
 @contextmanager
 def keep_secret(secret: str | None) -> Iterator[Path | None]:
-    """Provide a file with a secret, if there is one, in a private folder that is removed at the end."""
+    """Yield the path of a private file that holds `secret`, and remove it afterwards. Yield None for no secret."""
     if secret is None:
         yield None
         return
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")  # batch jobs inherit the name, but not the folder
-    with TemporaryDirectory(prefix="decentral-", dir=runtime if os.access(runtime, os.W_OK) else None) as folder:
+    parent = runtime if os.access(runtime, os.W_OK) else None
+    with TemporaryDirectory(prefix="decentral-", dir=parent) as folder:
         path = Path(folder) / "secret"
         write_secret(path, secret)
         yield path
 
 
 def write_secret(path: Path, secret: str) -> None:
-    """Create a file that only its owner can read."""
+    """Write a secret to a new file that only its owner can read."""
     path.touch(mode=0o600, exist_ok=False)
     path.write_text(secret, encoding="utf-8")
 
 
 def read_kept_secret(path: Path | None) -> str:
-    """Return the secret in a file; an empty text on another host, or for another user."""
+    """Return the secret in a file, or an empty text if it cannot be read, as on another host or for another user."""
     try:
         return path.read_text(encoding="utf-8") if path else ""
     except (OSError, UnicodeDecodeError):

@@ -1,4 +1,7 @@
-"""Where gloo and NCCL listen for a rank: at the address of its meeting, unless the user names an interface."""
+"""Choose the network interface and the address at which gloo and NCCL listen for a rank.
+
+Unless the user names an interface, a rank uses the address over which it has met the other ranks.
+"""
 
 import os
 from typing import NamedTuple
@@ -30,39 +33,42 @@ _ONE_HOST = "none"  # in place of an address, if no rank has come from another h
 class LinkAddress(NamedTuple):
     """Where the links of a rank listen."""
 
-    interface: str | None  # None if any does
+    interface: str | None  # None if any interface will do
     address: str  # empty for loopback, and if it is not known
 
 
 def choose_link_address(
     launched: LaunchedRank, transport: Transport, meeting: Meeting, met_at: str | None = None
 ) -> LinkAddress:
-    """Return where the other ranks reach this one; all call this together.
+    """Return the interface and address at which the other ranks reach this rank. All ranks call this together.
 
-    It is the address over which this rank has met them. If that is not on the interface that the user has named, or is
-    of IPv6 while some rank uses IPv4, it is the first address of the interface.
+    The address is the one over which this rank has met the others. The first address of the interface replaces it in
+    two cases: it is not on the interface that the user has named, or it is an IPv6 address while another rank uses
+    IPv4.
 
     Args:
-        met_at: that address, if an endpoint knows it; empty for loopback.
+        met_at: the address over which this rank has met the others, if its endpoint knows it; empty for loopback. With
+            None it is found from the route to the store.
 
     Raises:
         LostNeighborError: another rank did not take part.
-        MissingEnvironmentError: the interface cannot be told.
+        MissingEnvironmentError: several interfaces might lead to the other hosts.
     """
-    named = get_named_interface(transport)
-    if launched.one_machine and not named:
+    named_interface = get_named_interface(transport)
+    if launched.one_machine and not named_interface:
         return LinkAddress(None, "")
     store = PrefixStore("interfaces", meeting.store)
-    ranks = launched.size - len(transport.vacant)
+    rank_count = launched.size - len(transport.vacant)
     try:
         if met_at is None:
-            met_at = _find_meeting_address(launched, store, _find_route_to_store(meeting.host, launched.port), ranks)
-        interface = named or _choose_interface(launched.rank, met_at or _ONE_HOST)
+            route = _find_route_to_store(meeting.host, launched.port)
+            met_at = _find_meeting_address(launched, store, route, rank_count)
+        interface = named_interface or _choose_interface(launched.rank, met_at or _ONE_HOST)
         addresses = list_interface_addresses(interface)
-        first = next(iter(addresses), "")
-        address = met_at if met_at in addresses else first
-        may_keep = _agree_on_family(store, address, ranks, transport.connect_timeout_s)
-        return LinkAddress(interface, address if may_keep else first)
+        first_address = next(iter(addresses), "")
+        address = met_at if met_at in addresses else first_address
+        may_keep = _agree_on_family(store, address, rank_count, transport.connect_timeout_s)
+        return LinkAddress(interface, address if may_keep else first_address)
     except RuntimeError as error:
         raise LostNeighborError(
             f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
@@ -70,14 +76,14 @@ def choose_link_address(
 
 
 def _find_route_to_store(host: str, port: int | None) -> Route | None:
-    """Return the route to the job's store; of the addresses of a name, to the first one that accepts a connection."""
+    """Return the route to the job's store. Of several addresses of `host`, the first that answers is taken."""
     route = find_route(host)
     if route is None or route.is_local or port is None:
         return route
     return find_route(find_reachable(resolve_host(host) or [host], port, ANSWER_S))
 
 
-def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, ranks: int) -> str:
+def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, rank_count: int) -> str:
     """Return the address over which this host has met the others, or `_ONE_HOST`.
 
     Ranks on the store's own host cannot see it themselves, so a rank of another host tells them the address at which it
@@ -86,12 +92,13 @@ def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | N
     if route is not None and not route.is_local:
         store.compare_set("address", "", route.other)
         return route.own
-    if store.add("local ranks", 1) == ranks:
+    if store.add("local ranks", 1) == rank_count:
         store.compare_set("address", "", _ONE_HOST)
     return _ONE_HOST if launched.one_machine else str(store.get("address").decode())
 
 
 def _choose_interface(rank: int, address: str) -> str | None:
+    """Return the interface that has `address`, or else the only interface that leads to other hosts."""
     if address == _ONE_HOST:
         return loopback_interface()
     if (interface := find_interface(address)) is not None:
@@ -105,13 +112,13 @@ def _choose_interface(rank: int, address: str) -> str | None:
     return next(iter(candidates), None)
 
 
-def _agree_on_family(store: Store, address: str, ranks: int, timeout_s: float) -> bool:
+def _agree_on_family(store: Store, address: str, rank_count: int, timeout_s: float) -> bool:
     """Return whether a rank may keep its address. gloo cannot link IPv6 with IPv4, so all must have IPv6 to use it."""
     if ":" not in address:
         store.set("has IPv4", "1")
         return True
     store.add("ranks with IPv6", 1)
-    if not poll(lambda: store.check(["has IPv4"]) or store.add("ranks with IPv6", 0) >= ranks, timeout_s):
+    if not poll(lambda: store.check(["has IPv4"]) or store.add("ranks with IPv6", 0) >= rank_count, timeout_s):
         raise RuntimeError("wait timeout")
     return not store.check(["has IPv4"])
 

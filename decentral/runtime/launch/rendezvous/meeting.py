@@ -1,4 +1,8 @@
-"""How the ranks of a job meet at torch's store on the first host; `endpoint_meeting.py` is for `survive`."""
+"""How the ranks of a job meet at torch's store on the first host.
+
+Rank 0 or its launcher hosts the store. The other ranks find it by MASTER_ADDR and MASTER_PORT, or by an address that
+MPI broadcasts. Jobs with `survive` must not depend on one host, and use `endpoint_meeting.py`.
+"""
 
 import os
 from datetime import timedelta
@@ -33,9 +37,9 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 _MAX_ADDRESSES = 16
 MOST_CLIENTS = 16
-"""Ranks for which rank 0 keeps the store itself; a `StoreKeeper` takes seconds to start."""
-_PATIENCE_S = 5.0
-"""Seconds after its own timeout that torch may take to give up."""
+"""Up to this number of ranks, rank 0 hosts the store itself, since a `StoreKeeper` takes seconds to start."""
+_GRACE_S = 5.0
+"""Seconds that a call of torch may overrun its timeout before it is abandoned."""
 
 
 class Meeting(NamedTuple):
@@ -43,34 +47,38 @@ class Meeting(NamedTuple):
 
     store: Store
     host: str
-    keeper: StoreKeeper | None = None  # of the store, if this rank has started one
+    keeper: StoreKeeper | None = None  # the process that hosts the store, if this rank has started one
 
 
 def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
-    """Return the part of `open_meeting`'s store for this attempt; torchrun keeps the addresses of the last one."""
-    meeting = open_meeting(launched, transport, mpi_context, is_apart=launched.size > MOST_CLIENTS)
+    """Connect to the job's store, and return the part of it that belongs to this attempt.
+
+    torchrun keeps its store when it restarts the ranks, and the addresses of the previous attempt must not be read.
+    """
+    meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MOST_CLIENTS)
     return meeting._replace(store=select_part(meeting.store, f"attempt/{count_restarts()}"))
 
 
 def open_meeting(
-    launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None, is_apart: bool = False
+    launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None, use_keeper: bool = False
 ) -> Meeting:
     """Connect to the store of the job, which rank 0 or its launcher hosts, and return the job's part of it.
 
     Args:
-        is_apart: whether rank 0 leaves the store to a process of its own.
+        use_keeper: whether rank 0 leaves the store to a separate process, a `StoreKeeper`.
 
     Raises:
         ConfigError: this process has another secret than rank 0.
         LostNeighborError: rank 0 did not come.
-        MissingEnvironmentError: it cannot be reached.
+        MissingEnvironmentError: the store cannot be reached, or its port is taken.
     """
     try:
         if mpi_context is not None and launched.master is None:
-            return _meet_by_mpi(launched, transport, mpi_context, is_apart)
-        connect = partial(_meet_at_address, launched, transport, is_apart)
-        store, keeper = call_within(transport.connect_timeout_s + _PATIENCE_S, connect)
-        return Meeting(_enter(store, launched, transport, uses_launcher_store()), str(launched.master), keeper)
+            return _meet_by_mpi(launched, transport, mpi_context, use_keeper)
+        connect = partial(_meet_at_address, launched, transport, use_keeper)
+        store, keeper = call_within(transport.connect_timeout_s + _GRACE_S, connect)
+        job_store = _enter(store, launched, transport, is_public=uses_launcher_store())
+        return Meeting(job_store, str(launched.master), keeper)
     except TimeoutError as error:
         raise MissingEnvironmentError(
             f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
@@ -88,10 +96,11 @@ def open_meeting(
 
 
 def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public: bool = False) -> Store:
+    """Return the job's part of a store: rank 0 prepares it, and the other ranks enter it with the job's secret."""
     if launched.rank == 0:
         return prepare_store(store)
     enter = partial(enter_store, store, f"node {launched.rank}", transport.connect_timeout_s, is_public)
-    return call_within(transport.connect_timeout_s + _PATIENCE_S, enter)
+    return call_within(transport.connect_timeout_s + _GRACE_S, enter)
 
 
 def uses_launcher_store() -> bool:
@@ -99,41 +108,48 @@ def uses_launcher_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
 
 
-def _meet_at_address(launched: LaunchedRank, transport: Transport, is_apart: bool) -> tuple[Store, StoreKeeper | None]:
+def _meet_at_address(
+    launched: LaunchedRank, transport: Transport, use_keeper: bool
+) -> tuple[Store, StoreKeeper | None]:
+    """Connect to the store at MASTER_ADDR and MASTER_PORT. Rank 0 starts it, unless the launcher has done so."""
     timeout_s = transport.connect_timeout_s
     url = launched.rendezvous_url
     if uses_launcher_store():
         store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
         return store, None
     # With a named interface, rank 0 may call its host localhost although the others are elsewhere.
-    is_alone = launched.local_size == launched.size or (
+    is_only_host = launched.local_size == launched.size or (
         launched.one_machine and not list_interface_addresses(get_named_interface(transport))
     )
-    address = locate_store(str(launched.master), is_alone)
+    address = locate_store(str(launched.master), is_only_host)
     port = launched.port or 0
     if launched.rank != 0:
         return connect_to_store(address.host, port, timeout_s, launched.size), None
-    store, keeper = _start_store(address, timeout_s, port, is_apart)
-    prepare_store(store)  # at once; the next client waits for all ranks
-    return store if keeper else host_store(address, timeout_s, store.port, launched.size), keeper
+    store, keeper = _start_store(address, timeout_s, port, use_keeper)
+    prepare_store(store)  # at once, since the call below waits for all ranks
+    if keeper:
+        return store, keeper
+    return host_store(address, timeout_s, store.port, launched.size), None
 
 
 def _start_store(
-    address: StoreAddress, timeout_s: float, port: int, is_apart: bool
+    address: StoreAddress, timeout_s: float, port: int, use_keeper: bool
 ) -> tuple[TCPStore, StoreKeeper | None]:
-    if keeper := StoreKeeper.start(address.listening, port) if is_apart else None:
+    """Start the store in a keeper's process if asked and if the port is free, and otherwise in this process."""
+    keeper = StoreKeeper.start(address.listening, port) if use_keeper else None
+    if keeper:
         return connect_to_store(address.listening or address.host, keeper.port, timeout_s), keeper
     return host_store(address, timeout_s, port), None
 
 
-def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, is_apart: bool) -> Meeting:
+def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, use_keeper: bool) -> Meeting:
     """Meet at a free port of rank 0, whose addresses MPI broadcasts."""
     hosts = _list_meeting_addresses(launched, transport)
     timeout_s = transport.connect_timeout_s
     if launched.rank == 0:
-        only = select_only_address(hosts)
-        hosts = [only] if only else hosts[:_MAX_ADDRESSES]
-        store, keeper = _start_store(StoreAddress(hosts[0], only), timeout_s, 0, is_apart)
+        only_address = select_only_address(hosts)
+        hosts = [only_address] if only_address else hosts[:_MAX_ADDRESSES]
+        store, keeper = _start_store(StoreAddress(hosts[0], only_address), timeout_s, 0, use_keeper)
         meeting = Meeting(prepare_store(store), hosts[0], keeper)
         mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
         return meeting
@@ -143,7 +159,7 @@ def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
 
 
 def get_named_interface(transport: Transport) -> str:
-    """Return the interface that the user has named, or ""."""
+    """Return the network interface that the user has named, in the settings or in gloo's variable; "" if none."""
     return transport.interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]
 
 
@@ -151,8 +167,8 @@ def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> lis
     """Return the addresses of this host at which the other ranks may reach it."""
     if launched.one_machine:
         return [LOOPBACK]
-    found = list_outward_addresses()
-    chosen = [address for name, address in found if transport.interface in (None, name)]
+    outward_addresses = list_outward_addresses()
+    chosen = [address for name, address in outward_addresses if transport.interface in (None, name)]
     if not chosen:
         raise MissingEnvironmentError(
             f"this host has no address that others reach on {transport.interface or 'any interface'}; "
@@ -162,6 +178,6 @@ def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> lis
 
 
 def describe_interfaces() -> str:
-    """Return the advice to name an interface, with those of this host."""
-    found = ", ".join(f"{name} ({address})" for name, address in list_addresses()) or "none with an address"
-    return f"set transport.interface to one of this host's interfaces: {found}"
+    """Return advice for an error message: to set `transport.interface`, with a list of this host's interfaces."""
+    interfaces = ", ".join(f"{name} ({address})" for name, address in list_addresses()) or "none with an address"
+    return f"set transport.interface to one of this host's interfaces: {interfaces}"

@@ -1,6 +1,6 @@
-"""A process that only keeps the store of a large job, so that rank 0 has no connection to each other rank.
+"""A separate process that hosts the store of a large job, so that rank 0 needs no connection to every other rank.
 
-It runs this file alone, and ends when its input does, so also if rank 0 is killed.
+The process runs this file as a program. It ends when its standard input closes, and so also if rank 0 is killed.
 """
 
 import errno
@@ -12,17 +12,20 @@ from collections.abc import MutableMapping
 from typing import ClassVar
 from weakref import WeakValueDictionary, finalize
 
-_FOR_RANKS = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2  # Slurm sends them to all processes
+_IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+"""Signals that are meant for the ranks, but that Slurm sends to all processes."""
 
 
 class StoreKeeper:
-    """Starts the process.
+    """Starts the process that hosts the store, and keeps it alive for as long as this object exists.
 
     Args:
-        listener: at which ranks can connect at once; it is closed here.
+        listener: a listening socket, which the process takes over; ranks can connect before the process is ready. This
+            process's copy of the socket is closed.
 
     Attributes:
-        end: ends it, as the end of the last reference to this does.
+        port: the port of the store.
+        end: call this to end the process before the object is collected.
     """
 
     _by_port: ClassVar[MutableMapping[int, "StoreKeeper"]] = WeakValueDictionary()
@@ -34,33 +37,46 @@ class StoreKeeper:
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
             )
-        self.end = finalize(self, _end, process)
+        self.end = finalize(self, _kill, process)
         self._by_port[self.port] = self
-        self.end.atexit = False  # the rank may still need the store then
+        self.end.atexit = False  # the rank's exit handlers may still need the store
 
     @classmethod
     def start(cls, listening: str | None, port: int = 0) -> "StoreKeeper | None":
-        """Start it at an address, or at all; return None if the port is taken, perhaps by the script's own store."""
-        if (running := cls._by_port.get(port)) is not None and running.end.alive:
+        """Start a keeper, or return the keeper that this process already has at `port`.
+
+        Args:
+            listening: the address at which the store listens; None for all addresses.
+            port: 0 for any free port.
+
+        Returns:
+            The keeper, or None if the port is taken, perhaps by the script's own store.
+        """
+        running = cls._by_port.get(port)
+        if running is not None and running.end.alive:
             return running
-        is_dual = listening is None and socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if is_dual or ":" in (listening or "") else socket.AF_INET
+        is_dual_stack = listening is None and socket.has_dualstack_ipv6()
+        host = listening or ""
+        family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
         try:
-            address = listening or "", port
-            return cls(socket.create_server(address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=is_dual))
+            listener = socket.create_server(
+                (host, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=is_dual_stack
+            )
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
             return None
+        return cls(listener)
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _kill(process: "subprocess.Popen[bytes]") -> None:
     with process:
         process.kill()
 
 
-def _keep(descriptor: int, port: int) -> None:
-    for number in _FOR_RANKS:
+def _serve_store(descriptor: int, port: int) -> None:
+    """Serve a store on an inherited listening socket until standard input closes. This runs in the keeper's process."""
+    for number in _IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -72,4 +88,4 @@ def _keep(descriptor: int, port: int) -> None:
 
 
 if __name__ == "__main__":
-    _keep(*map(int, sys.argv[1:]))
+    _serve_store(*map(int, sys.argv[1:]))

@@ -1,4 +1,4 @@
-"""Host stores at one address of this host, and connect to them. By itself torch listens at all addresses."""
+"""Start torch's `TCPStore` so that it listens at only one address, and connect to it. By itself it listens at all."""
 
 import errno
 import socket
@@ -12,14 +12,14 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from decentral.runtime.transport.media.interfaces import find_route, list_outward_addresses
 
 ANSWER_S = 5.0
-"""Seconds in which a store that runs accepts a connection."""
+"""Seconds within which a running store accepts a connection."""
 
 
 class StoreAddress(NamedTuple):
-    """Where processes of this host find a store, and where it listens if it is on this host: None for everywhere."""
+    """The addresses of a store, as seen from this host."""
 
-    host: str
-    listening: str | None
+    host: str  # the address to which processes of this host connect
+    listening: str | None  # the address at which the store listens, if this host starts it; None for all addresses
 
 
 def locate_store(host: str, one_machine: bool) -> StoreAddress:
@@ -29,31 +29,33 @@ def locate_store(host: str, one_machine: bool) -> StoreAddress:
     if route is not None and route.is_local and (one_machine or not is_loopback):
         return StoreAddress(route.other, route.other)
     # The others come by another address: on Debian a host's own name is 127.0.1.1, and a router may forward to it.
-    only = select_only_address([address for _, address in list_outward_addresses()])
-    return StoreAddress(only if only and is_loopback else host, only)
+    only_address = select_only_address([address for _, address in list_outward_addresses()])
+    return StoreAddress(only_address if only_address and is_loopback else host, only_address)
 
 
 def select_only_address(addresses: Sequence[str]) -> str | None:
-    """Return the only IPv4 address, or without any the only other one; None if there is a choice."""
-    found = [address for address in addresses if ":" not in address] or addresses
-    return found[0] if len(found) == 1 else None
+    """Return the only IPv4 address in a list or, if it has none, the only IPv6 address. Return None for a choice."""
+    candidates = [address for address in addresses if ":" not in address] or addresses
+    return candidates[0] if len(candidates) == 1 else None
 
 
 def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: int | None = None) -> TCPStore:
-    """Start a store, which ends with its last reference.
+    """Start a store in this process. The store ends when its last reference is dropped.
 
     Args:
-        port: a free one by default.
-        ranks: number of processes to wait for, this one among them.
+        port: 0 for any free port.
+        ranks: number of processes to wait for, including this one; None for no waiting.
     """
     descriptor = None
     if address.listening is not None:
         family = socket.AF_INET6 if ":" in address.listening else socket.AF_INET
         try:
             listener = socket.create_server((address.listening, port), family=family, backlog=socket.SOMAXCONN)
-            port, descriptor = listener.getsockname()[1], listener.detach()
+            port = listener.getsockname()[1]
+            descriptor = listener.detach()
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:  # torch shares a store of this process, and reports another program
+            # A port in use is left to torch, which reuses a store of this process, and fails for another program.
+            if error.errno != errno.EADDRINUSE:
                 raise
     return TCPStore(
         address.listening or address.host,

@@ -1,4 +1,4 @@
-"""TLS for gloo's connections, which some builds of torch have, and which torch's own variables turn on."""
+"""Check whether gloo can encrypt its connections with TLS, which only some builds of torch support."""
 
 import os
 
@@ -14,7 +14,10 @@ _UNSUPPORTED = "unsupported gloo device"
 
 def check_tls() -> None:
     """Raise MissingEnvironmentError if TLS is asked for and gloo cannot use it."""
-    if os.environ.get(VARIABLE) != TLS or not (fault := _try_device()):
+    if os.environ.get(VARIABLE) != TLS:
+        return
+    fault = _try_device()
+    if not fault:
         return
     if _UNSUPPORTED in fault:
         raise MissingEnvironmentError(
@@ -28,13 +31,17 @@ def check_tls() -> None:
 
 
 def probe_tls() -> dict[str, bool]:
-    """Return whether gloo has TLS and whether it is asked for; needs a new process, as torch reads that only once."""
+    """Return whether gloo has TLS, and whether the user has asked for it.
+
+    Call this in a new process: it changes the variable, which torch reads only once.
+    """
     requested = os.environ.get(VARIABLE) == TLS
     os.environ[VARIABLE] = TLS
     return {"available": _UNSUPPORTED not in _try_device(), "requested": requested}
 
 
 def _try_device() -> str:
+    """Create a gloo device, and return the first line of the error; an empty text if there is none."""
     try:
         create_gloo_device(None, one_machine=True)
     except RuntimeError as error:

@@ -29,14 +29,17 @@ OPTION_PATTERNS: dict[str, tuple[str, str]] = {
     "claim": (r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", "the name of a PersistentVolumeClaim"),
     "gpu": (WORD, "a type of GPU, such as --gpu H100"),
 }
-"""Allowed form of each option: scripts contain them without quotes, for example in an #SBATCH line."""
+"""The pattern that each option must match, and its description for errors.
+
+Scripts contain these options without quotes, for example in an #SBATCH line.
+"""
 CPUS_PER_GPU = 4
-"""Least default for a rank on a GPU, whose threads for NCCL and for the links run beside the one that computes."""
+"""By default a rank on a GPU gets at least so many cores: threads of NCCL and of the links run beside the main one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """A run to be started by a launcher.
+    """Everything that a template needs to know of a run; templates see it as `job`.
 
     Raises:
         ConfigError: the ranks cannot be spread evenly, or a value is not safe in a script.
@@ -60,14 +63,14 @@ class Job:
     time: str = ""
     cpus_per_rank: int = 0  # 0 for the default of `rank_cpus`
     workers: int = 0  # processes that load data, per rank
-    setup: str = ""
+    setup: str = ""  # shell command that runs before the ranks start
     workdir: str = "/workspace"
-    claim: str = ""
+    claim: str = ""  # name of a PersistentVolumeClaim of Kubernetes
     as_root: bool = False
     gpu: str = ""  # type of the GPUs
     gpus_per_host: int = 0
     archive: str = ""  # of the user's files, for launchers that copy them to their containers
-    absent: tuple[str, ...] = ()  # files that the image must have
+    absent: tuple[str, ...] = ()  # the user's files that are not in `archive`, so that the image must have them
     survives: bool = False  # whether the run goes on when a host fails
     ranks_per_node: int = 1  # divides `ranks_per_host`
     hosts: int = field(init=False)
@@ -77,8 +80,9 @@ class Job:
         count = self.ranks_per_node
         nodes = f"{self.nodes} nodes" if count == 1 else f"{self.nodes // count} nodes of {count} ranks"
         if self.nodes % self.ranks_per_host:
-            even = [r for r in range(count, min(self.nodes, 4096) + 1, count) if self.nodes % r == 0]
-            nearest = min(even, key=lambda ranks: abs(ranks - self.ranks_per_host))  # the smaller one of two
+            candidates = range(count, min(self.nodes, 4096) + 1, count)
+            divisors = [ranks for ranks in candidates if self.nodes % ranks == 0]
+            nearest = min(divisors, key=lambda ranks: abs(ranks - self.ranks_per_host))  # the smaller one in a tie
             raise ConfigError(
                 f"{nodes} cannot be spread evenly at {self.ranks_per_host} ranks per host; "
                 f"use --ranks-per-host {nearest}, or another --nodes"
@@ -96,7 +100,8 @@ class Job:
 
     def _check_form(self, name: str, form: str, required: str) -> None:
         given = getattr(self, name)
-        for value in given if isinstance(given, tuple) else (given,):
+        values = given if isinstance(given, tuple) else (given,)
+        for value in values:
             if value and not re.fullmatch(form, value):
                 raise ConfigError(f"found {value[:80]!r}; required: {required}")
 
@@ -107,6 +112,7 @@ class Job:
 
     @property
     def placeholders(self) -> list[str]:
+        """Host names that a script contains if the user gives none."""
         return ["localhost"] if self.hosts == 1 else [f"HOST{number}" for number in range(self.hosts)]
 
     @property
@@ -125,17 +131,18 @@ def count_gpus(device: str, ranks_per_host: int) -> int:
 
 
 class Launcher(NamedTuple):
-    """Templates with the suffix of each rendered file, and the command that submits the first file."""
+    """A way to start a job on a cluster: its templates, the command that submits the first file, and its options."""
 
-    files: Mapping[str, str]
-    submit: str
+    files: Mapping[str, str]  # name of a template -> suffix of its rendered file
+    submit: str  # format string of the command
     takes: frozenset[str]  # optional fields of Job that the launcher supports
-    needs: frozenset[str] = frozenset()  # those that it requires
+    needs: frozenset[str] = frozenset()  # optional fields of Job that the launcher requires
 
 
-def _launcher(
+def _define_launcher(
     template: str, submit: str, takes: str, needs: str = "", more: Mapping[str, str] | None = None
 ) -> Launcher:
+    """Build a `Launcher`. `takes` and `needs` are field names, separated by spaces; `more` has further templates."""
     suffix = template.removesuffix(".j2")
     files = {template: suffix} | dict(more or {})
     return Launcher(files, submit, frozenset(takes.split()), frozenset(needs.split()))
@@ -145,15 +152,15 @@ SLURM_OPTIONS = "partition account qos mem time cpus_per_rank setup gpu"
 KUBERNETES_OPTIONS = "image workdir setup cpus_per_rank"
 HOSTFILE = {"hostfile.j2": "hostfile"}
 LAUNCHERS: dict[str, Launcher] = {
-    "torchrun": _launcher("torchrun.sh.j2", "bash {script}{first}", "host_names setup"),
-    "mpirun": _launcher("mpirun.sh.j2", "bash {script}", "host_names setup as_root", more=HOSTFILE),
-    "slurm-srun": _launcher("slurm-srun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
-    "slurm-torchrun": _launcher("slurm-torchrun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
-    "kubernetes": _launcher("kubernetes.yaml.j2", "kubectl apply -f {script}", KUBERNETES_OPTIONS, "image"),
-    "kubernetes-mpi": _launcher(
+    "torchrun": _define_launcher("torchrun.sh.j2", "bash {script}{first}", "host_names setup"),
+    "mpirun": _define_launcher("mpirun.sh.j2", "bash {script}", "host_names setup as_root", more=HOSTFILE),
+    "slurm-srun": _define_launcher("slurm-srun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
+    "slurm-torchrun": _define_launcher("slurm-torchrun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
+    "kubernetes": _define_launcher("kubernetes.yaml.j2", "kubectl apply -f {script}", KUBERNETES_OPTIONS, "image"),
+    "kubernetes-mpi": _define_launcher(
         "kubernetes-mpi.yaml.j2", "kubectl apply -f {script}", f"{KUBERNETES_OPTIONS} claim as_root", "image"
     ),
-    "skypilot": _launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu cpus_per_rank"),
+    "skypilot": _define_launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu cpus_per_rank"),
 }
 ALIASES = {"slurm": "slurm-torchrun"}
 CARRIES_FILE = frozenset({"kubernetes", "kubernetes-mpi"})
@@ -167,6 +174,8 @@ OPTIONS = {"host_names": "--hosts", "as_root": "--as-root", "cpus_per_rank": "--
 
 
 class RenderedJob(NamedTuple):
+    """The files of a job, and the command that submits it."""
+
     files: dict[str, str]  # file name -> text; the first is what is submitted
     submit: str
     secret_file: str = ""  # name of the file with the job's secret, unless the script makes one
@@ -190,14 +199,16 @@ def check_options(launcher: str, job: Job) -> None:
     Raises:
         ConfigError: an option is missing or not supported.
     """
-    kind = LAUNCHERS[launcher]
+    definition = LAUNCHERS[launcher]
     optional = frozenset().union(*(other.takes for other in LAUNCHERS.values()))
     given = {f.name for f in fields(job) if f.name in optional and getattr(job, f.name) != f.default}
-    for name in sorted(given - kind.takes):
-        users = ", ".join(other for other in LAUNCHERS if name in LAUNCHERS[other].takes)
-        raise ConfigError(f"--with {launcher} does not support {_option(name)}; it is for {users}")
-    for name in sorted(kind.needs - given):
-        raise ConfigError(f"--with {launcher} needs {_option(name)}: {OPTION_PATTERNS[name][1]}")
+    if unsupported := given - definition.takes:
+        name = min(unsupported)
+        supporting = ", ".join(other for other in LAUNCHERS if name in LAUNCHERS[other].takes)
+        raise ConfigError(f"--with {launcher} does not support {_spell_option(name)}; it is for {supporting}")
+    if missing := definition.needs - given:
+        name = min(missing)
+        raise ConfigError(f"--with {launcher} needs {_spell_option(name)}: {OPTION_PATTERNS[name][1]}")
     if 0 < job.cpus_per_rank < job.threads:
         raise ConfigError(
             f"found --cpus-per-rank {job.cpus_per_rank} for `threads: {job.threads}`; required: a core for each thread"
@@ -213,7 +224,7 @@ def check_options(launcher: str, job: Job) -> None:
         )
 
 
-def _option(name: str) -> str:
+def _spell_option(name: str) -> str:
     return OPTIONS.get(name, f"--{name}")
 
 
@@ -228,24 +239,26 @@ def render(launcher: str, job: Job, script: str) -> RenderedJob:
         ConfigError: an option is missing or not supported.
     """
     check_options(launcher, job)
-    kind = LAUNCHERS[launcher]
-    first, *others = kind.files
-    stem = script.removesuffix(f".{kind.files[first].rpartition('.')[2]}")
-    names = {first: script} | {other: f"{stem}.{kind.files[other]}" for other in others}
-    beside = {kind.files[template]: name for template, name in names.items()}
+    definition = LAUNCHERS[launcher]
+    first, *others = definition.files
+    extension = definition.files[first].rpartition(".")[2]
+    stem = script.removesuffix(f".{extension}")
+    names = {first: script} | {other: f"{stem}.{definition.files[other]}" for other in others}
+    beside = {definition.files[template]: name for template, name in names.items()}  # file names by suffix
     secret_file = f"{stem}.secret" if launcher in STARTS_HOSTS_APART and job.hosts > 1 else ""
-    environment = _environment()
+    environment = _build_environment()
     texts = {
         name: environment.get_template(template).render(job=job, script=script, beside=beside, secret_file=secret_file)
         for template, name in names.items()
     }
-    first_host = "" if job.host_names or job.hosts == 1 else " FIRST_HOST"
-    first_host += " NUMBER" if job.hosts > 1 else ""
-    submit = kind.submit.format(script=shlex.quote(script), first=first_host, label=job.label)
+    arguments = ""  # that the user must fill in on each host
+    if job.hosts > 1:
+        arguments = " NUMBER" if job.host_names else " FIRST_HOST NUMBER"
+    submit = definition.submit.format(script=shlex.quote(script), first=arguments, label=job.label)
     return RenderedJob(texts, submit, secret_file)
 
 
-def _environment() -> Environment:
+def _build_environment() -> Environment:
     environment = Environment(
         loader=FileSystemLoader(find_shipped_folder("launch") / "templates"),
         undefined=StrictUndefined,

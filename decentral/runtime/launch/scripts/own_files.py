@@ -1,4 +1,7 @@
-"""The user's own files that an experiment uses, for jobs whose containers have only what their manifest brings."""
+"""Find and pack the user's own files that an experiment uses: modules, graphs and data.
+
+`decentral launch` puts the archive into the manifest of a job whose containers cannot see the user's folder.
+"""
 
 import ast
 import io
@@ -13,17 +16,17 @@ from decentral.config import Experiment, TableFile
 from decentral.config.section import OWN_CODE_PATTERN
 
 MAX_ARCHIVE_BYTES = 90_000
-"""A variable holds 128 KiB in Linux."""
+"""Largest size of the archive. It travels in an environment variable, which holds at most 128 KiB in Linux."""
 _MAX_FILE_BYTES = 10 * MAX_ARCHIVE_BYTES
 """Larger files are not even tried."""
 
 
 class OwnFiles(NamedTuple):
-    """Own files of an experiment, by their paths relative to it.
+    """The user's files that an experiment needs. All paths are relative to the experiment's folder.
 
-    Args:
+    Attributes:
         archive: a compressed tar file in base64; empty without files.
-        absent: files and folders that are too large for it, or elsewhere.
+        absent: files and folders that are left out, because they are too large or outside the experiment's folder.
     """
 
     archive: str = ""
@@ -34,19 +37,20 @@ def collect_own_files(experiment: Experiment) -> OwnFiles:
     """Pack the modules, graphs and data that an experiment names, with what its modules import and open."""
     folder = experiment.folder
     is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
-    settings = experiment.model_dump(mode="json", exclude={"data"} if is_local else None)  # which must not travel
-    found = list(dict.fromkeys(_list_files(settings, folder)))
-    for path in found:  # grows meanwhile
+    excluded = {"data"} if is_local else None  # a node's local data must not leave its host
+    settings = experiment.model_dump(mode="json", exclude=excluded)
+    needed = list(dict.fromkeys(_list_files(settings, folder)))
+    for path in needed:  # the list grows in this loop, so that imports are followed to any depth
         for source in _list_sources(folder / path):
-            found += [used for used in dict.fromkeys(_list_used_files(source, folder)) if used not in found]
-    carried: list[str] = []
-    for path in sorted(found, key=lambda path: (not path.endswith(".py"), path)):
-        if path.startswith(("/", "..")) or _measure(folder / path) > _MAX_FILE_BYTES:
+            needed += [used for used in dict.fromkeys(_list_used_files(source, folder)) if used not in needed]
+    packed: list[str] = []
+    for path in sorted(needed, key=lambda path: (not path.endswith(".py"), path)):  # modules first
+        if path.startswith(("/", "..")) or _count_bytes(folder / path) > _MAX_FILE_BYTES:
             continue
-        if len(_pack(folder, [*carried, path])) <= MAX_ARCHIVE_BYTES:
-            carried.append(path)
-    absent = tuple(path for path in found if path not in carried)
-    return OwnFiles(_pack(folder, carried) if carried else "", absent)
+        if len(_pack(folder, [*packed, path])) <= MAX_ARCHIVE_BYTES:
+            packed.append(path)
+    absent = tuple(path for path in needed if path not in packed)
+    return OwnFiles(_pack(folder, packed) if packed else "", absent)
 
 
 def _list_sources(path: Path) -> list[Path]:
@@ -56,20 +60,21 @@ def _list_sources(path: Path) -> list[Path]:
     return [path] if path.suffix == ".py" else []
 
 
-def _measure(path: Path) -> int:
+def _count_bytes(path: Path) -> int:
     """Return the bytes of a file, or of all files in a folder."""
-    return sum(file.stat().st_size for file in ([path] if path.is_file() else path.rglob("*")) if file.is_file())
+    files = [path] if path.is_file() else path.rglob("*")
+    return sum(file.stat().st_size for file in files if file.is_file())
 
 
 def _pack(folder: Path, paths: Iterable[str]) -> str:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=9) as archive:
         for path in paths:
-            archive.add(folder / path, path, filter=_clean)
+            archive.add(folder / path, path, filter=_normalize_member)
     return b64encode(buffer.getvalue()).decode()
 
 
-def _clean(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _normalize_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Leave out compiled modules, and what would differ from one packing to the next."""
     member.mtime = member.uid = member.gid = 0
     member.uname = member.gname = ""
@@ -77,7 +82,7 @@ def _clean(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 def _list_files(value: Any, folder: Path) -> Iterator[str]:
-    """Yield the files and modules that the values of a section name."""
+    """Yield the user's files and modules that a value names. Dictionaries and lists are searched recursively."""
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list):
@@ -99,13 +104,15 @@ def _list_used_files(source: Path, folder: Path) -> Iterator[str]:
                 yield from _find_module(alias.name, folder)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             yield from _find_module(node.module, folder)
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and len(node.value) < 256:
-            yield from _list_files(node.value, folder) if "\0" not in node.value else ()
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            may_be_path = len(node.value) < 256 and "\0" not in node.value
+            if may_be_path:
+                yield from _list_files(node.value, folder)
 
 
 def _find_module(name: str, folder: Path) -> Iterator[str]:
     """Yield the file of a module of the user's, or the folder of its package."""
-    first = name.partition(".")[0]
-    for path in (f"{first}.py", first):
+    top_level = name.partition(".")[0]
+    for path in (f"{top_level}.py", top_level):
         if (folder / path).is_file() or (folder / path / "__init__.py").is_file():
             yield path
