@@ -1,4 +1,7 @@
-"""Random faults of a job's processes: SIGKILL, or SIGSTOP and later SIGCONT."""
+"""Inject random faults into a job's processes, for `decentral chaos`.
+
+A fault either kills a process (SIGKILL), or freezes it for a while (SIGSTOP, and later SIGCONT).
+"""
 
 import os
 import signal
@@ -29,8 +32,11 @@ class FaultPlan:
     """How many faults a job gets, and when.
 
     Args:
-        freezes: share of the faults that stop a process for `frozen_s` seconds instead of killing it.
-        every_s: mean seconds between two faults, drawn from half to one and a half of it.
+        count: number of faults.
+        every_s: mean seconds between two faults. Each pause is drawn between 0.5 and 1.5 times this.
+        seed: seed of the random times, nodes and kinds.
+        freezes: share of the faults that freeze a process instead of killing it.
+        frozen_s: seconds for which a freeze lasts.
     """
 
     count: int
@@ -46,24 +52,26 @@ class ProcessFaults:
 
     plan: FaultPlan
     nodes: int
-    has_begun: Callable[[Iterable[int]], bool] = lambda _: True  # whether all of some nodes train
-    pids: set[int] = field(default_factory=set)  # of all ranks so far
+    has_begun: Callable[[Iterable[int]], bool] = lambda _: True  # whether all the given nodes have begun to train
+    pids: set[int] = field(default_factory=set)  # process ids of all ranks so far
     faults: list[Fault] = field(default_factory=list)  # injected so far
 
     def __post_init__(self) -> None:
         self._random = np.random.default_rng(self.plan.seed)
-        self._next_s: float | None = None  # once all nodes train
-        self._frozen: dict[int, tuple[int, float]] = {}  # by process, its node and when it goes on
+        self._next_s: float | None = None  # time of the next fault; None until all nodes train
+        self._frozen: dict[int, float] = {}  # by process id, the time at which the freeze ends
 
     def disturb(self, members: Mapping[int, int]) -> None:
-        """Inject what is due.
+        """End the freezes that are over, and inject the next fault if it is due.
+
+        A fault is put off if it would leave fewer than half of all nodes running.
 
         Args:
-            members: process ids of the nodes that take part in the run. More than half of all nodes are left alone.
+            members: process id of each node that takes part in the run.
         """
         now = time()
         self.pids.update(members.values())
-        for pid, (_, until_s) in [*self._frozen.items()]:
+        for pid, until_s in list(self._frozen.items()):
             if now >= until_s:
                 self._signal(pid, signal.SIGCONT)
                 del self._frozen[pid]
@@ -72,7 +80,8 @@ class ProcessFaults:
                 self._next_s = now + self._draw_pause()
             return
         awake = {node: pid for node, pid in members.items() if pid not in self._frozen}
-        if now < self._next_s or len(self.faults) == self.plan.count or 2 * (len(awake) - 1) < self.nodes:
+        would_leave_too_few = 2 * (len(awake) - 1) < self.nodes
+        if now < self._next_s or len(self.faults) == self.plan.count or would_leave_too_few:
             return
         node = int(self._random.choice(sorted(awake)))
         self.faults.append(self._inject(node, awake[node], now))
@@ -87,7 +96,7 @@ class ProcessFaults:
             return Fault(kind="kill", node=node, at_s=now)
         until_s = now + self.plan.frozen_s
         self._signal(pid, signal.SIGSTOP)
-        self._frozen[pid] = node, until_s
+        self._frozen[pid] = until_s
         return Fault(kind="freeze", node=node, at_s=now, until_s=until_s)
 
     @staticmethod
@@ -96,7 +105,7 @@ class ProcessFaults:
             os.kill(pid, number)
 
     def close(self) -> None:
-        """Let all processes go on."""
+        """Resume all processes that are still frozen."""
         for pid in self._frozen:
             self._signal(pid, signal.SIGCONT)
         self._frozen.clear()

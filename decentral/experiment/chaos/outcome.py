@@ -12,7 +12,7 @@ from decentral.experiment.results.round_log import read_round_log
 
 OUTCOME_FILE = "chaos.json"
 _SIGNAL_S = 0.1
-"""Seconds in which a process may still begin a round that is of no use, after a signal."""
+"""Seconds that a signal may take to act. A round that a process begins within them does not count as its return."""
 
 
 class FaultCost(Fault):
@@ -41,49 +41,57 @@ class ChaosOutcome(BaseModel):
 
 
 def measure_outcome(folder: Path, nodes: int, faults: Sequence[Fault], exit_code: int) -> ChaosOutcome:
-    """Read the nodes' logs of a run that has ended."""
-    begun = [read_round_log(folder, node)[1] for node in range(nodes)]
-    whole = np.sort(np.concatenate(begun))
-    if len(whole) < 2:
+    """Compute what the faults have cost a run that has ended, from the nodes' round logs in its folder."""
+    round_starts = [read_round_log(folder, node)[1] for node in range(nodes)]  # by node, when each round began
+    all_starts = np.sort(np.concatenate(round_starts))
+    if len(all_starts) < 2:
         return ChaosOutcome(exit_code=exit_code, nodes=nodes, seconds=0, step_s=0, goodput=0, faults=[])
-    start_s = float(whole[0])
-    seconds = float(whole[-1] - whole[0])
-    step_s = float(np.median(np.concatenate([np.diff(times) for times in begun if len(times) > 1])))
+    start_s = float(all_starts[0])
+    seconds = float(all_starts[-1] - all_starts[0])
+    step_s = float(np.median(np.concatenate([np.diff(times) for times in round_starts if len(times) > 1])))
     costs = [
         FaultCost(
             kind=fault.kind,
             node=fault.node,
             at_s=fault.at_s - start_s,
             until_s=None if fault.until_s is None else fault.until_s - start_s,
-            pause_s=_longest_pause(begun, fault, faults),
-            back_s=_find_return(begun[fault.node], fault),
+            pause_s=_find_longest_pause(round_starts, fault, faults),
+            back_s=_find_return(round_starts[fault.node], fault),
         )
         for fault in faults
     ]
-    goodput = len(whole) * step_s / (nodes * (seconds + step_s))
+    goodput = len(all_starts) * step_s / (nodes * (seconds + step_s))
     return ChaosOutcome(
         exit_code=exit_code, nodes=nodes, seconds=seconds, step_s=step_s, goodput=min(goodput, 1.0), faults=costs
     )
 
 
-def _longest_pause(begun: Sequence[NDArray[np.float64]], fault: Fault, faults: Sequence[Fault]) -> float | None:
-    """Return the longest time from one round to the next of a node without a fault of its own, right after a fault."""
+def _find_longest_pause(
+    round_starts: Sequence[NDArray[np.float64]], fault: Fault, faults: Sequence[Fault]
+) -> float | None:
+    """Return the longest time between two rounds of any node right after `fault`; None if no round followed.
+
+    A node's pause does not count if that node had a fault itself at the time.
+    """
     pauses = []
-    for node, times in enumerate(begun):
-        after = int(np.searchsorted(times, fault.at_s))
-        for i in range(after, after + len(begun)):  # a delay travels one edge in each round
-            if 0 < i < len(times) and not any(
-                other.node == node
-                and other.at_s <= times[i]
-                and (other.until_s or other.at_s) + _SIGNAL_S >= times[i - 1]
-                for other in faults
-            ):
+    for node, times in enumerate(round_starts):
+        node_faults = [other for other in faults if other.node == node]
+        first_after = int(np.searchsorted(times, fault.at_s))
+        # A delay travels one edge in each round, so it reaches every node within as many rounds as there are nodes.
+        for i in range(max(first_after, 1), min(first_after + len(round_starts), len(times))):
+            if not any(_overlaps(other, times[i - 1], times[i]) for other in node_faults):
                 pauses.append(float(times[i] - times[i - 1]))
     return max(pauses, default=None)
 
 
-def _find_return(begun: NDArray[np.float64], fault: Fault) -> float | None:
-    """Return the seconds from a fault, or its end, to the node's next round."""
+def _overlaps(fault: Fault, from_s: float, to_s: float) -> bool:
+    """Return whether a fault acted at any time between `from_s` and `to_s`."""
+    ended_s = (fault.until_s or fault.at_s) + _SIGNAL_S
+    return fault.at_s <= to_s and ended_s >= from_s
+
+
+def _find_return(round_starts: NDArray[np.float64], fault: Fault) -> float | None:
+    """Return the seconds from a kill, or from the end of a freeze, to the node's next round; None if it had none."""
     over_s = fault.at_s + _SIGNAL_S if fault.until_s is None else fault.until_s
-    later = begun[begun > over_s]
+    later = round_starts[round_starts > over_s]
     return float(later[0] - (fault.until_s or fault.at_s)) if len(later) else None

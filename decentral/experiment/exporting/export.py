@@ -28,15 +28,19 @@ from decentral.runtime.averaged_model import StateDict, to_summation_dtype
 
 @dataclass(frozen=True)
 class RunModels:
-    """Models of a run at one round.
+    """The models of all nodes at one round of a run. They are read from disk only when they are needed.
 
     Attributes:
+        name: name of the experiment.
+        round: the round after which the models were saved.
+        nodes: number of nodes, including failed ones.
         last_evaluation: latest evaluation up to this round.
         read_model: reads a node's model: parameters and buffers by the module's own names.
-        model_walks: True if the model moves from node to node, so that each node has the one that it saw last.
-        has_hub: True if node 0 keeps the only trained model, and trains nothing itself.
+        model_walks: whether the model moves from node to node, so that each node has the version that it saw last.
+        has_hub: whether node 0 keeps the only trained model, and trains nothing itself.
         read_averaged_model: reads the averaged model that was evaluated last; None if the run has not kept it.
-        deploy: gives a checkpoint's model the run's sparsity and the names of tied weights, as final models have them.
+        deploy: takes a model and its node, and returns the model in its final form: with the run's sparsity, and with
+            tied weights under all their names. Only a checkpoint's models need this.
     """
 
     name: str
@@ -51,13 +55,20 @@ class RunModels:
 
 
 def refuse_comparison(folder: Path) -> None:
-    """Raise ConfigError, which names a run in it, if a folder is that of a comparison."""
-    if not (folder / "config.json").exists() and (first := min(folder.glob("*/seed-*/config.json"), default=None)):
+    """Raise ConfigError if `folder` holds a comparison and not a single run. The error names one of its runs."""
+    if (folder / "config.json").exists():
+        return
+    if first := min(folder.glob("*/seed-*/config.json"), default=None):
         raise ConfigError(f"{folder} is the folder of a comparison; give one of its runs, such as {first.parent}")
 
 
 def load_run_models(run: Path, wanted: str | None) -> RunModels:
-    """Load a run's final models, or those of a checkpoint: the one named `wanted`, or an unfinished run's newest.
+    """Load a run's final models, or the models of one of its checkpoints.
+
+    Args:
+        run: the run folder.
+        wanted: name of a checkpoint. With None the final models are taken, or the newest checkpoint of an unfinished
+            run.
 
     Raises:
         ConfigError: there is no such run or checkpoint, or one of its files is missing or changed.
@@ -65,32 +76,48 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
     refuse_comparison(run)
     if wanted is None and (any((run / "models").glob("*.safetensors")) or (run / AVERAGED_MODEL_FILE).exists()):
         return _load_finished_run(run)
+    return _load_checkpoint(run, wanted)
+
+
+def _load_checkpoint(run: Path, wanted: str | None) -> RunModels:
     checkpoints = CheckpointStore(run)
     manifest = checkpoints.read_manifest(checkpoints.select_round(wanted))
-    rows = checkpoints.read_metrics(manifest)
-    name = str(manifest.experiment.get("name", run.name))
+    evaluations = checkpoints.read_metrics(manifest)
+    experiment = manifest.experiment
 
-    def model(node: int) -> StateDict:
+    def read_model(node: int) -> StateDict:
         return checkpoints.read_snapshot(manifest, node).model_state_dict()
 
     def deploy(dense: StateDict, node: int) -> StateDict:
         snapshot = checkpoints.read_snapshot(manifest, node)
-        stored = deploy_saved(dense, experiment, snapshot.layout)
-        return {name: stored[own] for name, own in snapshot.names.items()} if snapshot.names else stored
+        deployed = deploy_saved(dense, experiment, snapshot.layout)
+        if not snapshot.names:
+            return deployed
+        return {name: deployed[stored_name] for name, stored_name in snapshot.names.items()}
 
-    experiment = manifest.experiment
-    walks = _model_walks(experiment)
     has_hub = _has_hub(experiment)
     has_hub_statistics = has_hub and checkpoints.read_snapshot(manifest, HUB).statistics
-    read_averaged_model = partial(model, HUB) if has_hub_statistics else None
-    return RunModels(name, manifest.round, manifest.nodes, rows[-1], model, walks, has_hub, read_averaged_model, deploy)
+    return RunModels(
+        name=str(experiment.get("name", run.name)),
+        round=manifest.round,
+        nodes=manifest.nodes,
+        last_evaluation=evaluations[-1],
+        read_model=read_model,
+        model_walks=_model_walks(experiment),
+        has_hub=has_hub,
+        read_averaged_model=partial(read_model, HUB) if has_hub_statistics else None,
+        deploy=deploy,
+    )
 
 
 def _load_finished_run(run: Path) -> RunModels:
     path = run / "config.json"
     try:
         config = json.loads(path.read_bytes())
-        name, nodes, walks, has_hub = str(config["name"]), int(config["nodes"]), _model_walks(config), _has_hub(config)
+        name = str(config["name"])
+        nodes = int(config["nodes"])
+        model_walks = _model_walks(config)
+        has_hub = _has_hub(config)
         last = read_evaluations(run / METRICS_FILE)[-1]
     except (OSError, ValueError, KeyError, TypeError, IndexError, ValidationError) as error:
         raise ConfigError(f"{path}: not the record of a run ({error}); give the folder of one run") from error
@@ -102,11 +129,11 @@ def _load_finished_run(run: Path) -> RunModels:
             survivors = f"its {nodes} nodes that run to its end"
             raise ConfigError(f"{file}: cannot be read ({error}); a run leaves one for each of {survivors}") from error
 
-    def model(node: int) -> StateDict:
+    def read_model(node: int) -> StateDict:
         return read(run / "models" / f"node-{node}.safetensors")
 
     read_averaged_model = partial(read, run / AVERAGED_MODEL_FILE) if (run / AVERAGED_MODEL_FILE).exists() else None
-    return RunModels(name, last.round, nodes, last, model, walks, has_hub, read_averaged_model)
+    return RunModels(name, last.round, nodes, last, read_model, model_walks, has_hub, read_averaged_model)
 
 
 def _model_walks(experiment: Mapping[str, Any]) -> bool:
@@ -120,13 +147,13 @@ def _has_hub(experiment: Mapping[str, Any]) -> bool:
 
 
 def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str, str]]:
-    """Select a model, and describe it for the metadata of its file.
+    """Return one model of a run, and the metadata for its file.
 
     Args:
-        which: `average`, `best` or `node=3`. The average is the model whose accuracy the run records: unless the method
-            has another, the mean over nodes of all floating-point parameters and buffers, with the first node's other
-            buffers. The best node has the highest own accuracy in the last evaluation, or the lowest own test loss if
-            there are no classes; the first of equals.
+        which: `average`, `best` or `node=3`. The average is the model whose accuracy the run records. Unless the method
+            defines another average, it is the mean over nodes of all floating-point parameters and buffers, with the
+            first node's other buffers. The best node is the one whose own model had the highest accuracy in the last
+            evaluation, or the lowest test loss if there are no classes; in a tie it is the first.
 
     Raises:
         ConfigError: `which` has another value, there is no such node, a model file is missing, or the run has no
@@ -150,17 +177,17 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
             Notice,
             stacklevel=2,
         )
-    node = None if which == "average" else _node(source, which)
-    model = (
-        build_averaged_model(source) if node is None or (source.has_hub and node == HUB) else source.read_model(node)
-    )
-    model = source.deploy(model, last.living_nodes[0] if node is None else node)
-    nodes = len(last.living_nodes) if node is None else source.nodes  # the mean is over the nodes that did not fail
-    metadata = {"experiment": source.name, "round": str(source.round), "model": which, "nodes": str(nodes)}
-    return model, {"format": "pt"} | metadata | ({} if node is None else {"node": str(node)})
+    node = None if which == "average" else _parse_node(source, which)
+    is_hub = source.has_hub and node == HUB
+    model = build_averaged_model(source) if node is None or is_hub else source.read_model(node)
+    metadata = {"format": "pt", "experiment": source.name, "round": str(source.round), "model": which}
+    if node is None:  # the mean is over the nodes that did not fail
+        return source.deploy(model, last.living_nodes[0]), metadata | {"nodes": str(len(last.living_nodes))}
+    return source.deploy(model, node), metadata | {"nodes": str(source.nodes), "node": str(node)}
 
 
-def _node(source: RunModels, which: str) -> int:
+def _parse_node(source: RunModels, which: str) -> int:
+    """Return the node that `best` or `node=3` means."""
     if which == "best":
         return find_best_node(source.last_evaluation)
     word, _, number = which.partition("=")
@@ -169,46 +196,59 @@ def _node(source: RunModels, which: str) -> int:
     raise ConfigError(f"--model {which}: required: average, best, or node=0 to node={source.nodes - 1}")
 
 
-def find_best_node(row: Evaluation) -> int:
+def find_best_node(evaluation: Evaluation) -> int:
     """Return the node whose own model was best in an evaluation."""
-    if row.node_accuracy is not None:
-        return row.node_accuracy.index(max(row.accuracies))
-    losses = [float("inf") if loss is None else loss for loss in row.node_test_loss]
+    if evaluation.node_accuracy is not None:
+        return evaluation.node_accuracy.index(max(evaluation.accuracies))
+    losses = [float("inf") if loss is None else loss for loss in evaluation.node_test_loss]
     return losses.index(min(losses))
 
 
 def build_averaged_model(source: RunModels) -> StateDict:
-    """Build the averaged model as the run evaluates it; without a copy, sum in ascending order as in simulated runs."""
+    """Return the averaged model as the run evaluates it.
+
+    If the run has kept no copy of it, the nodes' models are summed in ascending order, as in simulated runs.
+    """
     if source.read_averaged_model is not None:
         return source.read_averaged_model()
     if source.has_hub:
         return _build_hub_model(source)
-    return _mean(source.read_model, source.last_evaluation.living_nodes)
+    return _average_models(source.read_model, source.last_evaluation.living_nodes)
 
 
 def _build_hub_model(source: RunModels) -> StateDict:
     """Build the hub's model, with the running statistics of the nodes that train."""
-    others = _mean(source.read_model, [node for node in source.last_evaluation.living_nodes if node != HUB])
-    statistics = {name: tensor for name, tensor in others.items() if name.rpartition(".")[2].startswith("running_")}
+    workers = [node for node in source.last_evaluation.living_nodes if node != HUB]
+    mean = _average_models(source.read_model, workers)
+    statistics = {name: tensor for name, tensor in mean.items() if name.rpartition(".")[2].startswith("running_")}
     return source.read_model(HUB) | statistics
 
 
-def _mean(model: Callable[[int], StateDict], nodes: Sequence[int]) -> StateDict:
-    """Return the mean of some nodes' models, with the arithmetic of `average_vectors`; one is in memory at a time."""
-    first = model(nodes[0])
+def _average_models(read_model: Callable[[int], StateDict], nodes: Sequence[int]) -> StateDict:
+    """Return the mean of the models of `nodes`, which are read one at a time to save memory.
+
+    The arithmetic is that of `average_vectors`: a first pass computes the mean, and a second pass adds the mean
+    deviation from it, which removes the rounding error.
+    """
+    first = read_model(nodes[0])
     mean = {
-        name: to_summation_dtype(torch.zeros_like(part)) for name, part in first.items() if part.is_floating_point()
+        name: to_summation_dtype(torch.zeros_like(tensor))
+        for name, tensor in first.items()
+        if tensor.is_floating_point()
     }
     for is_correction in (False, True):
-        totals = {name: torch.zeros_like(part) for name, part in mean.items()}
-        for parts in map(model, nodes):
+        totals = {name: torch.zeros_like(tensor) for name, tensor in mean.items()}
+        for model in map(read_model, nodes):
             for name, total in totals.items():
-                total.add_(parts[name] - mean[name])
+                total.add_(model[name] - mean[name])
         for name, total in totals.items():
-            mean[name] += (total.nan_to_num_(0, 0, 0) if is_correction else total).div_(len(nodes))
-    return first | {name: part.to(first[name].dtype) for name, part in mean.items()}
+            if is_correction:
+                total.nan_to_num_(0, 0, 0)  # the deviation of an infinite number from its mean is NaN
+            mean[name] += total.div_(len(nodes))
+    return first | {name: tensor.to(first[name].dtype) for name, tensor in mean.items()}
 
 
 def write_model(path: Path, model: StateDict, metadata: Mapping[str, str]) -> None:
     """Write a model as safetensors, atomically."""
-    write_atomically(path, save({name: t.contiguous().clone() for name, t in model.items()}, metadata=dict(metadata)))
+    tensors = {name: tensor.contiguous().clone() for name, tensor in model.items()}  # safetensors refuses shared memory
+    write_atomically(path, save(tensors, metadata=dict(metadata)))

@@ -1,4 +1,7 @@
-"""Selects a model of a run folder, with weight matching before an average if the user or the run asks for it."""
+"""Select a model of a run folder, with weight matching before an average if the user or the run asks for it.
+
+Weight matching permutes the hidden units of each node's model to fit the first node's, without changing its function.
+"""
 
 import json
 import warnings
@@ -18,33 +21,39 @@ from decentral.runtime.averaged_model import StateDict
 def load_model(
     run: Path, checkpoint: str | None, which: str, *, weight_matching: bool = False
 ) -> tuple[StateDict, Mapping[str, str]]:
-    """Load a model and its metadata as `select_model` does; an average is matched if the run's evaluations were.
+    """Load a model and its metadata as `select_model` does, with weight matching if the run's evaluations used it.
 
     Args:
-        weight_matching: match in any case.
+        run: the run folder.
+        checkpoint: name of a checkpoint; None for the run's latest models.
+        which: `average`, `best` or `node=3`.
+        weight_matching: match the models before averaging them, even if the run did not.
 
     Raises:
-        ConfigError: there is no such model, it is no average of nodes' models, or it has nothing to permute.
+        ConfigError: there is no such model; or weight matching is asked for a model that is not an average of the
+            nodes' models, or that has no units to permute.
     """
     if weight_matching and which != "average":
         raise ConfigError(f"found weight matching for model {which}; it precedes an average: leave one of the two out")
     source = load_run_models(run, checkpoint)
-    moved = source.last_evaluation.moved_units
-    if which != "average" or not source.last_evaluation.has_averaged_model or (moved is None and not weight_matching):
+    moved_share = source.last_evaluation.moved_units
+    was_matched = moved_share is not None
+    is_average = which == "average" and source.last_evaluation.has_averaged_model
+    if not is_average or not (was_matched or weight_matching):
         return select_model(source, which)
-    if moved is None and (source.has_hub or source.model_walks):
+    if not was_matched and (source.has_hub or source.model_walks):
         owner = "its hub or server" if source.has_hub else "its tokens"
         raise ConfigError(
             f"found weight matching for a run whose model is that of {owner}, and no mean of the nodes'; leave it out"
         )
-    if moved is None or source.read_averaged_model is None:
-        source, moved = _match_nodes(source, _rebuild_matching(run, was_matched=moved is not None))
+    if not was_matched or source.read_averaged_model is None:
+        source, moved_share = _match_nodes(source, _rebuild_matching(run, was_matched=was_matched))
     model, metadata = select_model(source, which)
-    return model, {**metadata, "weight_matching": "true", "moved_units": f"{moved:.6g}"}
+    return model, {**metadata, "weight_matching": "true", "moved_units": f"{moved_share:.6g}"}
 
 
 def _match_nodes(source: RunModels, matching: WeightMatching) -> tuple[RunModels, float]:
-    """Return the models in the order of the first one's units, and the share of the others' units that moved."""
+    """Return the models with their units permuted to fit the first node's, and the share of units that moved."""
     first, *others = source.last_evaluation.living_nodes
     reference = source.read_model(first)
     permutations = {node: matching.match(source.read_model(node), reference) for node in others}
@@ -52,19 +61,23 @@ def _match_nodes(source: RunModels, matching: WeightMatching) -> tuple[RunModels
     def read_model(node: int) -> StateDict:
         return matching.permute(source.read_model(node), permutations.get(node, {}))
 
-    moved = sum(map(matching.count_moved, permutations.values())) / (max(len(others), 1) * matching.unit_count)
-    return replace(source, read_model=read_model, read_averaged_model=None), moved
+    moved_count = sum(map(matching.count_moved, permutations.values()))
+    moved_share = moved_count / (max(len(others), 1) * matching.unit_count)
+    return replace(source, read_model=read_model, read_averaged_model=None), moved_share
 
 
 def _rebuild_matching(run: Path, *, was_matched: bool) -> WeightMatching:
+    """Build the weight matching for a run's model, which needs the run's module and data."""
     path = run / "config.json"
     try:
-        experiment = restore_experiment(settings := json.loads(path.read_bytes()))
+        settings = json.loads(path.read_bytes())
+        experiment = restore_experiment(settings)
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             task = build_task(experiment, experiment.seeds[0])
     except (OSError, ValueError, KeyError, ConfigError) as error:
         raise ConfigError(f"{path}: weight matching needs the run's module and data: {error}") from error
-    if not was_matched and (sparsity := settings.get("sparsity")) and sparsity["name"] != "none":
+    sparsity = settings.get("sparsity")
+    if not was_matched and sparsity and sparsity["name"] != "none":
         raise ConfigError(
             f"found a run with sparsity: {sparsity['name']}, which a mean of its nodes' final models would not have; "
             "leave weight matching out, or train with weight_matching: evaluation"

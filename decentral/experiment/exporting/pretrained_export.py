@@ -1,4 +1,4 @@
-"""Writes the model of a run that began with a pretrained one, as a folder that `from_pretrained` loads."""
+"""Export a run that fine-tuned a pretrained model, as a folder that `from_pretrained` of transformers loads."""
 
 import json
 import warnings
@@ -14,7 +14,7 @@ from decentral.runtime.averaged_model import StateDict
 
 
 def read_pretrained_run(run: Path) -> Experiment | None:
-    """Return the experiment of a run whose model is a pretrained one; None for any other."""
+    """Return the experiment of a run that began with a pretrained model; None for other runs and unreadable folders."""
     try:
         settings = json.loads((run / "config.json").read_bytes())
         return restore_experiment(settings) if get_model_tag(settings["model"]) == PRETRAINED else None
@@ -23,10 +23,13 @@ def read_pretrained_run(run: Path) -> Experiment | None:
 
 
 def write_folder(experiment: Experiment, weights: StateDict, output: Path) -> None:
-    """Write weights with the configuration and the tokenizer of the experiment's model, which is loaded with its data.
+    """Write `weights` to the folder `output`, with the configuration and the tokenizer of the pretrained model.
+
+    This builds the experiment's task, so the pretrained model and the data must still be available.
 
     Raises:
-        ConfigError: the folder has other files than a model's, or the model or the data are gone.
+        ConfigError: `output` holds something other than a model, or the pretrained model itself; or the pretrained
+            model or the data are gone.
     """
     assert isinstance(experiment.model, Pretrained)
     is_model = output.is_dir() and (output / "model.safetensors").exists() and (output / "config.json").exists()

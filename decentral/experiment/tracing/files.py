@@ -1,6 +1,6 @@
-"""Write timelines as JSON in the Trace Event Format, for Perfetto: one file per rank, and one of all on rank 0's clock.
+"""Write and read timelines as JSON in the Trace Event Format, which Perfetto shows.
 
-Spans are complete events (X), exchanges are asynchronous events (b, e), and the bytes sent per edge are counters (C).
+Each rank writes its own file. `write_merged_trace` joins these files into one, with all times on rank 0's clock.
 """
 
 import json
@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, NonNegativeFloat, NonNegativeInt, ValidationError
 
@@ -24,8 +24,13 @@ _ARROW_INSIDE_US = 0.001
 """How long before the end of a wait its arrow ends: viewers assign an event at the very end to the next span."""
 
 
-_MessageKey = tuple[int, int, int, int]
-"""Sender, receiver, round (-1 in asynchronous runs), and the message's number on that edge and in that round."""
+class _MessageKey(NamedTuple):
+    """Identifies a message in the traces of both its sender and its receiver."""
+
+    sender: int
+    receiver: int
+    round: int  # -1 in asynchronous runs
+    sequence: int  # number of the message on this edge and in this round
 
 
 class TraceEvent(BaseModel):
@@ -34,15 +39,22 @@ class TraceEvent(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     ph: Literal["X", "b", "e", "C", "M", "s", "f"]
+    """Kind of event: X a span, b and e the begin and end of an exchange, C a counter of sent bytes, M a title, s and f
+    the start and finish of an arrow."""
     name: str
     pid: NonNegativeInt
     """The node."""
     tid: int = 0
     ts: NonNegativeFloat = 0.0
+    """Time at which the event begins."""
     cat: str | None = None
+    """Category; for a span, a `Category` of the timeline."""
     dur: NonNegativeFloat | None = None
+    """Duration of a span."""
     id: str | None = None
+    """Shared by the two events of an exchange or an arrow."""
     bp: Literal["e"] | None = None
+    """`e` attaches the finish of an arrow to the enclosing span, in place of the next span."""
     args: dict[str, Any] | None = None
 
 
@@ -86,7 +98,7 @@ def rank_trace_path(folder: Path, node: int) -> Path:
 
 
 def write_rank_trace(folder: Path, timeline: Timeline, origin_fields: Mapping[str, Any]) -> None:
-    """Write the kept spans of a timeline.
+    """Write the spans that a timeline has kept to this rank's file.
 
     Args:
         folder: run folder.
@@ -103,37 +115,43 @@ def write_rank_trace(folder: Path, timeline: Timeline, origin_fields: Mapping[st
     )
     file = rank_trace_path(folder, timeline.node)
     file.parent.mkdir(parents=True, exist_ok=True)
-    spans = [*timeline.spans()]
-    timed = [event for span in spans for event in _events(span, timeline)]
+    spans = list(timeline.spans())
+    span_events = [event for span in spans for event in _build_span_events(span, timeline)]
     ended_ns = max((span.ended_ns for span in spans), default=timeline.began_ns)
-    last = (_counter_event(timeline, ended_ns, *edge) for edge in timeline.pushed_bytes.items() if edge[1])
-    events = [*_titles(origin), *_in_order([*timed, *last])]
-    write_atomically(file, _chrome(events, origin.model_dump()))
+    # Background threads record no spans, so the bytes that they have sent appear once, at the end.
+    final_counters = [
+        _build_counter_event(timeline, ended_ns, neighbor, total_bytes)
+        for neighbor, total_bytes in timeline.pushed_bytes.items()
+        if total_bytes
+    ]
+    events = [*_build_title_events(origin), *_sort_events([*span_events, *final_counters])]
+    write_atomically(file, _encode_trace(events, origin.model_dump()))
 
 
-def _chrome(events: Sequence[TraceEvent], other: Mapping[str, Any]) -> bytes:
+def _encode_trace(events: Sequence[TraceEvent], other_data: Mapping[str, Any]) -> bytes:
     document = {
         "traceEvents": [event.model_dump(exclude_none=True) for event in events],
         "displayTimeUnit": "ms",
-        "otherData": other,
+        "otherData": other_data,
     }
     return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
 
-def _titles(origin: TraceOrigin) -> Iterator[TraceEvent]:
+def _build_title_events(origin: TraceOrigin) -> Iterator[TraceEvent]:
+    """Yield the events that label a rank's track in the viewer, and sort the tracks by node."""
     node = origin.node
-    last = origin.rounds + origin.dropped_rounds
-    kept_rounds = f", last {origin.rounds} of {last} rounds" if origin.dropped_rounds else ""
+    all_rounds = origin.rounds + origin.dropped_rounds
+    kept_rounds = f", last {origin.rounds} of {all_rounds} rounds" if origin.dropped_rounds else ""
     yield TraceEvent(ph="M", name="process_name", pid=node, args={"name": f"node {node} ({origin.host}{kept_rounds})"})
     yield TraceEvent(ph="M", name="process_sort_index", pid=node, args={"sort_index": node})
     yield TraceEvent(ph="M", name="thread_name", pid=node, args={"name": origin.label})
 
 
-def _events(span: Span, timeline: Timeline) -> Iterator[TraceEvent]:
+def _build_span_events(span: Span, timeline: Timeline) -> Iterator[TraceEvent]:
     """Yield a span's events, in microseconds since the timeline began."""
     node = timeline.node
-    began = _us(span.began_ns - timeline.began_ns)
-    ended = _us(span.ended_ns - timeline.began_ns)
+    began = _to_us(span.began_ns - timeline.began_ns)
+    ended = _to_us(span.ended_ns - timeline.began_ns)
     if span.category == "exchange":
         key = f"{node}/{span.round}/{span.sequence}"
         args = {"round": span.round, "sequence": span.sequence}
@@ -142,27 +160,30 @@ def _events(span: Span, timeline: Timeline) -> Iterator[TraceEvent]:
         return
     args = {"round": span.round}
     if span.neighbor >= 0:
-        named = {"sequence": span.sequence} if span.message is None else {"message": span.message}
-        args |= {"neighbor": span.neighbor} | named
+        args["neighbor"] = span.neighbor
+        if span.message is None:
+            args["sequence"] = span.sequence
+        else:
+            args["message"] = span.message
     yield TraceEvent(
-        ph="X", name=_name(span), cat=span.category, pid=node, ts=began, dur=round(ended - began, 3), args=args
+        ph="X", name=_name_span(span), cat=span.category, pid=node, ts=began, dur=round(ended - began, 3), args=args
     )
     if span.category == "send":
-        yield _counter_event(timeline, span.began_ns, span.neighbor, span.total_bytes)
+        yield _build_counter_event(timeline, span.began_ns, span.neighbor, span.total_bytes)
 
 
-def _counter_event(timeline: Timeline, at_ns: int, neighbor: int, total_bytes: int) -> TraceEvent:
-    at_us = _us(at_ns - timeline.began_ns)
+def _build_counter_event(timeline: Timeline, at_ns: int, neighbor: int, total_bytes: int) -> TraceEvent:
+    at_us = _to_us(at_ns - timeline.began_ns)
     return TraceEvent(
         ph="C", name=f"bytes to node {neighbor}", pid=timeline.node, ts=at_us, args={"bytes": total_bytes}
     )
 
 
-def _us(ns: int) -> float:
+def _to_us(ns: int) -> float:
     return ns / 1000
 
 
-def _name(span: Span) -> str:
+def _name_span(span: Span) -> str:
     match span.category:
         case "round":
             return f"round {span.round}"
@@ -176,7 +197,7 @@ def _name(span: Span) -> str:
             return span.category
 
 
-def _in_order(events: Iterable[TraceEvent]) -> list[TraceEvent]:
+def _sort_events(events: Iterable[TraceEvent]) -> list[TraceEvent]:
     """Sort events by time; of two that begin together the longer comes first, so that the shorter nests in it."""
     return sorted(events, key=lambda event: (event.ts, -(event.dur or 0.0)))
 
@@ -193,12 +214,12 @@ def read_rank_traces(run: Path) -> list[RankTrace]:
             f"no trace in {run}: found no {TRACE_FOLDER}/rank-*.json; record one with `decentral train FILE --trace` "
             "and give its run folder (of `speedup`, the folder of one method and seed)"
         )
-    traces = sorted((_read(file) for file in files), key=lambda trace: trace.otherData.node)
+    traces = sorted((_read_rank_trace(file) for file in files), key=lambda trace: trace.otherData.node)
     _check_one_run(run, traces)
     return traces
 
 
-def _read(file: Path) -> RankTrace:
+def _read_rank_trace(file: Path) -> RankTrace:
     try:
         trace = RankTrace.model_validate_json(file.read_bytes())
     except OSError as error:
@@ -229,24 +250,24 @@ def _check_one_run(run: Path, traces: Sequence[RankTrace]) -> None:
 
 def align_clocks(traces: Sequence[RankTrace]) -> list[TraceEvent]:
     """Shift all ranks' events to rank 0's clock, sorted by time from 0, and add an arrow for each message."""
-    starts = [trace.otherData.began_ns - trace.otherData.ahead_ns for trace in traces]
-    firsts = [
-        start + 1000 * event.ts
-        for start, trace in zip(starts, traces, strict=True)
+    starts_ns = [trace.otherData.began_ns - trace.otherData.ahead_ns for trace in traces]  # on rank 0's clock
+    times_ns = [
+        start_ns + 1000 * event.ts
+        for start_ns, trace in zip(starts_ns, traces, strict=True)
         for event in trace.traceEvents
         if event.ph != "M"
     ]
-    earliest = min(firsts, default=0.0)
+    earliest_ns = min(times_ns, default=0.0)
     titles = []
     timed = []
-    for start, trace in zip(starts, traces, strict=True):
+    for start_ns, trace in zip(starts_ns, traces, strict=True):
         for event in trace.traceEvents:
             if event.ph == "M":
                 titles.append(event)
             else:
-                shifted = max(round(event.ts + (start - earliest) / 1000, 3), 0.0)
+                shifted = max(round(event.ts + (start_ns - earliest_ns) / 1000, 3), 0.0)
                 timed.append(event.model_copy(update={"ts": shifted}))
-    return [*titles, *_in_order([*timed, *build_flow_events(timed)])]
+    return [*titles, *_sort_events([*timed, *build_flow_events(timed)])]
 
 
 def build_flow_events(events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
@@ -257,23 +278,24 @@ def build_flow_events(events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
     waits: dict[_MessageKey, TraceEvent] = {}
     sends: dict[_MessageKey, TraceEvent] = {}
     for event in events:
-        if event.cat in ("send", "wait", "poll") and event.args is not None and "neighbor" in event.args:
-            sender = event.pid
-            receiver = event.args["neighbor"]
-            args = event.args
-            if event.cat != "send":
-                sender, receiver = receiver, sender
-            number = (-1, args["message"]) if "message" in args else (args["round"], args["sequence"])
-            message_key = sender, receiver, *number
-            (sends if event.cat == "send" else waits)[message_key] = event
-    for (sender, receiver, round, sequence), send in sends.items():
-        if wait := waits.get((sender, receiver, round, sequence)):
-            edge = "{}-{}".format(*sorted((sender, receiver)))
-            # Perfetto's page reads these names as hexadecimal numbers.
-            key = sha256(f"{edge}/{round}/{sequence}/{sender}".encode()).hexdigest()[:16]
+        args = event.args
+        if event.cat not in ("send", "wait", "poll") or args is None or "neighbor" not in args:
+            continue
+        round_and_sequence = (-1, args["message"]) if "message" in args else (args["round"], args["sequence"])
+        if event.cat == "send":
+            sends[_MessageKey(event.pid, args["neighbor"], *round_and_sequence)] = event
+        else:
+            waits[_MessageKey(args["neighbor"], event.pid, *round_and_sequence)] = event
+    for message, send in sends.items():
+        if wait := waits.get(message):
+            low, high = sorted((message.sender, message.receiver))
+            name = f"{low}-{high}/{message.round}/{message.sequence}/{message.sender}"
+            arrow_id = sha256(name.encode()).hexdigest()[:16]  # Perfetto's page reads ids as hexadecimal numbers
             ending = wait.ts + max((wait.dur or 0.0) - _ARROW_INSIDE_US, 0.0)
-            yield TraceEvent(ph="s", name="message", cat="message", pid=sender, ts=send.ts, id=key)
-            yield TraceEvent(ph="f", name="message", cat="message", pid=receiver, ts=ending, id=key, bp="e")
+            yield TraceEvent(ph="s", name="message", cat="message", pid=message.sender, ts=send.ts, id=arrow_id)
+            yield TraceEvent(
+                ph="f", name="message", cat="message", pid=message.receiver, ts=ending, id=arrow_id, bp="e"
+            )
 
 
 def write_merged_trace(traces: Sequence[RankTrace], out: Path) -> None:
@@ -282,8 +304,8 @@ def write_merged_trace(traces: Sequence[RankTrace], out: Path) -> None:
     Raises:
         ConfigError: the file cannot be written.
     """
-    other = {"ranks": [trace.otherData.model_dump() for trace in traces]}
+    other_data = {"ranks": [trace.otherData.model_dump() for trace in traces]}
     try:
-        write_atomically(out, _chrome(align_clocks(traces), other))
+        write_atomically(out, _encode_trace(align_clocks(traces), other_data))
     except OSError as error:
         raise ConfigError(f"cannot write {out}: {error.strerror}; give another file with -o") from error

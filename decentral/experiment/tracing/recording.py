@@ -1,4 +1,4 @@
-"""Record the timeline of a run on real processes, and write it however the run ends."""
+"""Record the timeline of a run on real processes, and write it to the run folder, also if the run fails."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 
 @dataclass(frozen=True)
 class TraceSettings:
-    """The run folder of a traced run, and the number of last rounds to keep."""
+    """Where to write the traces of a run, and how many of its last rounds to keep."""
 
     folder: Path
     rounds: int = DEFAULT_ROUNDS
@@ -21,7 +21,13 @@ class TraceSettings:
 
 @contextmanager
 def record_timeline(world: World, epoch: int, tracing: TraceSettings, label: str, seed: int) -> Iterator[Timeline]:
-    """Provide a timeline of this rank's run, and write it at the end even after errors. All ranks must enter together.
+    """Yield a timeline for this rank's run, and write it to a file at the end, even after an error.
+
+    All ranks must enter the context together, since they compare their clocks.
+
+    Args:
+        epoch: number of the run in this job.
+        label: the method's label, which is stored in the file together with `seed`.
 
     Raises:
         LostNeighborError: another rank did not compare clocks.
