@@ -1,0 +1,66 @@
+"""How a stored tree names the class of a dataclass or a named tuple, and how that class is found again.
+
+This package's classes are stored without their module, so that they can move. If such a class is renamed, its old name
+must be mapped here, or earlier checkpoints no longer load.
+"""
+
+import sys
+from typing import Any
+
+PACKAGE = "decentral"
+HOLD_STATE_CLASSES = (
+    "decentral.algorithms.",
+    "decentral.interface.",
+    "decentral.runtime.simulator.",
+    "decentral.experiment.training.deferred_evaluation",
+    "decentral.experiment.training.segments",
+)
+"""Prefixes of the modules in which this package's classes of a State are searched. No two of these share a name."""
+_NAMES_IN_0_1 = {
+    "decentral.algorithms.custody:Custody": "BackupRecords",
+    "decentral.algorithms.custody:Kept": "TokenBackup",
+    "decentral.algorithms.public_flow:PublicFlow": "PublicLaplacian",
+    "decentral.algorithms.token_round:Crowd": "TokenPopulation",
+    "decentral.training.albums:Kept": "ModelSnapshot",
+    "decentral.training.cuts:Course": "NodeProgress",
+    "decentral.transport.clock.course:LinkCourse": "SimulatedLinkState",
+    "decentral.transport.clock.course:NodeCourse": "SimulatedNodeState",
+}
+"""Current names of renamed classes, by the `module:name` that checkpoints of release 0.1 use."""
+
+
+def name_class(kind: type) -> tuple[str, str]:
+    """Return the module and the name under which a class is stored. All of this package counts as one module."""
+    module = PACKAGE if is_in_package(kind.__module__) else kind.__module__
+    return module, kind.__qualname__
+
+
+def is_in_package(module: str) -> bool:
+    """Return whether the name of a module is `decentral` or lies below it."""
+    return module.partition(".")[0] == PACKAGE
+
+
+def find_class(module: str, qualified: str, fresh: object) -> type:
+    """Return the class that was stored under a module and a qualified name.
+
+    Only modules that are already imported are searched: reading a file must never cause an import.
+
+    Args:
+        fresh: the value at this place in a new State. Its class is taken if it has the stored name.
+
+    Raises:
+        ValueError: there is no such class.
+    """
+    if name_class(type(fresh)) == (module, qualified):
+        return type(fresh)
+    searched = [module]
+    if is_in_package(module):  # release 0.1 wrote the module's full name
+        qualified = _NAMES_IN_0_1.get(f"{module}:{qualified}", qualified)
+        searched = [name for name in list(sys.modules) if name.startswith(HOLD_STATE_CLASSES)]
+    for name in searched:
+        candidate: Any = sys.modules.get(name)
+        for part in qualified.split("."):
+            candidate = getattr(candidate, part, None)
+        if isinstance(candidate, type):
+            return candidate
+    raise ValueError(f"no class {qualified} in {module}")
