@@ -1,1 +1,26 @@
-"""What runs one node under every loop: its plan, and the `Node` that takes its steps."""
+"""What runs one node under every training loop. It knows nothing of data sets.
+
+Begin with `node.py`: a loop calls its `Node` for each step. The node runs the method, which awaits effects such as a
+gradient or an exchange with the neighbors, and a driver answers them.
+
+planning/       checks a method and its settings before a run
+drivers/        answer a method's effects, on real processes or in a simulation
+transport/      links between ranks, collectives, and the membership that survives failures
+simulator/      many nodes in one process, in virtual time
+launch/         how processes become the ranks of a job, and how they are supervised
+health/         the nodes' reports, the guard against spikes, and the quorum
+emulation/      slows real links down to given rates and latencies
+merge/          makes one model of the models of all nodes
+multirank/      divides one model over the ranks of a node
+programs/       gossips any tensors, without training
+ddp/            the baseline, DistributedDataParallel
+
+The files beside `node.py` are small tools for the loops:
+
+a model's memory        parameter_views, shards, kept_buffers, pieces, stored_vectors
+the start of a run      initial_model, model_structure, batch_agreement
+steps                   step_checks, step_total, statistics, timeline, events
+the averaged model      averaged_model, matched_models, token_recovery
+saved and sent state    state_serialization/, method_state, handover, pooling, atomic_write, bitwise_equality
+slow nodes on purpose   stragglers, cpu_share
+"""

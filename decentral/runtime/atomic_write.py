@@ -10,7 +10,10 @@ from threading import get_native_id
 
 @contextmanager
 def replace_atomically(path: Path) -> Iterator[Path]:
-    """Yield a temporary name beside `path`, and rename that file at the end; remove it if anything fails."""
+    """Yield a temporary path beside `path` for the caller to write, and rename that file to `path` afterwards.
+
+    After an OSError the temporary file is removed, and `path` stays as it was.
+    """
     temporary = path.with_name(f".{path.name}.{gethostname()}.{get_native_id()}.tmp")
     try:
         yield temporary
@@ -21,7 +24,7 @@ def replace_atomically(path: Path) -> Iterator[Path]:
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """Write to a temporary file, flush it to disk, and rename it."""
+    """Write `content` to a temporary file, flush it to disk, and rename it to `path`."""
     with replace_atomically(path) as temporary, temporary.open("wb") as file:
         file.write(content)
         file.flush()
@@ -35,7 +38,7 @@ def write_durably(path: Path, content: bytes) -> None:
 
 
 def flush_folder(folder: Path) -> None:
-    """Flush the names in a folder to disk."""
+    """Flush a folder's entries to disk, so that a new or renamed file in it survives a power failure."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,7 @@
-"""The averaged model of a run: the mean of the nodes' parameters and of their running statistics."""
+"""Compute the averaged model of a run: the mean of the nodes' parameters and of their running statistics.
+
+Arguments are given by hosted node. The hosted nodes are those of this process: one on a rank, and all in a simulator.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -16,8 +19,10 @@ StateDict = dict[str, Tensor]
 class TrainedModules(dict[int, nn.Module]):
     """The trained modules of the hosted nodes, by node.
 
-    `averaged_model` is that of the last evaluation, in the process that recorded it; None if the plain mean of the
-    nodes' models is the same, bit for bit. `transport` names what carried the run's messages; None in a simulator.
+    Attributes:
+        averaged_model: the averaged model of the last evaluation, in the process that recorded it. It is None if the
+            plain mean of the nodes' models has the same bits.
+        transport: name of the transport that carried the run's messages; None in a simulator.
     """
 
     averaged_model: StateDict | None = None
@@ -25,20 +30,33 @@ class TrainedModules(dict[int, nn.Module]):
 
 
 def keep_state_dict(module: nn.Module) -> StateDict:
-    """Return a module's tensors on the CPU; only buffers are copied, so nothing may write to its parameters' memory."""
+    """Return a module's parameters and buffers on the CPU.
+
+    Buffers are copied. Parameters that are on the CPU already are not, so they must not change while the result is in
+    use.
+    """
     state = module.state_dict(keep_vars=True)
     return {
-        name: each.detach().to("cpu", copy=not isinstance(each, nn.Parameter)).contiguous()
-        for name, each in state.items()
+        name: tensor.detach().to("cpu", copy=not isinstance(tensor, nn.Parameter)).contiguous()
+        for name, tensor in state.items()
     }
 
 
 def average_vectors(
     driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None
 ) -> Tensor:
-    """Return `driver.mean`, plus the mean of the deviations from it: equal numbers then keep all their bits."""
+    """Return the mean of all nodes' vectors. All nodes call this together.
+
+    Unlike with `driver.mean` alone, a number that is the same on all nodes keeps all its bits: the mean deviation from
+    a first mean is added to that mean. A large vector is averaged piece by piece.
+
+    Args:
+        vectors: a vector `(d,)` of each hosted node. With `weights`, it must already be multiplied by its weight.
+        weights: the weight of each hosted node; None for equal weights.
+    """
     first = next(iter(vectors.values()))
-    if len(pieces := split_large(first)) == 1:
+    pieces = split_large(first)
+    if len(pieces) == 1:
         return _average(driver, vectors, weights)
     mean = torch.empty_like(first)
     progress = ProgressLines("averaging the models")
@@ -50,33 +68,40 @@ def average_vectors(
 
 def _average(driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None) -> Tensor:
     mean = driver.mean(vectors, weights)
-    rests = {node: vector - (mean if weights is None else mean * weights[node]) for node, vector in vectors.items()}
-    return mean.add_(driver.mean(rests, weights).nan_to_num_(0, 0, 0))  # an attention mask has infinite numbers
+    if weights is None:
+        deviations = {node: vector - mean for node, vector in vectors.items()}
+    else:
+        deviations = {node: vector - mean * weights[node] for node, vector in vectors.items()}
+    # The deviation of an infinite number, as in an attention mask, is NaN.
+    correction = driver.mean(deviations, weights).nan_to_num_(0, 0, 0)
+    return mean.add_(correction)
 
 
 def average_buffers(
     driver: Driver, buffers: Mapping[int, Mapping[str, Tensor]], hub: int | None = None
 ) -> dict[str, Tensor]:
-    """Return the means of the floating-point buffers over all nodes, by name; all nodes call this together.
+    """Return the means of the floating-point buffers over all nodes, by name. All nodes call this together.
+
+    If the model has no such buffers, nothing is sent.
 
     Args:
-        driver: not called if there are no such buffers.
-        buffers: of each hosted node, by name.
-        hub: None without one; it trains nothing, so its running statistics are left out.
+        buffers: the buffers of each hosted node, by name.
+        hub: the node that is a hub, if any. A hub trains nothing, so its running statistics are left out.
     """
-    found: dict[str, Tensor] = {}
-    floating = {name: b for name, b in buffers[driver.hosted_nodes[0]].items() if b.is_floating_point() and b.numel()}
+    means: dict[str, Tensor] = {}
+    first_buffers = buffers[driver.hosted_nodes[0]]
+    floating = {name: buffer for name, buffer in first_buffers.items() if buffer.is_floating_point() and buffer.numel()}
     for dtype in dict.fromkeys(buffer.dtype for buffer in floating.values()):
         names = [name for name, buffer in floating.items() if buffer.dtype == dtype]
-        vectors = {node: _flatten_buffers(own, names) for node, own in buffers.items()}
+        vectors = {node: _flatten_buffers(node_buffers, names) for node, node_buffers in buffers.items()}
         weights = None
         if hub is not None:
-            weights = {node: float(node != hub) for node in buffers}
+            weights = {node: 0.0 if node == hub else 1.0 for node in buffers}
             vectors = {node: vector * weights[node] for node, vector in vectors.items()}
         mean = average_vectors(driver, vectors, weights)
         parts = mean.split([floating[name].numel() for name in names])  # type: ignore[no-untyped-call]
-        found |= {name: part.view_as(floating[name]).to(dtype) for name, part in zip(names, parts, strict=True)}
-    return found
+        means |= {name: part.view_as(floating[name]).to(dtype) for name, part in zip(names, parts, strict=True)}
+    return means
 
 
 def to_summation_dtype(tensor: Tensor) -> Tensor:
@@ -86,10 +111,10 @@ def to_summation_dtype(tensor: Tensor) -> Tensor:
 
 def load_buffers(module: nn.Module, values: Mapping[str, Tensor]) -> None:
     """Overwrite the buffers of a module that `values` names."""
-    own = dict(module.named_buffers())
+    buffers = dict(module.named_buffers())
     for name, tensor in values.items():
-        own[name].copy_(tensor)
+        buffers[name].copy_(tensor)
 
 
-def _flatten_buffers(own: Mapping[str, Tensor], names: Sequence[str]) -> Tensor:
-    return torch.cat([to_summation_dtype(own[name].detach().reshape(-1)) for name in names])
+def _flatten_buffers(buffers: Mapping[str, Tensor], names: Sequence[str]) -> Tensor:
+    return torch.cat([to_summation_dtype(buffers[name].detach().reshape(-1)) for name in names])

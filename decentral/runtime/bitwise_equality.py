@@ -7,7 +7,10 @@ from torch import Tensor
 
 
 def is_bitwise_equal(one: Any, other: Any) -> bool:
-    """Whether two values have the same types and bits, on any devices; for meta tensors, the same shape and dtype."""
+    """Return whether two values have the same types and bits. Dictionaries, lists and tuples are compared by item.
+
+    Tensors may be on different devices. A meta tensor has no values, so only its shape and dtype are compared.
+    """
     if isinstance(one, Tensor) and isinstance(other, Tensor):
         alike = one.dtype == other.dtype and one.shape == other.shape
         return alike and (one.is_meta or other.is_meta or bool(torch.equal(to_bytes(one), to_bytes(other))))
@@ -17,7 +20,7 @@ def is_bitwise_equal(one: Any, other: Any) -> bool:
         return one.keys() == other.keys() and all(is_bitwise_equal(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple):
         return len(one) == len(other) and all(is_bitwise_equal(*pair) for pair in zip(one, other, strict=True))
-    return bool(one == other or (one != one and other != other))
+    return bool(one == other or (one != one and other != other))  # only NaN differs from itself
 
 
 def to_bytes(tensor: Tensor) -> Tensor:

@@ -13,19 +13,21 @@ from typing import NamedTuple
 
 from decentral.errors import MissingEnvironmentError
 
-PERIOD_US, LEAST_QUOTA_US = 50_000, 1_000
-"""Length of a quota period, unless the quota in it would be below the kernel's minimum."""
+PERIOD_US = 50_000
+"""Length of a quota period. It is made longer if the quota in it would be below `LEAST_QUOTA_US`."""
+LEAST_QUOTA_US = 1_000
+"""The smallest quota that the kernel accepts."""
 
 _GROUP_PREFIX = "decentral-"
 _PROC = Path("/proc")
 
 
 class CgroupLocation(NamedTuple):
-    """The group of a process, and the group in which a new one can be made."""
+    """Where this process is in the tree of cgroups."""
 
-    version: int
-    own: Path
-    parent: Path
+    version: int  # of cgroups, 1 or 2
+    own: Path  # folder of this process's group
+    parent: Path  # folder of the group in which a new group can be made
 
     @classmethod
     def detect(cls, proc: Path = _PROC) -> "CgroupLocation":
@@ -35,9 +37,12 @@ class CgroupLocation(NamedTuple):
             OSError: not on Linux.
             LookupError: no cgroups with the cpu controller are mounted.
         """
-        lines = (line.split(":", 2) for line in (proc / "self/cgroup").read_text().splitlines())  # a path may have ":"
-        paths = {name: path for _, names, path in lines for name in names.split(",")}
-        for _, folder, kind, options, *_ in map(str.split, (proc / "self/mounts").read_text().splitlines()):
+        paths: dict[str, str] = {}  # of this process's group, by controller; version 2 has the one controller ""
+        for line in (proc / "self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)  # a path may contain ":"
+            paths |= dict.fromkeys(controllers.split(","), path)
+        for line in (proc / "self/mounts").read_text().splitlines():
+            _, folder, kind, options, *_ = line.split()
             mount = Path(folder)
             if kind == "cgroup" and "cpu" in options.split(","):
                 own = _group_folder(mount, paths["cpu"])
@@ -66,7 +71,7 @@ def _group_folder(mount: Path, path: str) -> Path:
 
 @contextmanager
 def create_cgroup(share: float, proc: Path = _PROC) -> Iterator[tuple[Path, Path]]:
-    """Create a group limited to `share` of one core; yield it and the group of this process.
+    """Create a group limited to `share` of one core. Yield its folder, and the folder of this process's group.
 
     Raises:
         MissingEnvironmentError: no group can be created.
@@ -94,12 +99,12 @@ def limit_cpu(share: float, proc: Path = _PROC) -> Iterator[None]:
     Raises:
         MissingEnvironmentError: the limit cannot be set.
     """
-    with create_cgroup(share, proc) as (group, own):
+    with create_cgroup(share, proc) as (group, previous_group):
         _join_group(group, share)
         try:
             yield
         finally:
-            _join_group(own, share)
+            _join_group(previous_group, share)
 
 
 def _join_group(group: Path, share: float) -> None:
@@ -117,6 +122,7 @@ def _remove_stale_groups(parent: Path, proc: Path) -> None:
 
 @contextmanager
 def _explain_errors(share: float) -> Iterator[None]:
+    """Turn an error of cgroups within the context into a MissingEnvironmentError with advice."""
     try:
         yield
     except (OSError, LookupError) as error:

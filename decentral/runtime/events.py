@@ -1,7 +1,7 @@
-"""Events of a run, such as a lost neighbor, which go to `logging.getLogger("decentral")`.
+"""Log the events of a run, such as a lost neighbor, to `logging.getLogger("decentral")`.
 
-As long as no handler would get them, they are printed on stderr, as all lines of the package are. Importing this module
-adds no handler and sets no level.
+As long as the user has set up no handler, events are printed on stderr, like all other lines of the package. Importing
+this module adds no handler and sets no level.
 """
 
 import logging
@@ -23,7 +23,10 @@ _MEMBERSHIP_EVENTS = (
     ("older_checkpoint", logging.WARNING, r"node (?P<node>\d+) has (no|a) checkpoint"),
     ("partial_average", logging.WARNING, r"the average covers (?P<covered>\d+) of (?P<nodes>\d+) nodes"),
 )
-"""Name, level and beginning of each line of the membership; nodes pass these lines on as text."""
+"""Event name, level and pattern of each kind of line about the membership.
+
+Nodes pass these lines on as plain text, so `log_membership` recovers the event and its fields by the pattern.
+"""
 
 
 def log_event(level: int, event: str, line: str, **fields: float) -> None:
@@ -32,9 +35,11 @@ def log_event(level: int, event: str, line: str, **fields: float) -> None:
     Example:
         >>> log_event(logging.WARNING, "long_wait", "node 2 has waited 60 s", node=2, waited_s=60.0)
     """
-    if LOGGER.hasHandlers() or LOGGER.level or logging.root.level != logging.WARNING:
+    is_configured = LOGGER.hasHandlers() or LOGGER.level or logging.root.level != logging.WARNING
+    if is_configured:
         LOGGER.log(level, line, extra={"event": event, **fields}, stacklevel=2)
-    elif level > logging.root.manager.disable:  # also below the root's default level, which nobody has chosen
+    elif level > logging.root.manager.disable:
+        # The root's level WARNING is only a default here, so INFO lines are printed too.
         print_stderr(line)
 
 
@@ -42,18 +47,19 @@ def log_membership(line: str) -> None:
     """Log a line about a node that fails or comes back."""
     for event, level, beginning in _MEMBERSHIP_EVENTS:
         if match := re.match(beginning, line):
-            log_event(level, event, line, **{name: int(number) for name, number in match.groupdict().items()})
+            fields = {name: int(number) for name, number in match.groupdict().items()}
+            log_event(level, event, line, **fields)
             return
     log_event(logging.WARNING, "membership", line)
 
 
 def log_consensus_step(line: str) -> None:
-    """Log the line about a consensus step that was searched for."""
+    """Log the line that reports the result of an automatic search for the consensus step size."""
     log_event(logging.INFO, "consensus_step", line)
 
 
 def log_links(line: str) -> None:
-    """Log the line that says what links the ranks."""
+    """Log the line that describes a node's device and its links to the neighbors."""
     log_event(logging.INFO, "linked", line)
 
 
@@ -69,6 +75,7 @@ def disable_logging() -> Iterator[None]:
 
 
 def _print_if_unhandled(record: logging.LogRecord) -> bool:
+    """Filter of `LOGGER`: pass a record on if a handler exists, and otherwise print it on stderr."""
     if LOGGER.hasHandlers():
         return True
     print_stderr(record.getMessage())

@@ -1,6 +1,7 @@
-"""The initial model of all nodes: node 0's, as with DistributedDataParallel."""
+"""Give all nodes node 0's model at the start of a run, as DistributedDataParallel does."""
 
 from hashlib import sha256
+from math import ceil
 
 import torch
 from torch import Tensor, nn
@@ -11,12 +12,15 @@ from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.shards import get_shard
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
+_Copies = tuple[Tensor, ...]
+"""The same parameter or buffer, or the same rows of it, in each of this process's copies of the model."""
+
 
 @torch.no_grad()
 def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: float = 0.0) -> None:
     """Overwrite all parameters and buffers with those of node 0; all nodes call this together.
 
-    What all have already, such as pretrained weights or those of a common seed, is not sent.
+    Tensors that are equal on all nodes already, such as pretrained weights or weights from a common seed, are not sent.
 
     Args:
         modules: copies of one model, with the same shapes and dtypes on all nodes.
@@ -25,15 +29,16 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     Raises:
         LostNeighborError: a node timed out.
     """
-    total = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
-    most = pieces.PIECE_BYTES if total > pieces.LARGE_BYTES else total
+    total_bytes = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
+    max_bytes = pieces.PIECE_BYTES if total_bytes > pieces.LARGE_BYTES else total_bytes
     tensors = list(zip(*map(_list_tensors, modules), strict=True))
-    bundle = list[tuple[Tensor, ...]]()
     if tensors and not driver.is_left_out:
         tensors = _select_different(driver, tensors, patience_s)
+    bundle: list[_Copies] = []  # what the next message will carry
     for copies in tensors:
-        for rows in zip(*(_split_rows(tensor, most) for tensor in copies), strict=True):
-            if sum(each[0].nbytes for each in bundle) + rows[0].nbytes > most:
+        for rows in zip(*(_split_rows(tensor, max_bytes) for tensor in copies), strict=True):
+            bundle_bytes = sum(bundled[0].nbytes for bundled in bundle)
+            if bundle_bytes + rows[0].nbytes > max_bytes:
                 _broadcast_bundle(driver, bundle, patience_s)
                 bundle = []
             bundle.append(rows)
@@ -48,27 +53,31 @@ def broadcast_within_node(ranks: NodeRanks, module: nn.Module) -> None:
         ranks.broadcast_(tensor)
 
 
-def _select_different(driver: Driver, tensors: list[tuple[Tensor, ...]], patience_s: float) -> list[tuple[Tensor, ...]]:
-    """Select the tuples whose first tensor is not the same on all nodes."""
-    own = [_digest(copies[0]) for copies in tensors]
-    by_tensor = zip(*driver.gather(dict.fromkeys(driver.hosted_nodes, own), patience_s), strict=True)
-    return [copies for copies, digests in zip(tensors, by_tensor, strict=True) if len({*digests}) > 1]
+def _select_different(driver: Driver, tensors: list[_Copies], patience_s: float) -> list[_Copies]:
+    """Return the tensors that are not the same on all nodes, judged by the digest of the first copy."""
+    own_digests = [_digest(copies[0]) for copies in tensors]
+    digests_by_node = driver.gather(dict.fromkeys(driver.hosted_nodes, own_digests), patience_s)
+    digests_by_tensor = zip(*digests_by_node, strict=True)
+    return [copies for copies, digests in zip(tensors, digests_by_tensor, strict=True) if len(set(digests)) > 1]
 
 
 def _digest(tensor: Tensor) -> float:
-    """Return 48 bits of the tensor's hash."""
+    """Return 48 bits of the tensor's hash, as a float: `Driver.gather` carries floats, which hold that many exactly."""
     digest = sha256()
     for rows in _split_rows(tensor, pieces.PIECE_BYTES):
         digest.update(to_bytes(rows).numpy().data)
     return float(int.from_bytes(digest.digest()[:6]))
 
 
-def _split_rows(tensor: Tensor, most_bytes: int) -> tuple[Tensor, ...]:
-    return tensor.chunk(-(-tensor.nbytes // most_bytes)) if tensor.dim() else (tensor,)
+def _split_rows(tensor: Tensor, max_bytes: int) -> tuple[Tensor, ...]:
+    """Split a tensor along its first dimension into views of about `max_bytes` at most. A row is never split."""
+    if tensor.dim() == 0:
+        return (tensor,)
+    return tensor.chunk(ceil(tensor.nbytes / max_bytes))
 
 
-def _broadcast_bundle(driver: Driver, bundle: list[tuple[Tensor, ...]], patience_s: float) -> None:
-    """Send the first of each tuple in one message, and copy what arrives to all of it."""
+def _broadcast_bundle(driver: Driver, bundle: list[_Copies], patience_s: float) -> None:
+    """Broadcast node 0's first copy of each tensor in one message, and write what arrives to all copies."""
     if not bundle:
         return
     packed = torch.cat([copies[0].contiguous().reshape(-1).view(torch.uint8) for copies in bundle])

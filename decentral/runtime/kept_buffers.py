@@ -1,4 +1,4 @@
-"""An extra pass through a module must not count in its running statistics."""
+"""Save and restore a module's buffers, so that an extra forward pass does not count in its running statistics."""
 
 from torch import Tensor, nn
 
@@ -10,6 +10,6 @@ def copy_buffers(module: nn.Module) -> dict[str, Tensor]:
 
 def restore_buffers(module: nn.Module, copies: dict[str, Tensor]) -> None:
     """Give the buffers the values that `copy_buffers` has returned."""
-    for name, buffer in module.named_buffers():  # a forward pass may have replaced one
-        if name in copies and buffer.shape == copies[name].shape:  # not a cache that has grown
+    for name, buffer in module.named_buffers():  # listed anew, since a forward pass may have replaced a buffer
+        if name in copies and buffer.shape == copies[name].shape:  # a cache that has grown is left as it is
             buffer.detach().copy_(copies[name])

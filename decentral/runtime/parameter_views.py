@@ -1,4 +1,8 @@
-"""Module parameters that hold the values of a flat vector: as views of it, or as copies where views will not do."""
+"""Make a module's parameters hold the values of a flat vector.
+
+Methods work on one flat vector, while the forward pass needs the module's parameters. Each parameter is therefore a
+view of its block of the vector, or a copy of the block where a view is not possible.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -10,7 +14,7 @@ from decentral.interface.peer import Block, Layout
 from decentral.runtime.transport.gpu.devices import needs_alignment
 
 ALIGNMENT = 16
-"""Bytes. Accelerators read a matrix four numbers at a time only if its address is a multiple."""
+"""Bytes. Accelerators read a matrix four numbers at a time only if its address is a multiple of this."""
 
 
 class ParameterCopies:
@@ -32,15 +36,21 @@ class ParameterCopies:
 
 
 class ParameterViews:
-    """Parameters that hold the values of `vector: (d,)`; it is None while they have values of their own.
+    """Points a module's parameters at the blocks of a flat vector.
 
     Parameters keep their strides, and a block always has its numbers in row-major order. So a parameter with another
-    order, such as `channels_last`, is a copy of its block. On an accelerator, so is one whose block does not begin at a
-    multiple of `ALIGNMENT`.
+    order, such as `channels_last`, is a copy of its block and not a view. On an accelerator the same holds for a
+    parameter whose block does not begin at a multiple of `ALIGNMENT`. `point_at` and `read` keep such copies in step
+    with the vector.
 
     Args:
-        separate: give each parameter a storage of its own, which ends with it. torch saves whole storages, and
-            safetensors refuses tensors that share one.
+        parameters: the parameters, in the order of `layout`.
+        layout: the block of each parameter in the vector.
+        separate: give each view a storage object of its own, which covers only its block. torch saves whole storages,
+            and safetensors refuses tensors that share a storage.
+
+    Attributes:
+        vector: the vector `(d,)` that the parameters hold; None before the first `point_at`, and after `release`.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], layout: Layout, *, separate: bool = False) -> None:
@@ -48,17 +58,17 @@ class ParameterViews:
         self._layout = layout
         self._build_view = _build_separate_view if separate else _build_view
         self.vector: Tensor | None = None
-        self._address = 0
+        self._address = 0  # of the vector's memory at the last `point_at`
         self._strides = [_find_dense_strides(parameter) for parameter in parameters]
-        self._copied: dict[int, Tensor] = {}  # by the parameter's position in the layout
+        self._copied: dict[int, Tensor] = {}  # memory of the parameters that are copies, by position in the layout
         self._copies: ParameterCopies | None = None
-        self._moved = MovedViews()
+        self._moved = MovedViews()  # cached views for each address that the vector has had
 
     def point_at(self, vector: Tensor) -> None:
-        """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
+        """Make the parameters hold the values of `vector: (d,)`. Call this again after each change of the vector."""
         if self.vector is None:
             self._choose_copies(vector, range(len(self._layout)))
-        memories: Sequence[Tensor] = ()
+        memories: Sequence[Tensor] = ()  # stays empty if the parameters already point at the right memory
         if vector is not self.vector:
             self._moved.clear()
             memories = self._list_memories(vector)
@@ -81,17 +91,19 @@ class ParameterViews:
         self._moved.clear()
 
     def read(self) -> None:
-        """Bring the vector up to date after a change of the parameters."""
+        """Copy the parameters that are not views back to the vector. Call this after changing the parameters."""
         if self._copies is not None and self.vector is not None:
-            self._copies.read(self.vector.data)  # which keeps the vector's version, as a write to a view does
+            # Through `data` the vector's version counter stays the same, as with a write to a parameter that is a view.
+            self._copies.read(self.vector.data)
 
     def adopt_moved(self) -> str | None:
-        """Copy the values of parameters that were given other memory since the last `point_at`, and point them back.
+        """Take over parameters that were given other memory since the last `point_at`, as by `parameter.data = ...`.
 
-        They keep the strides that they were given.
+        Their values are copied to their place, and they are pointed at that place again. They keep their new strides.
 
         Returns:
-            The name of one that cannot be copied, as it has another dtype, device or shape; None if there is none.
+            The name of the first parameter that cannot be taken over, because its dtype, device or shape has changed;
+                None if all could be.
         """
         vector = self.vector
         assert vector is not None
@@ -103,7 +115,8 @@ class ParameterViews:
             kind = parameter.dtype, parameter.device.type, tuple(parameter.shape)
             if kind != (vector.dtype, vector.device.type, block.shape):
                 return block.name
-            if (strides := _find_dense_strides(parameter)) != self._strides[position]:
+            strides = _find_dense_strides(parameter)
+            if strides != self._strides[position]:
                 self._strides[position] = strides
                 self._choose_copies(vector, [position])
             with torch.no_grad():
@@ -114,16 +127,17 @@ class ParameterViews:
         return [self._find_memory(vector, position) for position in range(len(self._parameters))]
 
     def _find_memory(self, vector: Tensor, position: int) -> Tensor:
+        """Return the tensor that a parameter should point at: a view of its block, or the parameter's separate copy."""
         copy = self._copied.get(position)
         return self._build_view(vector, self._layout[position], self._strides[position]) if copy is None else copy
 
     def _choose_copies(self, vector: Tensor, positions: Iterable[int]) -> None:
-        """Give memory of their own to those of these parameters that cannot be views."""
+        """Decide for the parameters at `positions` whether each can be a view, and allocate a copy for the others."""
         self._moved.clear()
         for position in positions:
             block = self._layout[position]
             strides = self._strides[position]
-            is_misaligned = needs_alignment(vector.device) and block.start * vector.element_size() % ALIGNMENT
+            is_misaligned = needs_alignment(vector.device) and (block.start * vector.element_size()) % ALIGNMENT != 0
             if is_misaligned or not _build_view(vector, block, strides).is_contiguous():
                 self._copied[position] = vector.new_empty_strided(block.shape, strides)
             else:
@@ -138,13 +152,14 @@ def _find_dense_strides(parameter: Tensor) -> tuple[int, ...]:
 
 
 def _build_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
-    # Strides count even where the order is the same: by those of a 1x1 kernel, torch chooses the format of the output.
+    # Strides matter even where they give the same order of numbers: torch chooses the memory format of a convolution's
+    # output by the strides of its 1x1 kernel.
     view = block.of(vector)
     return view.as_strided(block.shape, strides) if view.is_contiguous() else view
 
 
 def _build_separate_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
-    """Return the block's memory as a tensor with a storage that has only this memory, and keeps the vector's alive."""
+    """Return a view of a block whose storage covers only that block. The view keeps the vector's memory alive."""
     size = vector.element_size()
     numbers = torch.Size(block.shape).numel()
     start = (vector.storage_offset() + block.start) * size

@@ -1,4 +1,4 @@
-"""Distributed tensors, whose parts are on several ranks, as FSDP2 makes them of a model's parameters."""
+"""Work with distributed tensors (`DTensor`), whose parts are on several ranks, such as the parameters under FSDP2."""
 
 from math import prod
 from typing import Any
@@ -23,10 +23,12 @@ def count_parts(tensor: Any) -> int:
 
 
 def list_copies(tensor: Any) -> tuple[int, ...]:
-    """Return the ranks of the job that have the same part of a distributed tensor as this one, which is among them."""
+    """Return the ranks of the job that hold the same part of a distributed tensor as this rank, including this rank."""
     mesh = tensor.device_mesh
-    places = zip(mesh.get_coordinate(), tensor.placements, strict=True)
-    ranks = mesh.mesh[tuple(slice(None) if placement.is_replicate() else place for place, placement in places)]
+    # In the mesh, take all ranks along each dimension that replicates, and this rank's coordinate along the others.
+    coordinates = zip(mesh.get_coordinate(), tensor.placements, strict=True)
+    index = tuple(slice(None) if placement.is_replicate() else coordinate for coordinate, placement in coordinates)
+    ranks = mesh.mesh[index]
     return tuple(sorted(ranks.flatten().tolist()))
 
 
@@ -40,7 +42,10 @@ def wrap_shard(shard: Tensor, like: Any) -> Tensor:
 
 
 def distribute_like(whole: Any, like: Any) -> Any:
-    """Return this rank's part of a tensor with the shape of a distributed one, without messages; else the argument."""
+    """Return `whole` as a tensor that is distributed as `like`. Each rank cuts out its own part; nothing is sent.
+
+    `whole` is returned unchanged unless `like` is distributed and `whole` is an ordinary tensor of the same shape.
+    """
     if not is_sharded(like) or not isinstance(whole, Tensor) or is_sharded(whole) or whole.shape != like.shape:
         return whole
     from torch.distributed.tensor import distribute_tensor
@@ -49,7 +54,7 @@ def distribute_like(whole: Any, like: Any) -> Any:
 
 
 def reshard(model: nn.Module) -> None:
-    """Make a model have its shards as parameters: after an evaluation, FSDP keeps the whole ones of some layers."""
+    """Make a model's parameters its shards again. After an evaluation, FSDP keeps some layers' parameters whole."""
     for module in model.modules():
         if hasattr(module, "reshard"):
             module.reshard()  # type: ignore[operator]

@@ -17,9 +17,9 @@ def check_step(algorithm: Algorithm, state: State, x: Tensor, loss: Tensor) -> N
             "state.x in place, as state.x.copy_(...) or state.x -= ..."
         )
     if not isinstance(loss, Tensor) or loss.numel() != 1:
-        found = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else _describe_value(loss)
+        returned = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else _describe_value(loss)
         raise ConfigError(
-            f"{type(algorithm).__name__}.step returned {found}; it must return the minibatch loss, one number, as "
+            f"{type(algorithm).__name__}.step returned {returned}; it must return the minibatch loss, one number, as "
             "`peer.gradient` returns it"
         )
 

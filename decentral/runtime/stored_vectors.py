@@ -1,4 +1,4 @@
-"""Large vectors that are seldom read wait in temporary files, and take memory only while they are in use."""
+"""Keep large vectors that are seldom read in temporary files, so that they take memory only while they are in use."""
 
 import mmap
 import warnings
@@ -15,7 +15,7 @@ _MAPS: WeakValueDictionary[int, mmap.mmap] = WeakValueDictionary()  # by address
 
 
 def store_copy(x: Tensor) -> Tensor:
-    """Copy `x: (d,)`; a large one in main memory to a file without a name, which the result maps."""
+    """Return a copy of `x: (d,)`. If `x` is large and on the CPU, the copy maps an unnamed temporary file."""
     if not x.is_cpu or x.nbytes <= pieces.LARGE_BYTES:
         return x.clone()
     try:
@@ -33,6 +33,10 @@ def store_copy(x: Tensor) -> Tensor:
 
 
 def page_out(x: Tensor) -> None:
-    """Free the memory that reading a result of `store_copy` has taken; its values stay. Others are left alone."""
-    if x.is_cpu and (mapped := _MAPS.get(x.data_ptr())) is not None:
+    """Free the memory that a result of `store_copy` has taken since it was read. Its values stay in the file.
+
+    For any other tensor this does nothing.
+    """
+    mapped = _MAPS.get(x.data_ptr()) if x.is_cpu else None
+    if mapped is not None:
         mapped.madvise(mmap.MADV_DONTNEED)

@@ -1,6 +1,7 @@
-"""Delays nodes of real processes: after its gradient, a straggler sleeps for the rest of its longer computing time.
+"""Make a node on a real process slow on purpose, for experiments with stragglers.
 
-It sleeps instead of computing because a busy node would also slow the others if there are more nodes than cores.
+After each gradient the node sleeps until a slower machine would have finished. It sleeps instead of computing, because
+a busy node would also slow the others if there are more nodes than cores.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,19 +17,19 @@ from decentral.runtime.transport.gpu.devices import synchronize
 
 
 class Straggler:
-    """The slowness of one node.
+    """Stretches the computations of one node by sleeping after them.
 
     Args:
-        slowdowns: times and factors of slowdowns, in seconds since its first gradient.
-        least_s: minimum duration of a gradient before slowdowns.
+        slowdowns: when the node is slow, in seconds since its first gradient, and by which factor.
+        least_s: the shortest time that a gradient takes, before slowdowns are applied.
     """
 
     def __init__(self, slowdowns: Sequence[Slowdowns], least_s: float = 0.0) -> None:
-        self._slowed = slowdowns
+        self._slowdowns = slowdowns
         self._least_s = least_s
         self._start_s: float | None = None
         self._current_step: _StepStart | None = None
-        self._stretch = 1.0  # factor of CPU time that reaches `least_s`, from the last DDP step
+        self._stretch = 1.0  # factor that stretched the CPU time of the last DDP step to `least_s`
 
     @contextmanager
     def slow_down(self, clock: Callable[[], float]) -> Iterator[None]:
@@ -43,7 +44,7 @@ class Straggler:
     def _sleep(self, began_s: float, work_s: float) -> None:
         """Sleep until work of `work_s` seconds that began at `began_s` would be done on a slow node."""
         assert self._start_s is not None
-        until_s = self._start_s + compute_end_s(began_s - self._start_s, work_s, self._slowed)
+        until_s = self._start_s + compute_end_s(began_s - self._start_s, work_s, self._slowdowns)
         sleep(max(until_s - perf_counter(), 0.0))
 
     def slow_gradient(self, gradient: GradientFunction) -> GradientFunction:
@@ -60,16 +61,23 @@ class Straggler:
     @contextmanager
     def slow_step(self) -> Iterator[None]:
         """Slow down a DDP step in proportion to this thread's CPU time: wall time includes waiting for other ranks."""
-        began = self._current_step = _StepStart(perf_counter(), thread_time())
+        began = _StepStart(perf_counter(), thread_time())
+        self._current_step = began
         with self.slow_down(thread_time):
             yield
         self._current_step = None
-        self._stretch = max(self._least_s / max(thread_time() - began.cpu_s, 1e-9), 1.0)
+        cpu_s = max(thread_time() - began.cpu_s, 1e-9)
+        self._stretch = max(self._least_s / cpu_s, 1.0)
 
     def delay_bucket(self) -> None:
-        """Delay a bucket of gradients within a DDP step, for which the other ranks wait, by the share due so far."""
+        """Within `slow_step`, sleep until a slow node would have done the step's work so far.
+
+        Call this before DDP sends a bucket of gradients, so that the other ranks wait for the bucket as for a slow
+        node's.
+        """
         if self._current_step is not None:
-            self._sleep(self._current_step.wall_s, (thread_time() - self._current_step.cpu_s) * self._stretch)
+            work_s = (thread_time() - self._current_step.cpu_s) * self._stretch
+            self._sleep(self._current_step.wall_s, work_s)
 
 
 class _StepStart(NamedTuple):

@@ -1,6 +1,7 @@
-"""Timeline of one rank: time spans on its own clock. Those of the last rounds stay in memory until the run ends.
+"""The timeline of one rank: what it spent its time on, as spans on its own clock.
 
-Wrappers around links, driver, objective and optimizer record the spans; a run without a timeline has no wrappers.
+Wrappers around links, driver, objective and optimizer record the spans; a run without a timeline has no wrappers. The
+spans of the last rounds stay in memory, and `experiment/tracing` writes them to a file when the run ends.
 """
 
 from collections import deque
@@ -37,11 +38,13 @@ is a step of the node, `poll` checks for messages without waiting, and `serve` f
 
 
 class Span(NamedTuple):
+    """A time that a rank spent on one activity. Times are those of `perf_counter_ns`."""
+
     category: Category
     round: int  # for an exchange, the round in which it began
     began_ns: int
     ended_ns: int
-    neighbor: int = -1  # of a send, wait or poll
+    neighbor: int = -1  # the other node of a send, wait or poll; -1 for none
     sequence: int = -1  # index of an exchange in its round; of a send or wait, in its round and for this neighbor
     total_bytes: int = 0  # for a send: bytes sent to the neighbor so far, with headers
     message: int | None = None  # in asynchronous runs: number of the message at both ends, used instead of the sequence
@@ -62,7 +65,8 @@ class Timeline:
         self.rounds_seen = 0  # number of rounds begun so far
         self.current_spans: list[Span] = []  # since the current round began; read only
         self.links: dict[int, str] = {}  # name of the transport to each neighbor
-        self.pushed_bytes: dict[int, int] = {}  # messages and pushes by neighbor, counted by the threads that send them
+        # Bytes of messages and pushes by neighbor, counted by the threads that send them.
+        self.pushed_bytes: dict[int, int] = {}
         self._spans_by_round = deque([self.current_spans], maxlen=rounds)
 
     @property

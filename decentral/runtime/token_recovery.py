@@ -1,4 +1,7 @@
-"""Tokens whose holder has died since their last visit, restored from backups so that the averaged model has them."""
+"""Restore lost tokens from their backups before an evaluation, so that the averaged model includes them.
+
+A token is a model that walks the graph, and other nodes keep backups of it. It is lost if the node that holds it dies.
+"""
 
 from collections.abc import Mapping
 from copy import deepcopy
@@ -23,8 +26,9 @@ def restore_lost_tokens(
     Raises:
         LostNeighborError: a token was lost with all its backups.
     """
+    # The stamps tell which tokens and backups each node has, and how recent they are.
     stamps = {node: collect_stamps(state.held, state.custody).flatten().tolist() for node, state in states.items()}
-    rows = driver.gather({node: [float(stamp) for stamp in own] for node, own in stamps.items()})
+    rows = driver.gather({node: [float(stamp) for stamp in node_stamps] for node, node_stamps in stamps.items()})
     all_stamps = {
         node: torch.tensor(rows[node], dtype=torch.float64).to(torch.int64).view(2, -1) for node in driver.living_nodes
     }
@@ -34,7 +38,11 @@ def restore_lost_tokens(
 
 
 def complete_state(node: Node) -> State:
-    """Return a node's state, or a copy with the lost tokens that it can restore; all nodes call this together."""
+    """Return a node's state for an evaluation. All nodes call this together.
+
+    If the method passes tokens and the job survives failures, the result is a copy of the state that also holds the
+    lost tokens that this node can restore. Otherwise it is the state itself.
+    """
     state: Any = node.state
     if not (node.algorithm.passes_tokens and node.peer.survives):
         return node.state

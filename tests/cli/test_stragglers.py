@@ -126,7 +126,7 @@ def test_a_real_node_and_a_simulated_one_stall_at_the_same_times(file: Path) -> 
     assert ready.build_straggler(0) is None
     assert real is not None
     assert simulated is not None
-    ends = [one._slowed[0].intervals.next_boundary_s(1000.0) for one in (real, simulated)]
+    ends = [one._slowdowns[0].intervals.next_boundary_s(1000.0) for one in (real, simulated)]
     assert ends[0] == ends[1]
 
 
