@@ -15,9 +15,9 @@ from decentral.runtime.launch.launchers.detection import (
     DECISIVE_VARIABLES,
     LaunchedRank,
     advise_unset,
+    describe_variables,
     detect_launcher,
     is_first_rank,
-    variables,
 )
 from decentral.runtime.launch.own_device import resolve_own_device
 
@@ -278,7 +278,7 @@ def test_one_rank_speaks_for_its_job(environment: Mapping[str, str], expected: b
 
 
 def test_the_variables_that_were_read() -> None:
-    assert list(variables({"RANK": "1", "HOME": "/root", "PMI_SIZE": "2"})) == ["PMI_SIZE=2", "RANK=1"]
+    assert list(describe_variables({"RANK": "1", "HOME": "/root", "PMI_SIZE": "2"})) == ["PMI_SIZE=2", "RANK=1"]
 
 
 @pytest.mark.parametrize("name", CASES)
