@@ -151,7 +151,7 @@ def test_what_cannot_be_arranged_is_refused(options: dict[str, Any], line: str) 
 @pytest.mark.parametrize(("delay", "seconds"), [(4, 20), (0, 20 * (1 + 2 * 1.9))])
 def test_messages_travel_behind_the_steps_in_virtual_time(delay: int, seconds: float) -> None:
     topology, time = named("complete", 4), VirtualTime([1.0] * 4, lambda *_: SimulatedLink(1.9))
-    driver = ExchangeSimulator(LockstepDriver(flat(4)), time)
+    driver = ExchangeSimulator(flat(4), time)
     play(build_method(topology, **pace(1, 2, delay)), driver, topology, torch.zeros(4, DIMENSION), 20)
     assert driver.read_clock() == pytest.approx(seconds)
 
