@@ -38,7 +38,7 @@ def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objec
     }
     if prepared.is_asynchronous:
         return AsynchronousSimulator(gradients, time, clock.starving, prepared.survives)
-    if prepared.algorithm and prepared.algorithm.sends_messages:
+    if prepared.algorithm.sends_messages:
         return MessageSimulator(gradients, time)
     topology = prepared.topology
     if prepared.survives and topology is not None and time.outages:
