@@ -1,11 +1,12 @@
-"""One node of a run. It owns no loop: it runs its method until that needs a gradient, and returns.
+"""One node of a run. It owns no loop: it runs its method until the method needs a gradient, and then returns.
 
     request = node.begin()
     while request is not None:
         request = node.answer(request.ask(gradient))
 
 A simulator advances the steps of all its nodes itself, and calls `prepare`, `next_step` and `end_step` between them.
-An asynchronous run consists of segments: `begin` starts one, and `drain` ends it at all nodes.
+An asynchronous run consists of segments, between which no message is in flight: `begin` starts a segment, and `drain`
+ends it at all nodes.
 
 If a node has several ranks, each has a `Node` for its share of the model, and all make the same calls.
 """
@@ -56,16 +57,17 @@ class Node:
         origin: the round in which the algorithm last started anew; it counts its rounds from there.
         last_round: number of rounds of the run; no neighbor is taken back for later ones.
         segment: number of the present or next segment of an asynchronous run, the same at all nodes.
-        elapsed_s: time of an asynchronous run at the start of that segment, or at the node's return to it.
+        elapsed_s: time of an asynchronous run at the start of the segment, or when the node came back within it.
         request: the computation that the step under way awaits.
         loss: `()`, of the last step.
         shared: what a node that comes back takes from a neighbor besides model and local optimizer, by name.
-        needs_handover: whether a node that has only skipped rounds takes all that too, or keeps its own.
-        ranks: of the node.
-        guard: against a step that would spoil the others' models.
+        needs_handover: whether the node takes a neighbor's model and `shared` also after it has only skipped rounds.
+        ranks: the processes of this node.
+        guard: checks that a step does not spoil the other nodes' models.
         effect_count: how often the step under way has communicated.
-        waits_since: `monotonic()` when the node began to communicate, if it does so now.
+        waits_since: `monotonic()` when the node began to communicate; None while it does not communicate.
         waited_s: seconds spent in communication so far.
+        is_prepared: whether `prepare` has been called for the next step.
     """
 
     is_guarded = True
@@ -74,7 +76,7 @@ class Node:
         self.algorithm = algorithm
         self.peer = peer
         self.driver = driver
-        self._initial_x = None  # a returning node starts from it again
+        self._initial_x = None  # kept only if the run survives failures: a node that comes back starts from it
         if peer.node in driver.lost_neighbors:
             peer.lost = driver.lost_neighbors[peer.node]
             self._initial_x = store_copy(x.cpu())
@@ -82,7 +84,9 @@ class Node:
         peer.processor = driver.processors.get(peer.node, peer.processor)
         self.state: State = algorithm.init(x, peer)
         self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
-        self.round = self.origin = self.effect_count = 0
+        self.round = 0
+        self.origin = 0
+        self.effect_count = 0
         self.last_round = NO_END
         self.segment = 1
         self.elapsed_s = 0.0
@@ -95,7 +99,10 @@ class Node:
         self._wait_hooks: list[Callable[[], None]] = []
         self.waits_since: float | None = None
         self._step: Step | None = None
-        self.is_prepared = self.is_in_segment = self._must_resume = self.needs_handover = False
+        self.is_prepared = False
+        self.is_in_segment = False
+        self.needs_handover = False
+        self._must_resume = False  # whether the method's `resume` is due before the next segment
         self.ranks = NodeRanks()
         self.guard = NoGuard()
         self._reporting = NoReporting()
@@ -193,9 +200,13 @@ class Node:
         self._rank.note_error(error)
 
     def _advance(self, answer: object) -> Computation[Any] | None:
+        """Send the step an answer, and perform its effects until it requests a computation or ends."""
         assert self._step is not None
         try:
-            while not isinstance(effect := advance_step(self._step, answer), FinishedStep):
+            while True:
+                effect = advance_step(self._step, answer)
+                if isinstance(effect, FinishedStep):
+                    break
                 if isinstance(effect, Computation):
                     self.request = effect
                     self.guard.watch()
@@ -227,15 +238,15 @@ class Node:
             self.waits_since = None
 
     def prepare(self) -> bool:
-        """Come back if the others went on without this node, take neighbors back, and forget the lost ones.
+        """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.
 
         Returns:
-            Whether this node has come back, so that its round and its state may be others than before.
+            Whether this node has come back; its round and its state may then have changed.
         """
         self.is_prepared = True
-        has_returned = False
         if self._initial_x is None:
             return False
+        has_returned = False
         is_asynchronous = self.algorithm.is_asynchronous
         while is_asynchronous or self.round < self.last_round:
             number, end = (self.segment, None) if is_asynchronous else (self.round, self.last_round)
@@ -275,7 +286,7 @@ class Node:
     def end_step(self, loss: Tensor) -> None:
         """Count a step that has ended; raise ConfigError if the method has broken its contract."""
         check_step(self.algorithm, self.state, self.x, loss)
-        self.round = self.round + 1
+        self.round += 1
         self.loss = loss
         self.is_prepared = False
         self._reporting.record_step(self.round, self.waited_s, self.state)
@@ -301,7 +312,7 @@ class Node:
         return self.algorithm.serve(self.state, self.peer)
 
     def drain(self) -> None:
-        """Serve neighbors until all living nodes have stopped and no message is in flight; nothing between segments.
+        """End the present segment, if any: serve neighbors until all living nodes stop and no message is in flight.
 
         Raises:
             LostNeighborError: another node is gone, or much slower than this one.
@@ -323,17 +334,18 @@ class Node:
         except BaseException as error:
             self.abort(error)
             if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
-                self.segment = self.segment + 1
+                self.segment += 1
                 self._must_resume = True
             raise
         finally:
-            self.elapsed_s, self.waited_s = self._rank.now_s(), self.waited_s + monotonic() - began
-        self.segment = self.segment + 1
+            self.elapsed_s = self._rank.now_s()
+            self.waited_s += monotonic() - began
+        self.segment += 1
         self._must_resume = True
         self.guard.watch()
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
-        """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
+        """Initialize the method's state anew from the present model; `keep` has values of fields that are to stay."""
         self.driver.finish_exchanges()
         self.guard.forget()
         self.peer.round = 0
@@ -345,22 +357,22 @@ class Node:
             self._initial_x = None if self._initial_x is None else store_copy(self.x.cpu())
 
     def reset(self) -> None:
-        """Make the state that of the run's start, as in a new process; its neighbors have forgotten this node."""
+        """Go back to the initial model and state, as a new process would, once neighbors have forgotten this node."""
         assert self._initial_x is not None
-        self.driver.take_losses(self.peer.node)  # the state is new
+        self.driver.take_losses(self.peer.node)  # discarded: a new state has nothing to forget
         self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
         page_out(self._initial_x)
 
     def hand_over(self) -> Handover:
-        """Return what a neighbor that comes back goes on from; its tensors hold until the next step begins."""
-        # Copies start from the initial model, which a new process draws otherwise if the user's model is not seeded.
+        """Return the model and shared state for a neighbor that comes back; they are valid until the next step."""
+        # Public copies start from the initial model. A new process draws another one if the user has set no seed.
         initial_x = self._initial_x if self.algorithm.needs_common_init else None
         elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
         shared = {name: holder for name, holder in self.shared.items() if self.ranks.is_first or name in OF_EACH_RANK}
         return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, shared)
 
     def take_over(self, handover: Handover, x: Tensor | None = None) -> None:
-        """Start anew from a copy of a neighbor's `hand_over`; with `x: (d,)` in place of its model."""
+        """Start anew from the result of a neighbor's `hand_over`; `x: (d,)`, if given, replaces its model."""
         if self.ranks.size > 1:
             handover = handover.with_first_ranks_state(self.ranks, self.shared.keys())
         self._initial_x = handover.read_initial_x(self._initial_x)
@@ -391,7 +403,7 @@ class Node:
         """Load what `state_dict` has returned; return the names of the state's fields that it has.
 
         Raises:
-            ConfigError: it has fields that this state has not.
+            ConfigError: the saved state has fields that this node's state lacks.
         """
         self.driver.finish_exchanges()
         self.guard.forget()

@@ -1,1 +1,5 @@
-"""torch's DistributedDataParallel as a node, the centralized baseline."""
+"""Runs the method `ddp`, the centralized baseline, by torch's DistributedDataParallel, for experiments and `wrap`.
+
+Begin with `ddp_node.py`, the `Node` that steps the optimizer. `ddp_communication.py` builds torch's DDP from the
+method's options, and `ddp_shared_memory.py` averages its gradients over this package's own process groups.
+"""

@@ -24,9 +24,9 @@ WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
 MIN_COMPRESSION_RATE = 2
 _NORM_EPSILON = 1e-20
-"""Keeps PowerSGD from dividing by zero for a parameter without gradient; other norms lose it in their rounding."""
+"""Keeps PowerSGD from dividing by zero for a parameter without gradient; too small to change any other norm."""
 _FACTOR_NOISE = 1e-15
-"""Is added to PowerSGD's factors, and lost in their rounding unless they are zero."""
+"""Scale of the noise that is added to PowerSGD's factors; too small to change any factor but a zero."""
 _MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
 _NEEDS_TORCH_GROUP = ("low-rank",)
 _BACKENDS = {"gloo": GlooGroup.name, GLOO_AT_ADDRESS: GlooGroup.name, "nccl": nccl.NAME}
@@ -34,12 +34,12 @@ _SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class DDPCommunication:
-    """Builds DDP as the options of an experiment's `ddp` say, and counts what it sends.
+    """Builds DDP from the options of the method `ddp`, and counts what it sends.
 
     Args:
-        options: the section of the method.
+        options: the method's section, of an experiment or of the arguments of `wrap`.
         layout, dtype: of the trained parameters.
-        process_group: torch's, of the ranks that average; by default all.
+        process_group: torch's group of the ranks that average; by default all ranks.
 
     Attributes:
         has_error_feedback: whether an average may contain parts of earlier steps' gradients.
@@ -54,10 +54,10 @@ class DDPCommunication:
         self.has_error_feedback: bool = options.compression == "low-rank"
         self._options = options
         self._nodes = nodes
-        self._warm_up_bytes = self._step_bytes = sum(prod(block.shape) for block in layout) * dtype.itemsize
-        if options.compression in _SENT_DTYPES:
-            self._warm_up_bytes = self._step_bytes = self._warm_up_bytes * 2 // dtype.itemsize
-        elif options.compression == "low-rank":
+        numbers = sum(prod(block.shape) for block in layout)
+        self._warm_up_bytes = numbers * _SENT_DTYPES.get(options.compression, dtype).itemsize
+        self._step_bytes = self._warm_up_bytes
+        if options.compression == "low-rank":
             self._step_bytes = sum(self._count_low_rank(block.shape) for block in layout) * dtype.itemsize
         self._low_rank_state: PowerSGDState | None = None
         self.straggler: Straggler | None = None
@@ -86,7 +86,7 @@ class DDPCommunication:
         return model
 
     def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
-        """Return a hook and its state; None for DDP's default."""
+        """Return DDP's communication hook and the hook's state; the hook is None for DDP's default."""
         if self._options.compression == "low-rank":
             self._low_rank_state = PowerSGDState(
                 averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE, orthogonalization_epsilon=_NORM_EPSILON
@@ -114,7 +114,7 @@ class DDPCommunication:
         return round(2 * (self._nodes - 1) / self._nodes * sent)
 
     def _count_low_rank(self, shape: tuple[int, ...]) -> int:
-        """Return how many numbers PowerSGD sends of a gradient, which it leaves as it is if that is not much more."""
+        """Return how many numbers PowerSGD sends of a gradient; it sends the whole gradient if factors save little."""
         rows = shape[0] if shape else 1
         columns = prod(shape[1:])
         compressed = (rows + columns) * min(rows, columns, self._options.rank)
@@ -136,7 +136,7 @@ def _average_in_bf16(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]
 
 
 def _average_in_low_rank(state: PowerSGDState, bucket: GradBucket) -> torch.futures.Future[Tensor]:
-    """Run torch's PowerSGD, in which the factor of a frozen or unused parameter becomes zero, and would stay so."""
+    """Run torch's PowerSGD with noise on its factors; a frozen or unused parameter's factor would stay zero forever."""
     factors = state.q_memory_dict.get(bucket.index())
     if factors is not None:
         noise = torch.randn(factors.shape, generator=torch.Generator().manual_seed(0), device="cpu")
@@ -145,6 +145,8 @@ def _average_in_low_rank(state: PowerSGDState, bucket: GradBucket) -> torch.futu
 
 
 def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
+    """Return a communication hook that lets the straggler delay each bucket before `hook` sends it."""
+
     def delayed(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         straggler.delay_bucket()
         return hook(state, bucket)  # type: ignore[no-any-return]

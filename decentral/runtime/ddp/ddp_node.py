@@ -36,7 +36,7 @@ class DDPNode(Node):
     It trains alone until `connect` is called.
 
     Args:
-        parameters: those that the optimizer trains.
+        parameters: the parameters that the optimizer trains.
 
     Attributes:
         model: torch's DDP, whose forward pass prepares the reducer for a backward pass.
@@ -57,7 +57,7 @@ class DDPNode(Node):
         self._count_bytes: Callable[[int], int] = lambda _: 0
 
     def connect(self, communication: DDPCommunication, module: nn.Module) -> DistributedDataParallel:
-        """Put the module with the parameters into DDP, and return that; all ranks call it together."""
+        """Wrap the module that holds the parameters in torch's DDP, and return the DDP; all ranks call this."""
         broadcast_initial_model(self.driver, module)  # DDP would also send what all have, such as pretrained weights
         self.model = communication.build(module)
         self.every = communication.every
@@ -95,7 +95,7 @@ class DDPNode(Node):
     def begin(self) -> Computation[Any] | None:
         if self.tracer is not None or self._open_step is not begin_step:
             return super().begin()
-        # Without a coroutine and the driver's round, whose cost a loop with torch's DDP alone does not have.
+        # Skip the coroutine and the driver's round, so that a step costs no more than with torch's DDP alone.
         self.state.local.begin_round(self.round)
         self.request = self._gradient
         return self.request
@@ -124,7 +124,7 @@ class DDPNode(Node):
 
 
 def fill_gradients(parameters: Sequence[nn.Parameter]) -> list[Tensor]:
-    """Return the gradient of each parameter; one that has none gets zeros."""
+    """Return the gradient of each parameter, after setting missing gradients to zeros."""
     for parameter in parameters:
         if parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)

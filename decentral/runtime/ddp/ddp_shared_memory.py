@@ -45,13 +45,14 @@ class GradientAverager:
         return average
 
     def size(self) -> int:
-        """Return the number of ranks; with `allreduce`, this can be the process group of torch's own hooks."""
+        """Return the number of ranks; this and `allreduce` let torch's own hooks use the averager as a group."""
         return self._ranks
 
     def allreduce(self, tensors: list[Tensor], _options: Any) -> Any:
-        """Sum the one tensor at once, in the caller's thread: those hooks wait for sums within callbacks."""
+        """Sum `tensors[0]` over all ranks in the caller's thread, since torch's hooks wait for sums in callbacks."""
         self._group.all_reduce(tensors[0], self._timeout_s)
-        (done := torch.futures.Future[list[Tensor]]()).set_result(tensors)
+        done = torch.futures.Future[list[Tensor]]()
+        done.set_result(tensors)
         return SimpleNamespace(get_future=lambda: done)
 
     def _average(self, gradients: Tensor, dtype: torch.dtype, future: torch.futures.Future[Tensor]) -> None:

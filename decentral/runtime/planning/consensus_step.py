@@ -1,4 +1,7 @@
-"""Automatic consensus steps: rank 0 searches once for each method of a job and broadcasts the result."""
+"""Automatic consensus steps: rank 0 searches once for each method of a job and broadcasts the result.
+
+The consensus step, gamma, is how far a method with compressed gossip moves its model toward its neighbors' in a round.
+"""
 
 import json
 from collections.abc import Callable, Mapping
@@ -86,11 +89,11 @@ class ConsensusSteps:
         if graph is None or getattr(algorithm, "consensus_step", None) != AUTO:
             return algorithm
         section = to_section(cast(Any, algorithm).compression)
-        found = self._find(graph, section, space)
-        if self._report is not None and found.why not in self._reported:
-            self._reported.add(found.why)
-            self._report(found.why)
-        return cast(A, replace(cast(Any, algorithm), consensus_step=found.consensus_step))
+        result = self._find(graph, section, space)
+        if self._report is not None and result.why not in self._reported:
+            self._reported.add(result.why)
+            self._report(result.why)
+        return cast(A, replace(cast(Any, algorithm), consensus_step=result.consensus_step))
 
     def _find(self, graph: Topology, section: Any, space: Space) -> ConsensusStepResult:
         key = compute_search_key(graph, section, space)

@@ -33,8 +33,8 @@ def fit_graph(
     """Return the graph of nodes on which a method runs; see `build_node_topology`.
 
     Raises:
-        UnfitGraphError: the method does not run on the graph; the error names those that do.
-        ConfigError: the same for a graph of groups of nodes, which other methods would not get.
+        UnfitGraphError: the method does not run on the graph; the error names the methods that do.
+        ConfigError: the method does not run on a graph of groups of nodes; no other method would get that graph.
     """
     try:
         return _build_checked_graph(algorithm, graph, transport, at, warns)

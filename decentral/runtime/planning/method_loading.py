@@ -34,8 +34,8 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
         ConfigError: the class does not exist or is no algorithm, or does not accept the options.
     """
     if isinstance(section, config.OwnCode):
-        own = import_function(section.name, folder, section.path)
-        return build_user_algorithm(own, section.options, local, section.name, section.path)
+        kind = import_function(section.name, folder, section.path)
+        return build_user_algorithm(kind, section.options, local, section.name, section.path)
     build_inner = partial(build_algorithm, local=local, folder=folder)
     try:
         algorithm: Algorithm = section.method.from_section(section, local, build_inner)
@@ -45,24 +45,24 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
 
 
 def build_user_algorithm(
-    own: object, options: Mapping[str, Any], local: OptimizerFactory, name: str, at: KeyPath
+    kind: object, options: Mapping[str, Any], local: OptimizerFactory, name: str, at: KeyPath
 ) -> Algorithm:
-    """Build an algorithm of the user's own class.
+    """Build an algorithm of the user's own class `kind`; `name` and the key path `at` are for errors.
 
     Raises:
         ConfigError: the class is no algorithm, or does not accept the options.
     """
-    if not (isinstance(own, type) and issubclass(own, Algorithm)):
-        found = own if isinstance(own, type) else f"a {type(own).__name__}"
+    if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
+        found = kind if isinstance(kind, type) else f"a {type(kind).__name__}"
         raise ConfigError(f"{name} is {found}; it must be a class that extends decentral.Algorithm", at)
-    if own.uses_torch_ddp:
+    if kind.uses_torch_ddp:
         raise ConfigError(f"found the class {name}; torch's DDP is chosen by its name alone: give 'ddp'", at)
-    check_declarations(own)
-    for option, remedy in find_undeclared_options(own).items():
-        if option in options or not hasattr(own, option):
-            raise ConfigError(f"{option} is no option of {own.__name__} yet; {remedy}", at)
-    checked = validate_options(partial(own, local=local), options, at)
-    algorithm: Algorithm = call_user_function(own, options={"local": local, **checked}, at=at)
+    check_declarations(kind)
+    for option, remedy in find_undeclared_options(kind).items():
+        if option in options or not hasattr(kind, option):
+            raise ConfigError(f"{option} is no option of {kind.__name__} yet; {remedy}", at)
+    checked = validate_options(partial(kind, local=local), options, at)
+    algorithm: Algorithm = call_user_function(kind, options={"local": local, **checked}, at=at)
     return algorithm
 
 
@@ -132,7 +132,7 @@ def check_surviving_topology(algorithm: Algorithm, graph: Topology | None, at: K
 
 
 def check_healing_topology(graph: Topology | None, at: KeyPath) -> None:
-    """Raise ConfigError if bridges could not take the weights of lost neighbors."""
+    """Raise ConfigError if the links that `transport.heal` adds could not take over the weights of lost neighbors."""
     if graph is not None and (graph.schedule.period != 1 or graph.schedule.kind != "symmetric"):
         raise ConfigError(
             f"{graph.name} changes from round to round, or has one-way links; transport.heal needs a fixed, "
@@ -148,7 +148,8 @@ def warn_of_bias(algorithm: Algorithm, experiment: config.Experiment, is_split: 
         is_split: whether the data set has a split of its own.
         name: the method's, for the message.
     """
-    if not (why := algorithm.describe_speed_bias()):
+    why = algorithm.describe_speed_bias()
+    if not why:
         return
     sections = experiment.partition, experiment.shift
     causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
@@ -191,7 +192,8 @@ def build_node_topology(algorithm: Algorithm, graph: Topology, at: KeyPath, *, w
     """
     with locate_at(at):
         check_mixing_kind(graph, algorithm.mixing, type(algorithm).__name__)
-    match result := _call_hook(algorithm.adapt_topology, graph, at):
+    result = _call_hook(algorithm.adapt_topology, graph, at)
+    match result:
         case (Topology() as adapted, str() as warning):
             if warning and warns:
                 warnings.warn(warning, stacklevel=find_stack_level())

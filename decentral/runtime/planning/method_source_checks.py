@@ -4,7 +4,7 @@ import ast
 import inspect
 import textwrap
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from difflib import get_close_matches
 from types import FunctionType
@@ -23,7 +23,7 @@ NAME_SIMILARITY = 0.85
 
 
 def check_declarations(method: type[Algorithm]) -> None:
-    """Warn about attributes whose names resemble one of `Algorithm`'s, which then keeps its default.
+    """Warn about attributes that look like misspelled members of `Algorithm`, which would keep their defaults.
 
     Raises:
         ConfigError: `mixing` is not a kind of matrix, `step` is missing, or a function has other arguments than that of
@@ -34,10 +34,10 @@ def check_declarations(method: type[Algorithm]) -> None:
         raise ConfigError(
             f"{method.__name__}.mixing is {method.mixing!r}; required: one of {', '.join(map(repr, MATRIX_KINDS))}"
         )
-    own = _list_own_classes(method)
-    defined = {name for each in own for name in vars(each) if not name.startswith("_")}
-    known = {name for each in method.__mro__ if each not in own for name in vars(each) if not name.startswith("_")}
-    options = {each.name for each in fields(method)}
+    user_classes = _list_own_classes(method)
+    defined = _list_public_names(user_classes)
+    known = _list_public_names(base for base in method.__mro__ if base not in user_classes)
+    options = {option.name for option in fields(method)}
     for name in sorted(defined - known - options):
         for meant in get_close_matches(name, known - defined, n=1, cutoff=NAME_SIMILARITY):
             warnings.warn(
@@ -46,20 +46,25 @@ def check_declarations(method: type[Algorithm]) -> None:
             )
 
 
+def _list_public_names(classes: Iterable[type]) -> set[str]:
+    return {name for kind in classes for name in vars(kind) if not name.startswith("_")}
+
+
 def _list_own_classes(method: type[Algorithm]) -> list[type[Algorithm]]:
-    methods = (each for each in method.__mro__ if issubclass(each, Algorithm))
-    return [each for each in methods if not each.__module__.startswith("decentral.")]
+    """Return the method's class and its base classes, as far as the user has written them."""
+    bases = (base for base in method.__mro__ if issubclass(base, Algorithm))
+    return [base for base in bases if not base.__module__.startswith("decentral.")]
 
 
 def _check_functions(method: type[Algorithm]) -> None:
     """Raise ConfigError if `step` is missing, or a function cannot be called with the arguments that it gets."""
     name = method.__name__
     for missing in sorted(method.__abstractmethods__):
-        similar = get_close_matches(missing, [each for each in vars(method) if not each.startswith("_")], n=1)
+        similar = get_close_matches(missing, _list_public_names([method]), n=1)
         hint = f"; rename {similar[0]!r}?" if similar else ""
         raise ConfigError(f"{name} has no {missing}; required: `{_format_signature(missing)}`{hint}")
     parameters = read_signature(method.__init__).parameters.values()
-    if not any(each.name == "local" or each.kind is each.VAR_KEYWORD for each in parameters):
+    if not any(parameter.name == "local" or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         raise ConfigError(
             f"{name} has an __init__ without `local`; leave it out, and declare options as fields: `beta: float = 0.9`"
         )
@@ -71,7 +76,7 @@ def _check_functions(method: type[Algorithm]) -> None:
 
 
 def _takes_arguments_of(own: FunctionType, expected: FunctionType) -> bool:
-    """Return whether a function takes as many arguments as another, and none with the name of one at another place."""
+    """Return whether the user's function `own` accepts the arguments of `expected`, with none of them swapped."""
     arguments = [*read_signature(expected).parameters]
     try:
         read_signature(own).bind(*arguments)
@@ -90,18 +95,18 @@ def _format_signature(name: str) -> str:
 
 def find_undeclared_options(method: type[Algorithm]) -> dict[str, str]:
     """Find attributes of a class that may be meant as options but are none, with how to declare each."""
-    found = {}
-    for each in _list_own_classes(method):
-        annotated = list_annotated_names(each)
-        for name in [*annotated, *vars(each)]:
-            value = vars(each).get(name)
+    remedies = {}
+    for kind in _list_own_classes(method):
+        annotated = list_annotated_names(kind)
+        for name in [*annotated, *vars(kind)]:
+            value = vars(kind).get(name)
             if name.startswith("_") or hasattr(Algorithm, name) or not isinstance(value, int | float | str | None):
                 continue
             if name not in annotated:
-                found[name] = f"give it a type: `{name}: {type(value).__name__} = {value!r}`"
-            elif "__dataclass_fields__" not in vars(each):
-                found[name] = f"write @dataclass(frozen=True, kw_only=True) above class {each.__name__}"
-    return found
+                remedies[name] = f"give it a type: `{name}: {type(value).__name__} = {value!r}`"
+            elif "__dataclass_fields__" not in vars(kind):
+                remedies[name] = f"write @dataclass(frozen=True, kw_only=True) above class {kind.__name__}"
+    return remedies
 
 
 def warn_of_unused_results(method: type[Algorithm]) -> None:

@@ -87,7 +87,7 @@ class Trial:
             EndlessStepError: the method cannot be simulated.
         """
         outcome, unawaited = self._run_and_watch(algorithm, seed, overwrites, resumes)
-        if unawaited:  # these may be older garbage of the process; the method's own come again
+        if unawaited:  # they may be older garbage of the process; the method's own would appear in a second run too
             with warnings.catch_warnings(action="ignore"):
                 gc.collect()
             outcome, unawaited = self._run_and_watch(algorithm, seed, overwrites, resumes)
@@ -118,11 +118,11 @@ class Trial:
                 raise ConfigError(f"{type(algorithm).__name__} failed: {describe_error(error)}") from error
             finally:
                 gc.collect(1)  # makes Python warn now about coroutines that were never awaited
-        return outcome, [str(each.message) for each in caught if "was never awaited" in str(each.message)]
+        return outcome, [str(warning.message) for warning in caught if "was never awaited" in str(warning.message)]
 
     def _peers(self) -> dict[int, Peer]:
         given = {node: self.peer_of(node) for node in range(self.nodes)}
-        known = [each.name for each in fields(Peer)]
+        known = [peer_field.name for peer_field in fields(Peer)]
         return {
             n: _RecordingPeer(self.repeated_purposes, **{key: getattr(peer, key) for key in known})
             for n, peer in given.items()
@@ -214,7 +214,8 @@ async def _limit_effects(step: Step) -> Tensor:
     answer: object = None
     with closing(step):
         for _ in range(MAX_EFFECTS):
-            if isinstance(effect := advance_step(step, answer), FinishedStep):
+            effect = advance_step(step, answer)
+            if isinstance(effect, FinishedStep):
                 return effect.loss
             answer = await effect
     raise EndlessStepError
@@ -246,7 +247,7 @@ _RecordingPeer.__name__ = Peer.__name__  # for errors such as "'Peer' object has
 
 
 def _check_payload(payload: object, name: str) -> None:
-    if not isinstance(payload, tuple | list) or not all(isinstance(each, Tensor) for each in payload):
+    if not isinstance(payload, tuple | list) or not all(isinstance(part, Tensor) for part in payload):
         found = f"a {type(payload).__name__}"
         raise TypeError(f"peer.{name} takes a tuple of tensors, such as (x,), and got {found}")
 
@@ -272,9 +273,9 @@ def _track_coroutine_origins() -> Iterator[None]:
 
 
 def _describe_unawaited(warning: str) -> str:
-    """Return such a warning on one line, as `own.py:12: coroutine 'Peer.mix_' was never awaited; write ...`."""
-    found = re.search(r'File "(.+)", line (\d+)', warning)
-    where = f"{Path(found[1]).name}:{found[2]}: " if found else ""
+    """Shorten Python's warning to one line, as `own.py:12: coroutine 'Peer.mix_' was never awaited; write ...`."""
+    origin = re.search(r'File "(.+)", line (\d+)', warning)
+    where = f"{Path(origin[1]).name}:{origin[2]}: " if origin else ""
     return f"{where}{warning.splitlines()[0]}; write `await` before the call"
 
 

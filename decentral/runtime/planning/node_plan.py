@@ -40,7 +40,7 @@ ASSUMED_ROUNDS = 1000
 
 @dataclass(frozen=True)
 class MethodKeys:
-    """What messages call a method, and the keys under which the user has chosen it and its parts."""
+    """For error messages: a method's name, and the key paths at which the user has chosen it and its parts."""
 
     name: str
     algorithm: KeyPath = ("algorithm",)
@@ -56,7 +56,7 @@ class NodePlan:
         algorithm: bound to the graph.
         topology: graph of the nodes; None if they have no neighbors.
         survives: whether the run goes on when nodes fail.
-        original_topology: the user's graph, if nodes use another: its groups expanded, or its (I+W)/2 for D2.
+        original_topology: the user's graph, if `topology` is derived from it: by expanding groups, or D2's (I+W)/2.
     """
 
     algorithm: Algorithm
@@ -74,7 +74,7 @@ class NodePlan:
 
     @property
     def mixed_graph(self) -> Topology | None:
-        """The graph on which different models mix: that of the groups, if nodes form any."""
+        """The graph on which different models mix: the graph of groups if nodes form groups, or else `topology`."""
         return self.original_topology if self.algorithm.group_size > 1 else self.topology
 
     def build_peer(self, node: int, layout: Layout, samples: float = 1.0) -> Peer:
@@ -102,7 +102,7 @@ class NodePlan:
         self, x: Tensor, layout: Layout, is_optimizer_given: bool, samples: Callable[[int], float] = lambda _: 1.0
     ) -> None:
         """Simulate a few rounds of the user's own method from the model `x: (d,)`; see `method_trial.try_method`."""
-        # With all nodes, since a trial's few rounds may have no two that are neighbors.
+        # All nodes take part: in a trial's few rounds, a draw may never include two neighbors.
         plan = replace(self, topology=self.topology and replace(self.topology, participation=None))
         try_method(self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given)
 
@@ -130,10 +130,10 @@ class NodePlan:
             )
 
     def estimate_frame_bytes(self, x: Tensor) -> int:
-        """Return the size of the receives that links post a round ahead at first; 0 if they cannot post any.
+        """Return the initial size of the receives that links post a round ahead; 0 if they cannot post any.
 
-        It is that of the model `x: (d,)`, or of a header if the model is not sent as it is. A link enlarges its
-        receives when a frame needs it, so no dry run is necessary, for which torch would import its compiler.
+        The size is a header plus the model `x: (d,)`, or a header alone if the model is not sent as it is. A link
+        enlarges its receives when a frame needs it. That saves a dry run, for which torch would import its compiler.
         """
         algorithm = self.algorithm
         if self.topology is None or algorithm.is_asynchronous or algorithm.model_walks:
@@ -213,9 +213,9 @@ def plan_node(
         >>> plan = plan_node(algorithm, 8, Transport(), MethodKeys("dsgd"), lambda vertices: ring)
         >>> state = plan.algorithm.init(x, plan.build_peer(0, layout))
     """
-    taken = check_optimizer(algorithm, keys.name, keys.optimizer)
+    optimizer_notice = check_optimizer(algorithm, keys.name, keys.optimizer)
     changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
-    for notice in filter(None, (taken, changes, _label(algorithm, keys))):
+    for notice in filter(None, (optimizer_notice, changes, _describe_additions(algorithm, keys))):
         if warns:
             warnings.warn(notice, Notice, stacklevel=find_stack_level())
     check_survival(algorithm, transport, nodes, keys.name)
@@ -228,13 +228,14 @@ def plan_node(
     original = None if graph is given_graph else given_graph
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
-    if warns and (starvation := algorithm.describe_starvation(keys.name, rounds)):
+    starvation = algorithm.describe_starvation(keys.name, rounds) if warns else ""
+    if starvation:
         warnings.warn(starvation, Notice, stacklevel=find_stack_level())
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
 
 
-def _label(algorithm: Algorithm, keys: MethodKeys) -> str:
-    """Say that no paper has a method with these options; empty if one has."""
+def _describe_additions(algorithm: Algorithm, keys: MethodKeys) -> str:
+    """Return a notice if the method has options that its paper lacks; empty otherwise."""
     method = algorithm.stepping_method
     added = " and ".join(method.list_additions(method))
-    return added and f"no paper has {keys.name} with {added}, so no proof covers it"
+    return f"no paper has {keys.name} with {added}, so no proof covers it" if added else ""

@@ -1,4 +1,4 @@
-"""The ranks of a job agree on the plan of `topology: auto`: one that some rank has kept, or a new one from probes."""
+"""The ranks of a job agree on the plan of `topology: auto`: a plan that a rank has kept, or a new one from probes."""
 
 import json
 import logging
@@ -14,25 +14,26 @@ from decentral.topology.auto.request import Request, convert_table
 
 
 def agree_on_plan(world: World, key: str, request: Request, kept: Plan | None = None) -> Plan:
-    """Return the same plan on all ranks, which call this together; one that comes to a running job only reads it.
+    """Return the same plan on all ranks, which call this together; a rank that joins later only reads it.
 
     The first rank of each node probes the links alone, and so finds the rates that the node's ranks have together.
 
     Args:
         key: differs between the plans of a job.
-        kept: that of a run which this rank resumes.
+        kept: the plan of a run which this rank resumes.
 
     Raises:
         ConfigError: the links do not connect all nodes, or a file is invalid.
         LostNeighborError: a rank did not answer in time.
     """
-    own = _agree_on_text(world, key, request, kept) if world.ranks.is_first else ""
-    text = world.ranks.broadcast_bytes("the planning of streams", own.encode()).decode()
+    node_text = _agree_on_text(world, key, request, kept) if world.ranks.is_first else ""
+    text = world.ranks.broadcast_bytes("the planning of streams", node_text.encode()).decode()
     if text.startswith('"'):  # a JSON string is rank 0's error
         error = ConfigError(json.loads(text))
         error.echo = not world.speaks_for_job
         raise error
-    request.keep(plan := Plan.parse(text))
+    plan = Plan.parse(text)
+    request.keep(plan)
     if world.speaks_for_job:
         log_plan(plan)
         _advise_ranks_per_node(world)
@@ -48,7 +49,7 @@ def _agree_on_text(world: World, key: str, request: Request, kept: Plan | None) 
 
 
 def _advise_ranks_per_node(world: World) -> None:
-    """Name the setting if each GPU of this host is a node of its own."""
+    """Suggest `ranks_per_node` if each GPU of this host is a node of its own."""
     launched = detect_launcher()
     count = (launched and launched.local_size) or 1
     if count > 1 and world.ranks.size == 1 and world.compute_device.type != "cpu":
@@ -60,7 +61,7 @@ def _advise_ranks_per_node(world: World) -> None:
 
 
 def _plan(world: World, key: str, request: Request) -> str:
-    """Return the text of a new plan on rank 0."""
+    """Return a new plan as YAML, or its error as a JSON string, on rank 0; other ranks only help to probe."""
     links: Links | None = Links.of_equal_rates(world.size, "the equal links of one machine")
     if world.pacer is not None:
         links = convert_table(world.pacer.table, "emulated links")
@@ -75,5 +76,5 @@ def _plan(world: World, key: str, request: Request) -> str:
 
 
 def log_plan(plan: Plan) -> None:
-    """Log its lines."""
+    """Log the description of a plan."""
     log_event(logging.INFO, "plan", "\n".join(plan.describe()), streams=len(plan.groups))
