@@ -16,7 +16,7 @@ MOVED = {
     "topology.walks": "topology.markov_chain topology.random_walk topology.token_population topology.walk_steps",
     "interface": "algorithms.algorithm double_precision fused fused_loops peer",
     "patches": "integrations.loop.ddp.gradient_watch integrations.loop.model.module_hooks "
-    "integrations.trainers.accelerate_state runtime.transport.media.gloo_waits",
+    "integrations.trainers.accelerate_state interface.lazy_dynamo runtime.transport.media.gloo_waits",
     "optim": "training.muon",
     "data": "algorithms.federated.pacing",
     "data.readers": "data.array_archives data.arrow_tables data.cifar data.earlier_tables data.idx_files data.mnist "

@@ -34,7 +34,7 @@ ALLOWED_IMPORTS = {
     "algorithms": "config topology interface optim nn compression data",
     "runtime": "patches config topology interface optim nn compression algorithms",
     "integrations": "patches config topology interface optim nn compression algorithms runtime",
-    "experiment": "config topology interface optim nn compression data algorithms runtime integrations",
+    "experiment": "patches config topology interface optim nn compression data algorithms runtime integrations",
     "cli": "config topology optim data runtime experiment",
 }
 """The packages that each one may import."""
@@ -280,7 +280,6 @@ PATCHES_ELSEWHERE = {
     "decentral.runtime.health.own_trouble": "knows the texts of a full disk in any library",
     "decentral.runtime.planning.method_trial_runs": "reads Python's warning of a coroutine that nobody awaits",
 }
-NOT_YET_GATHERED = ("._pytree", "._NormBase", "._BatchNorm", "'EADDR'", "'no running event", "_UNUSED_PARAMETERS")
 
 
 def is_private(dotted: str) -> bool:
@@ -323,7 +322,6 @@ def test_patches_of_other_packages_are_in_one_package() -> None:
     """There each has its reason, and a test that fails when the other package changes."""
     outside = [name for name in MODULES if package_of(name) != "patches" and name not in PATCHES_ELSEWHERE]
     found = [f"{name}:{line}: {what}" for name in outside for line, what in find_patches(MODULES[name].nodes)]
-    found = [place for place in found if not any(part in place for part in NOT_YET_GATHERED)]
     assert not found
     assert all(list(find_patches(MODULES[name].nodes)) for name in PATCHES_ELSEWHERE), "an exception is not needed"
 

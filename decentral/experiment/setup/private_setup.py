@@ -5,8 +5,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
-from torch.nn.modules.batchnorm import _BatchNorm
-
 from decentral.algorithms.private.clipped_sum import compute_sample_gradients
 from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
@@ -16,6 +14,7 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.training.loss_weights import is_weighted_mean
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
+from decentral.patches.torch_names import BatchNormBase
 
 
 def get_private_method(algorithm: Algorithm) -> PrivateMethod | None:
@@ -49,7 +48,7 @@ def _check_task(task: Task, name: str) -> None:
     if task.precision.name in ("bf16", "fp16"):
         raise ConfigError(f"found {task.precision.name}; {name} has no mixed precision: leave it out", ("precision",))
     for layer in task.initial_model.modules():
-        if isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False):
+        if isinstance(layer, BatchNormBase) or getattr(layer, "track_running_stats", False):
             raise ConfigError(
                 f"found {type(layer).__name__}, whose statistics of several samples get neither clipping nor noise, so "
                 f"{name} would not be private; use GroupNorm or LayerNorm",

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.config import Experiment, TableFile
 from decentral.config.notices import print_stderr, print_warnings
@@ -16,6 +15,7 @@ from decentral.data.loading import open_sites
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
+from decentral.patches.torch_names import NormBase
 from decentral.runtime.launch.world import World
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def check_samples_stay(algorithm: Algorithm, task: Task, method: ResolvedMethod)
     if algorithm.has_idle_hub:
         problem = f"{name} deals the samples of its hub to the other nodes, and local data stays where it is"
         raise ConfigError(f"{problem}; use a method without a hub, such as ad-psgd", at)
-    layers = [layer for layer in task.initial_model.modules() if isinstance(layer, _NormBase)]
+    layers = [layer for layer in task.initial_model.modules() if isinstance(layer, NormBase)]
     if (algorithm.model_walks or algorithm.has_server) and any(layer.track_running_stats for layer in layers):
         problem = f"{name} computes running statistics on samples of all nodes, and local data stays where it is"
         raise ConfigError(f"{problem}; use GroupNorm or LayerNorm", ("model",))

@@ -17,6 +17,7 @@ from decentral.experiment.training.objective import Objective, flat_parameters
 from decentral.experiment.training.traced_objective import TracedGradient
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.nn.sparse_training import SparseTraining
+from decentral.patches.error_texts import is_about_unused_parameters
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
@@ -27,8 +28,6 @@ from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.media.gloo import describe_connection_error
-
-_UNUSED_PARAMETERS = "Expected to have finished reduction"
 
 
 class ModulePasses:
@@ -144,7 +143,7 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
             averager = GradientAverager(group, world.size, timeout_s)
         yield averager
     except (RuntimeError, BrokenLinkError) as error:
-        if _UNUSED_PARAMETERS in str(error):
+        if is_about_unused_parameters(error):
             raise ConfigError(
                 "DDP cannot train this model: some of its parameters take no part in the loss; freeze them "
                 "(requires_grad=False) or leave the ddp baseline out"

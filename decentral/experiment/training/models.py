@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 
 from decentral import config
@@ -18,6 +17,7 @@ from decentral.data.dataset import Data
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.language_models import RecurrentModel, Transformer
 from decentral.experiment.training.pretrained import load_pretrained
+from decentral.patches.torch_names import BatchNormBase
 from decentral.seeding import GLOBAL_GENERATOR_LOCK, derive_seed
 
 Shape = tuple[int, ...]
@@ -53,7 +53,7 @@ def build_model(
             model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder, data=data)
         except RuntimeError as error:
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
-    if any(isinstance(module, _BatchNorm) and module.training for module in model.modules()):
+    if any(isinstance(module, BatchNormBase) and module.training for module in model.modules()):
         warnings.warn(
             f"model {section.name} has BatchNorm: its running statistics are not averaged in training, and each node "
             "normalizes by its own samples, which harms if the nodes' data differ; prefer GroupNorm",

@@ -10,7 +10,6 @@ from functools import cache, cached_property, partial
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
@@ -18,6 +17,7 @@ from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.local_problem import use_evaluation_mode
+from decentral.patches.torch_names import NormBase
 from decentral.seeding import build_generator
 
 NODE_SAMPLES = 256
@@ -43,7 +43,7 @@ class StatisticsEstimator:
         self._layers = [
             name
             for name, layer in task.initial_model.named_modules()
-            if isinstance(layer, _NormBase) and layer.track_running_stats and layer.training
+            if isinstance(layer, NormBase) and layer.track_running_stats and layer.training
         ]
         self._load_batches = cache(self._draw_batches)
 

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
 from decentral.interface.processor import Processor
+from decentral.patches.error_texts import is_missing_event_loop
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.survival.liveness import Return
@@ -51,7 +52,7 @@ def advance_step(step: Step, answer: object) -> Effect[Any] | FinishedStep:
     except StopIteration as done:
         return FinishedStep(done.value)
     except RuntimeError as error:
-        if "no running event loop" not in str(error):
+        if not is_missing_event_loop(error):
             raise
         raise TypeError(_describe_non_effect(step, "an asyncio call")) from error
     if not isinstance(effect, Effect):

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
-from torch.utils._pytree import tree_map
 
 from decentral.errors import ConfigError
 from decentral.interface.absence import NO_LOSS
 from decentral.interface.peer import Post
+from decentral.patches.torch_names import tree_map
 from decentral.runtime.drivers.driver import FinishedStep, advance_step
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver

@@ -8,10 +8,10 @@ from zlib import crc32
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block
+from decentral.patches.torch_names import keystr, tree_flatten_with_path, tree_unflatten
 
 V = TypeVar("V")
 LABEL_BYTES = 192

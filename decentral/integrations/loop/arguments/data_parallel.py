@@ -4,11 +4,11 @@ import sys
 from collections.abc import Sequence
 
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.patches.ddp_internals import find_running_ddp
 
 DATA_PARALLEL_MODULES = (
     "torch.nn.parallel.distributed",
@@ -40,7 +40,7 @@ def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
 
 def check_not_within_ddp(model: FlatModel) -> None:
     """Raise ConfigError if DDP runs the current forward pass of a wrapped model, since it would average gradients."""
-    outer = DistributedDataParallel._active_ddp_module
+    outer = find_running_ddp()
     if outer is not None and model.count_trained(outer.parameters()):
         raise ConfigError(
             "found DistributedDataParallel around a model that decentral.wrap returned, whose gradients it would "

@@ -13,6 +13,7 @@ from torch.distributed import Store, TCPStore, rendezvous  # type: ignore[attr-d
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
+from decentral.patches.error_texts import is_port_in_use
 from decentral.runtime.launch.launchers.detection import LaunchedRank, count_restarts
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
@@ -85,7 +86,7 @@ def open_meeting(
             "answers; set MASTER_PORT to a free port"
         ) from error
     except (OSError, RuntimeError, ValueError) as error:
-        if launched.rank == 0 and "EADDR" in str(error):
+        if launched.rank == 0 and is_port_in_use(error):
             raise MissingEnvironmentError(
                 f"another program on this host uses port {launched.port}; set MASTER_PORT to a free port"
             ) from error

@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
+from decentral.patches.gloo_groups import is_gloo_thread
+
 _THREADS = "/proc/self/task"
 
 
@@ -33,7 +35,7 @@ def _list_threads() -> list[int]:
 
 @lru_cache(maxsize=1 << 12)
 def _is_of_gloo(thread: int) -> bool:
-    return b"gloo" in _read(thread, "comm")
+    return is_gloo_thread(_read(thread, "comm"))
 
 
 def _read(thread: int, name: str) -> bytes:
