@@ -1,4 +1,4 @@
-"""torch's DistributedDataParallel (`runtime.ddp_node`), as a centralized baseline."""
+"""torch's DistributedDataParallel (`runtime.ddp`), as a centralized baseline."""
 
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal

@@ -63,7 +63,7 @@ from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.reports import Activity
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.process_settings import free_at_once
-from decentral.runtime.launch.supervision.excuses import excuse_minority
+from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import Share
 from decentral.runtime.timeline import Timeline
@@ -162,7 +162,7 @@ def run_rank(
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
                 trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, shared)
-            excuse_minority(world, driver.health)
+            report_minority(world, driver.health)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained

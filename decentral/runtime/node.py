@@ -274,7 +274,7 @@ class Node:
         return has_returned
 
     def _forget_lost_neighbors(self) -> None:
-        for neighbor in self.driver.take_losses(self.peer.node):
+        for neighbor in self.driver.pop_lost_neighbors(self.peer.node):
             self.algorithm.forget(self.state, neighbor)
 
     def next_step(self) -> Step:
@@ -359,7 +359,7 @@ class Node:
     def reset(self) -> None:
         """Go back to the initial model and state, as a new process would, once neighbors have forgotten this node."""
         assert self._initial_x is not None
-        self.driver.take_losses(self.peer.node)  # discarded: a new state has nothing to forget
+        self.driver.pop_lost_neighbors(self.peer.node)  # discarded: a new state has nothing to forget
         self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
         page_out(self._initial_x)
 

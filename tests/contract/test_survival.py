@@ -100,7 +100,7 @@ def run_with_faults(
             driver.cut(node, neighbor)
         outages.begin_round(driver, round)
         for node, peer in peers.items():
-            for neighbor in driver.take_losses(node):
+            for neighbor in driver.pop_lost_neighbors(node):
                 algorithm.forget(states[node], neighbor)
             peer.round = round
             states[node].local.begin_round(round)

@@ -34,7 +34,7 @@ def test_a_node_that_dies_with_a_token_comes_back_at_once(name: str, rounds: int
             gradients.clear()
         for node, peer in peers.items():
             peer.round, peer.lost = round, driver.lost_neighbors[node]
-            for lost in driver.take_losses(node):
+            for lost in driver.pop_lost_neighbors(node):
                 algorithm.forget(states[node], lost)
         driver.advance({node: algorithm.step(states[node], peer) for node, peer in peers.items()}, round)
     (token,) = (token for state in states.values() for token in state.held.values())

@@ -66,7 +66,7 @@ def test_there_is_a_formula_only_where_counts_are_faster_than_steps(tmp_path: Pa
     slow, fast = (walked(tmp_path / name, [0, 5], 0.8, b) for name, b in (("slow", 0.7), ("fast", 0.9)))
     (without,), (whole,) = (compute_repulsions(one, series(one)) for one in (slow, fast))
     assert [gain.limit for gain in without.gains] == ["", ""]
-    assert not without.of_formula
+    assert not without.formula_applies
     assert without.svg.count("stroke-dasharray") == 0 < whole.svg.count("stroke-dasharray")
 
 

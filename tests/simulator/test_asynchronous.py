@@ -274,7 +274,7 @@ def receiving() -> Callable[[int, int], Coroutine[Any, Any, Tensor] | None]:
 
 
 def test_a_node_that_can_never_go_on_is_named() -> None:
-    with pytest.raises(DeadlockError, match=r"^no node can go on: node 0 waits for a letter since 1 s$"):
+    with pytest.raises(DeadlockError, match=r"^no node can go on: node 0 waits for a message since 1 s$"):
         played(receiving(), VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink()))
 
 

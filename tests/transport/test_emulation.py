@@ -59,7 +59,7 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
     pacers = [Pacer(node, table) for node in range(3)]
 
     def send(sender: int, receiver: int, nbytes: int) -> float:
-        return pacers[receiver].book_arrival(nbytes, pacers[sender].book_departure(receiver, nbytes)[1])
+        return pacers[receiver].reserve_arrival(nbytes, pacers[sender].reserve_departure(receiver, nbytes)[1])
 
     arrivals = [send(0, 1, second), send(0, 2, second), send(2, 1, second), send(0, 1, 64)]
     assert arrivals == pytest.approx([1.5, 2.5, 2.5, 0.5], abs=1e-3)

@@ -44,13 +44,13 @@ class Attack(Section):
 
     def corrupt(self, around: Neighborhood, rule: Rule) -> Neighborhood:
         """Return what a node has once its neighbors have lied."""
-        liars = [j for j in self.nodes if j in around.vectors]
-        if not liars or around.node in liars:
+        byzantine_nodes = [j for j in self.nodes if j in around.vectors]
+        if not byzantine_nodes or around.node in byzantine_nodes:
             return around
-        return _tell(around, self._build_lies(around, liars, rule))
+        return _tell(around, self._build_lies(around, byzantine_nodes, rule))
 
     @abstractmethod
-    def _build_lies(self, around: Neighborhood, liars: list[int], rule: Rule, /) -> dict[int, Tensor]:
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], rule: Rule, /) -> dict[int, Tensor]:
         """Return the vectors `(d,)` that replace those of the Byzantine nodes."""
 
 
@@ -61,8 +61,8 @@ class SignFlip(Attack):
     strength: float = Field(1.0, gt=0)
     """Factor of the negative model."""
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], _: Rule) -> dict[int, Tensor]:
-        return {b: -self.strength * around.vectors[b] for b in liars}
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
+        return {b: -self.strength * around.vectors[b] for b in byzantine_nodes}
 
 
 class LabelFlip(Attack):
@@ -80,11 +80,13 @@ class _ShiftOfMean(Attack):
     """Strengths that Byzantine nodes try on the rule in each step, each half the one before; they take the one that
     moves the node farthest from the honest mean."""
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], rule: Rule) -> dict[int, Tensor]:
-        honest = torch.stack([x for j, x in sorted(around.vectors.items()) if j not in liars])
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], rule: Rule) -> dict[int, Tensor]:
+        honest = torch.stack([x for j, x in sorted(around.vectors.items()) if j not in byzantine_nodes])
         mean = honest.mean(0)
         direction = self._find_direction(honest, mean)
-        tried = (dict.fromkeys(liars, mean.sub(direction, alpha=self.strength / 2**k)) for k in range(self.tries))
+        tried = (
+            dict.fromkeys(byzantine_nodes, mean.sub(direction, alpha=self.strength / 2**k)) for k in range(self.tries)
+        )
         if self.tries == 1:
             return next(tried)
         return max(tried, key=lambda lies: float(torch.dist(rule.aggregate(_tell(around, lies)), mean)))
@@ -121,8 +123,8 @@ class Mimic(Attack):
 
     name: Literal["mimic"]
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], _: Rule) -> dict[int, Tensor]:
-        return dict.fromkeys(liars, around.vectors[min(around.vectors.keys() - liars)])
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
+        return dict.fromkeys(byzantine_nodes, around.vectors[min(around.vectors.keys() - byzantine_nodes)])
 
 
 class Dissensus(Attack):
@@ -132,12 +134,12 @@ class Dissensus(Attack):
     strength: float = Field(1.5, gt=0)
     """epsilon: 1 cancels the pull of honest neighbors in a weighted mean, and more drives nodes apart."""
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], _: Rule) -> dict[int, Tensor]:
-        own, honest = around.vectors[around.node], sorted(around.vectors.keys() - liars)
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
+        own, honest = around.vectors[around.node], sorted(around.vectors.keys() - byzantine_nodes)
         differences = torch.stack([around.vectors[j] for j in honest]).sub_(own)
         pull = own.new_tensor([around.weights[j] for j in honest]) @ differences
-        weight = sum(around.weights[b] for b in liars)
-        return dict.fromkeys(liars, own.sub(pull, alpha=self.strength / weight) if weight else own)
+        weight = sum(around.weights[b] for b in byzantine_nodes)
+        return dict.fromkeys(byzantine_nodes, own.sub(pull, alpha=self.strength / weight) if weight else own)
 
 
 class NoisyModels(Attack):
@@ -147,10 +149,12 @@ class NoisyModels(Attack):
     strength: float = Field(1.0, gt=0)
     """Standard deviation of the noise on each parameter."""
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], _: Rule) -> dict[int, Tensor]:
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
         own = around.vectors[around.node]
-        noise = around.build_generator("noise").normal(0, self.strength, (len(liars), *own.shape))
-        return {b: around.vectors[b] + row for b, row in zip(liars, torch.from_numpy(noise).to(own), strict=True)}
+        noise = around.build_generator("noise").normal(0, self.strength, (len(byzantine_nodes), *own.shape))
+        return {
+            b: around.vectors[b] + row for b, row in zip(byzantine_nodes, torch.from_numpy(noise).to(own), strict=True)
+        }
 
 
 class NotANumber(Attack):
@@ -158,8 +162,8 @@ class NotANumber(Attack):
 
     name: Literal["nan"]
 
-    def _build_lies(self, around: Neighborhood, liars: list[int], _: Rule) -> dict[int, Tensor]:
-        return dict.fromkeys(liars, torch.full_like(around.vectors[around.node], torch.nan))
+    def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
+        return dict.fromkeys(byzantine_nodes, torch.full_like(around.vectors[around.node], torch.nan))
 
 
 def _tell(around: Neighborhood, lies: dict[int, Tensor]) -> Neighborhood:

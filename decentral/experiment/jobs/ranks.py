@@ -43,7 +43,7 @@ from decentral.runtime.launch.process_settings import end_with_parent, use_envir
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
-from decentral.runtime.launch.supervision.excuses import excuse_trouble
+from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator, resolve_device, select_device
@@ -356,7 +356,7 @@ def stay_in_node(world: World) -> Iterator[None]:
         is_graceful = True
         raise
     except BaseException as error:
-        excuse_trouble(world, error)
+        report_own_trouble(world, error)
         raise
     finally:
         world.leave_node(graceful=is_graceful)

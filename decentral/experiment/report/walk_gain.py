@@ -55,7 +55,7 @@ class Repulsion:
     svg: Markup
 
     @property
-    def of_formula(self) -> bool:
+    def formula_applies(self) -> bool:
         """Whether the theory's formula applies, which requires a < b."""
         return self.a < self.b
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from decentral.config.user_code import describe_error
 from decentral.errors import DecentralError, DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.supervision.excuses import leave_on_trouble
+from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 

@@ -19,7 +19,7 @@ from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCR
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import StepCounts
-from decentral.runtime.launch.supervision.excuses import excuse_trouble
+from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
@@ -68,7 +68,7 @@ class CrashReport:
             self._previous_hook(kind, error, trace)
             return
         summary = summarize_error(error)
-        if not excuse_trouble(self._world, error):
+        if not report_own_trouble(self._world, error):
             self._counts.report_failure(summary)
         write_error_file(summary, of_user_code=True)
         self._print(error)
@@ -103,7 +103,7 @@ class CrashReport:
         """
         if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
             return False
-        if excuse_trouble(self._world, error):
+        if report_own_trouble(self._world, error):
             return True
         with suppress(RuntimeError):
             return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)

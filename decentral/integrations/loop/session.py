@@ -56,7 +56,7 @@ from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.step_counts import StepCounts
-from decentral.runtime.launch.supervision.excuses import leave_on_trouble
+from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.programs.network import Network

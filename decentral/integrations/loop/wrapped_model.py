@@ -44,7 +44,7 @@ from decentral.patches.module_hooks import ModuleHooks, NoSync
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import StepCounts
-from decentral.runtime.launch.supervision.excuses import excuse_minority
+from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
@@ -289,7 +289,7 @@ class WrappedModel:
                 log_event(logging.WARNING, "messages_lost", f"messages that were in flight are lost: {error}")
         unsaved_weights = None
         if is_graceful and not self.rounds.has_failed:
-            excuse_minority(self.world, self.driver.health)
+            report_minority(self.world, self.driver.health)
             unsaved_weights = keep_last_model(self.average)
         if not self.rounds.has_failed and not has_crashed:
             self._warn_if_alone()

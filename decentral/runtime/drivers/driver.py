@@ -128,7 +128,7 @@ class Driver(ABC):
     """Returns the seconds of an all-reduce, given its members and bytes, if the driver's time is virtual."""
     _unmeasured: Collection[int] = ()  # see `measure_without`
 
-    def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
+    def pop_lost_neighbors(self, node: int) -> list[int]:  # noqa: ARG002
         """Return the neighbors that a hosted node has lost since the last call, even if they have come back since."""
         return []
 

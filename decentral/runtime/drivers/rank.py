@@ -173,15 +173,15 @@ class RankDriver(Driver):
         """Return a context within which no other thread changes the node's state."""
         return self._responses.hold()
 
-    def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
-        return self.membership.take_losses() if self.membership else []
+    def pop_lost_neighbors(self, node: int) -> list[int]:  # noqa: ARG002
+        return self.membership.pop_lost_neighbors() if self.membership else []
 
     def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
         return self.membership.find_cohort() if self.membership else None
 
     @property
     def is_left_out(self) -> bool:
-        return self.membership is not None and self.membership.is_excluded
+        return self.membership is not None and self.membership.is_left_out
 
     def leave_together(self) -> bool:
         """Return whether the others go on without this node. All ranks of the node call this, and get one answer."""

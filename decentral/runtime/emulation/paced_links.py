@@ -66,7 +66,7 @@ class Pacer:
         rate = self.table.find_rate(sender, receiver) * PAYLOAD_SHARE
         return self.table.latencies[sender][receiver] + 8 * nbytes / rate
 
-    def book_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
+    def reserve_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
         """Reserve this node's line and its link to `receiver` for a frame.
 
         Returns:
@@ -86,7 +86,7 @@ class Pacer:
             sent_s = now_s + max(link_s, nbytes / self._outgoing.bytes_s)
         return sent_s, max(begin_s, sent_s - receiver_line_s) + self.table.latencies[self.node][receiver]
 
-    def book_arrival(self, nbytes: int, due_s: float) -> float:
+    def reserve_arrival(self, nbytes: int, due_s: float) -> float:
         """Reserve this node's line for an incoming frame from `due_s` on; return when its last byte has passed."""
         if not due_s:  # it was not paced
             return 0.0
@@ -130,7 +130,7 @@ class PacedLink(Link):
 
     def _send_stamp(self, frame: Tensor) -> Callable[[float], float]:
         """Begin to send a frame's stamp; return a function that waits for that, and returns when the frame has left."""
-        sent_s, due_s = self._pacer.book_departure(self._neighbor, frame.numel())
+        sent_s, due_s = self._pacer.reserve_departure(self._neighbor, frame.numel())
         wait = self._link.send_aside(torch.tensor([frame.numel(), due_s], dtype=torch.float64))
 
         def find_end_s(timeout_s: float) -> float:
@@ -146,7 +146,7 @@ class PacedLink(Link):
 
         def find_end_s(timeout_s: float) -> float:
             wait(timeout_s)
-            return self._pacer.book_arrival(int(stamp[0]), float(stamp[1]))
+            return self._pacer.reserve_arrival(int(stamp[0]), float(stamp[1]))
 
         return find_end_s
 

@@ -39,14 +39,19 @@ class NodeHealth:
         self.survives = membership is not None
         self.has_guard = transport.max_magnitude is not None and reporter.reports.nodes > 1
         self.max_refusals = transport.max_refusals
-        self.companions = () if membership and membership.is_excluded else self._find_cohort(membership)
+        self.companions = () if membership and membership.is_left_out else self._find_cohort(membership)
         self._quorum = quorum
         self._neighbors = {*neighbors}
         self._membership = membership
         self._questions = deque[tuple[Corroboration, str]]()
         self._lines = deque[Callable[[], None]]()  # for the reporter's thread, since a claim may wait for the store
         reporter.report.neighbors = sorted(neighbors)
-        reporter.chores += [self._follow_membership, self._answer_questions, self._tell_lines, announcements.tell_news]
+        reporter.periodic_tasks += [
+            self._follow_membership,
+            self._answer_questions,
+            self._tell_lines,
+            announcements.tell_news,
+        ]
 
     def _find_cohort(self, membership: SurvivingNeighbors | None) -> tuple[int, ...]:
         return tuple(range(self.reporter.reports.nodes)) if membership is None else membership.find_cohort()
@@ -57,7 +62,7 @@ class NodeHealth:
 
     def is_left_out(self) -> bool:
         """Whether the others go on without this node."""
-        return self._membership is not None and self._membership.is_excluded
+        return self._membership is not None and self._membership.is_left_out
 
     def warn_unless_corroborated(self, question: Corroboration, what: str) -> None:
         """Have all hosts warn of a jump, once it is known that this node alone has made it."""

@@ -30,7 +30,7 @@ class Reporter:
 
     Attributes:
         report: which the node's own thread keeps up to date.
-        chores: are called in the thread before each report; they may use the store.
+        periodic_tasks: are called in the thread before each report; they may use the store.
         wants_statistics: whether `take_statistics` is due.
     """
 
@@ -38,7 +38,7 @@ class Reporter:
         self.reports = reports
         self.node = node
         self.report = Report(gethostname())
-        self.chores: list[Callable[[], None]] = []
+        self.periodic_tasks: list[Callable[[], None]] = []
         self.wants_statistics = True
         self._active_since_s = monotonic()
         self._latest = _Reading(monotonic(), 0, 0.0)
@@ -110,12 +110,12 @@ class Reporter:
                 is_closed = self._is_closed.wait(REPORT_EVERY_S)
                 self._measure_speed()
                 self.wants_statistics = True
-                for chore in [*self.chores]:
-                    chore()
+                for task in [*self.periodic_tasks]:
+                    task()
                 self.send()
 
     def stop(self) -> None:
-        """Let the thread do the chores and send the report a last time."""
+        """Let the thread do the periodic_tasks and send the report a last time."""
         self.set_activity(Activity.ENDED)
         self._is_closed.set()
 

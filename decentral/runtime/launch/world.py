@@ -38,7 +38,7 @@ from decentral.runtime.launch.process_settings import (
     use_environment,
 )
 from decentral.runtime.launch.rendezvous.admission import Settings
-from decentral.runtime.launch.rendezvous.arrival import arrive, read_place
+from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
@@ -165,7 +165,7 @@ class World:
         if named_interface := get_named_interface(transport):
             check_interface(named_interface)
         supervisor = SupervisorClient.find(transport.connect_timeout_s)
-        launched, transport = read_place(launched, transport, supervisor, max_nodes, ranks_per_node)
+        launched, transport = apply_supervisor_settings(launched, transport, supervisor, max_nodes, ranks_per_node)
         size = launched.size
         compute_device = device or CPU
         pacer = None

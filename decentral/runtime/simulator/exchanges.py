@@ -32,8 +32,8 @@ from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 class ExchangeSimulator(LockstepDriver):
     """Lockstep driver that also computes when, in virtual time, each computation, exchange and collective ends."""
 
-    def __init__(self, gradients: Sequence[GradientFunction] | LockstepDriver, time: VirtualTime) -> None:
-        super().__init__(gradients._gradients if isinstance(gradients, LockstepDriver) else gradients)
+    def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime) -> None:
+        super().__init__(gradients)
         self._time = time
         self.time_all_reduce = time.all_reduce_s
         self._arrivals_s: dict[tuple[int, int, ExchangeId], float] = {}  # by sender, receiver and exchange

@@ -68,7 +68,7 @@ class SurvivingRoundSimulator(EventSimulator):
         self._losses: dict[int, Tensor] = {}  # of the nodes that have ended this round
         self._snapshot_arrivals_s: dict[int, float] = {}  # of the nodes that come back before this round
 
-    def take_losses(self, node: int) -> list[int]:
+    def pop_lost_neighbors(self, node: int) -> list[int]:
         return self.cluster.memberships[node].pop_lost_neighbors()
 
     def find_cohort(self, node: int) -> tuple[int, ...]:

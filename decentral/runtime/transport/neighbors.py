@@ -44,7 +44,7 @@ class Neighbors:
         self.round = 0
 
     @property
-    def is_excluded(self) -> bool:
+    def is_left_out(self) -> bool:
         """Whether the others go on without this node."""
         return False
 

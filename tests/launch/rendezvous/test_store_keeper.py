@@ -17,7 +17,7 @@ SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist, decentral
 from decentral.runtime.launch.rendezvous import meeting
 
-meeting.MOST_CLIENTS = 1
+meeting.MAX_RANKS_WITHOUT_KEEPER = 1
 for _ in range(2):
     decentral.init()
     children = [child for task in os.listdir("/proc/self/task") for child in open(f"/proc/self/task/{task}/children")]

@@ -1,6 +1,6 @@
 """The steps by which a rank enters its job: it meets the other ranks, is admitted, and chooses where to listen.
 
-`World.join` calls `read_place` and then `arrive`.
+`World.join` calls `apply_supervisor_settings` and then `arrive`.
 """
 
 from collections.abc import Callable
@@ -48,7 +48,7 @@ class Arrival:
     keeper: StoreKeeper | None = None
 
 
-def read_place(
+def apply_supervisor_settings(
     launched: LaunchedRank,
     transport: Transport,
     supervisor: SupervisorClient | None,

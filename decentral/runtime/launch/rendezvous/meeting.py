@@ -37,7 +37,7 @@ from decentral.runtime.transport.store.timed_store import call_within
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 _MAX_ADDRESSES = 16
-MOST_CLIENTS = 16
+MAX_RANKS_WITHOUT_KEEPER = 16
 """Up to this number of ranks, rank 0 hosts the store itself, since a `StoreKeeper` takes seconds to start."""
 _GRACE_S = 5.0
 """Seconds that a call of torch may overrun its timeout before it is abandoned."""
@@ -56,7 +56,7 @@ def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext |
 
     torchrun keeps its store when it restarts the ranks, and the addresses of the previous attempt must not be read.
     """
-    meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MOST_CLIENTS)
+    meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MAX_RANKS_WITHOUT_KEEPER)
     return meeting._replace(store=select_part(meeting.store, f"attempt/{count_restarts()}"))
 
 

@@ -284,9 +284,9 @@ class Supervisor:
     def _handle_exit(self, rank: int, failure: ProcessFailure | None) -> JobOutcome | None:
         """Return the job's outcome if the end of a rank ends it; None if it goes on."""
         outcome = None
-        excuse = self._roster.read_excuse(rank)
+        excuse = self._roster.read_leave_reason(rank)
         if excuse:
-            outcome = self._handle_excuse(rank, excuse, has_failed=failure is not None)
+            outcome = self._handle_leave(rank, excuse, has_failed=failure is not None)
         elif failure is None:
             self._roster.report_finished(rank)
         else:
@@ -297,7 +297,7 @@ class Supervisor:
             self._release(rank)
         return outcome
 
-    def _handle_excuse(self, rank: int, excuse: str, *, has_failed: bool) -> JobOutcome | None:
+    def _handle_leave(self, rank: int, excuse: str, *, has_failed: bool) -> JobOutcome | None:
         """Go on without a rank whose host is in trouble, or that has ended in a minority; it is not started again."""
         self._note_loss(rank, excuse)
         if not are_all_linked(self._store, self._size):
@@ -309,9 +309,9 @@ class Supervisor:
             self._ends_job = False  # the user gets the host back, to mend it
         return None
 
-    def _is_node_excused(self, rank: int) -> bool:
+    def _has_node_left(self, rank: int) -> bool:
         count = read_ranks_per_node(self._store)
-        return any(map(self._roster.read_excuse, list_ranks([rank // count], count)))
+        return any(map(self._roster.read_leave_reason, list_ranks([rank // count], count)))
 
     def _release(self, rank: int) -> None:
         if rank in self._replaced:
@@ -336,7 +336,7 @@ class Supervisor:
         self._liveness.declare_dead(rank)
         is_over = self._roster.has_finished() or self._roster.read_outcome() is not None
         can_return = not is_over and not all(map(self._liveness.is_dead, range(self._size)))
-        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES) and not self._is_node_excused(rank):
+        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES) and not self._has_node_left(rank):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
             self._tell(rank, f"{self._lost.pop(rank)}, and is started again")

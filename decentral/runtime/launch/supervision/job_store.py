@@ -83,7 +83,7 @@ class JobStore:
     def begin(self) -> None:
         """Make this the first endpoint of a new job."""
         self.is_first = True
-        self.mesh.found(token_hex(16))
+        self.mesh.begin_job(token_hex(16))
 
     def join(self, addresses: Iterable[Address], who: str, peer: str = "") -> None:
         """Join the job at the first of some addresses that answers, and that has the endpoint `peer`, if one is named.

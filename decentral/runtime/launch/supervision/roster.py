@@ -50,19 +50,19 @@ class Roster:
             return is_first_to_ask(self._store, f"reports/{name_output()}/{code}")
         return True  # without the store, each does
 
-    def excuse(self, rank: int, reason: str) -> None:
+    def report_leave(self, rank: int, reason: str) -> None:
         """Say why the job goes on without a rank's process, which is about to end, as `has a full disk`."""
         self._store.set(f"excuses/{rank}", reason)
 
-    def read_excuse(self, rank: int) -> str:
-        """Return what `excuse` has said of a rank's latest process; empty if nothing."""
+    def read_leave_reason(self, rank: int) -> str:
+        """Return what `report_leave` has said of a rank's latest process; empty if nothing."""
         return str(self._store.get(key).decode()) if self._store.check([key := f"excuses/{rank}"]) else ""
 
     def report_restart(self, rank: int, *, is_running: bool) -> None:
         """Report that a rank gets a process for the running job, or that this process has ended."""
         self._store.set(f"restarted/{rank}", "1" * is_running)
         if is_running:
-            self.excuse(rank, "")
+            self.report_leave(rank, "")
 
     def is_restarted(self, rank: int) -> bool:
         """Whether a rank has a process that was started for the running job."""

@@ -126,7 +126,7 @@ class Responses:
 
     @property
     def _may_answer(self) -> bool:
-        return self._is_answering and self._error is None and not self._neighbors.is_excluded
+        return self._is_answering and self._error is None and not self._neighbors.is_left_out
 
     @property
     def _wake_s(self) -> float:

@@ -93,7 +93,7 @@ class Mesh:
         endpoint.on_change = self._follow_sessions
         endpoint.start()
 
-    def found(self, job: str) -> None:
+    def begin_job(self, job: str) -> None:
         """Begin a new job with this id, as its first endpoint."""
         self.endpoint.job = job
         run_in_loop(self._begin())

@@ -73,7 +73,7 @@ class SurvivingNeighbors(Neighbors):
         self._membership.round = round
 
     @property
-    def is_excluded(self) -> bool:
+    def is_left_out(self) -> bool:
         return self._membership.is_left_out
 
     def _tick(self) -> None:
@@ -177,7 +177,7 @@ class SurvivingNeighbors(Neighbors):
         with self._lock:
             return self._membership.find_cohort()
 
-    def take_losses(self) -> list[int]:
+    def pop_lost_neighbors(self) -> list[int]:
         """Return the neighbors lost since the last call, which the method is to forget before its next step."""
         with self._lock:
             return self._membership.pop_lost_neighbors()

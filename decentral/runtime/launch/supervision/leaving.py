@@ -12,7 +12,7 @@ from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 
 
-def excuse_trouble(world: World, error: BaseException | None) -> str | None:
+def report_own_trouble(world: World, error: BaseException | None) -> str | None:
     """Return the trouble, as `has a full disk`, if the others are to go on without a rank that ends with an error.
 
     On one machine all ranks have the same disk and memory, and an interrupted rank leaves the rest to its supervisor.
@@ -21,18 +21,18 @@ def excuse_trouble(world: World, error: BaseException | None) -> str | None:
     if trouble is None or world.one_machine:
         return trouble if trouble == INTERRUPTION else None
     with suppress(RuntimeError):
-        Roster(world.shared_store).excuse(world.job.rank, trouble)
+        Roster(world.shared_store).report_leave(world.job.rank, trouble)
     return trouble
 
 
 def leave_on_trouble(world: World, error: BaseException, drivers: Iterable[RankDriver]) -> None:
     """Take this rank out of its runs if an error is its host's own trouble, so that the other nodes go on at once."""
-    if trouble := excuse_trouble(world, error):
+    if trouble := report_own_trouble(world, error):
         for driver in drivers:
             driver.leave(f"it {trouble}")
 
 
-def excuse_minority(world: World, health: NodeHealth | None) -> None:
+def report_minority(world: World, health: NodeHealth | None) -> None:
     """Warn if a node ends its training with too few others to stand for the job, and keep it from counting as such."""
     if health is None or not health.survives or health.stands_for_job:
         return
@@ -41,4 +41,4 @@ def excuse_minority(world: World, health: NodeHealth | None) -> None:
         line = f"node {world.rank} {how}, so its model is not the job's; look on the other hosts"
         log_event(logging.WARNING, "minority", line, node=world.rank)
     with suppress(RuntimeError):
-        Roster(world.shared_store).excuse(world.job.rank, how)
+        Roster(world.shared_store).report_leave(world.job.rank, how)
