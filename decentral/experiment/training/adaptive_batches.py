@@ -1,4 +1,9 @@
-"""A node's minibatches under `adaptive_batch`: consecutive ones of any order, joined to the size of a controller."""
+"""Minibatches whose size changes during a run, for the experiment key `adaptive_batch`.
+
+A batch is made by joining consecutive minibatches of the configured `batch_size`, so it works with any data order. A
+controller of `optim/batch_sizes.py` chooses the size. With `agree_every`, neighbors regularly exchange the sizes that
+they want and take the largest; this exchange is called an agreement.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -22,26 +27,30 @@ from decentral.runtime.node import OpenStep
 
 @dataclass(frozen=True)
 class BatchPolicy:
-    """How the batch sizes of one method change."""
+    """The settings by which one method's batch sizes change; all nodes share them."""
 
     section: sections.AdaptiveBatch
-    lr_rule: str | None = None  # None if the learning rate does not follow
+    lr_rule: str | None = None  # how the learning rate scales with the batch size; None if it does not
 
     @property
     def agree_every(self) -> int | None:
+        """The number of rounds between two agreements; None if nodes do not agree on a size."""
         return self.section.agree_every if isinstance(self.section, sections.GrowingBatch) else None
 
     def find_turn(self, round: int) -> int | None:
-        """Return the turn of the topology by which nodes agree before a round; None if they do not."""
+        """Return the turn of the topology for the agreement before a round; None if no agreement is due."""
         every = self.agree_every
-        return round // every - 1 if every and round and round % every == 0 else None
+        if not every or round == 0 or round % every != 0:
+            return None
+        return round // every - 1
 
     def find_max_size(self, batch_size: int, samples: int | None) -> int:
-        """Return the largest batch of a node with so many samples, which are None for a stream."""
+        """Return a node's largest batch size, a multiple of `batch_size`; `samples` is None for streamed data."""
         limit = self.section.max_size if isinstance(self.section, sections.GrowingBatch) else batch_size
         return max(min(limit, samples or limit) // batch_size, 1) * batch_size
 
     def build_controller(self, batch_size: int, samples: int | None) -> BatchSizeController:
+        """Build the controller of a node that has `samples` samples and starts at `batch_size`."""
         section = self.section
         limit = self.find_max_size(batch_size, samples)
         if isinstance(section, sections.NormTest):
@@ -51,17 +60,19 @@ class BatchPolicy:
         return BatchSizeController(batch_size, limit)
 
     async def imitate_step(self, algorithm: Algorithm, state: State, peer: Peer) -> Tensor:
-        """Run a step of a dry run, with the messages of agreement."""
+        """Run a step for a dry run of the method, including the messages of an agreement if one is due."""
         if (turn := self.find_turn(peer.round)) is not None:
             await agree(algorithm, peer.row(turn), peer.nodes, 0, state.x.device)
         return await begin_step(algorithm, state, peer)
 
 
 class AdaptiveBatches:
-    """Minibatches whose size changes between steps; `taken` counts those that they are joined from.
+    """One node's minibatches, whose size may change between steps.
 
     Args:
-        samples: number of the node's samples; None for a stream.
+        parts: the minibatches of size `batch_size` that are joined into larger batches.
+        batch_size: the size at the start of the run.
+        samples: number of the node's samples; None for streamed data.
     """
 
     def __init__(
@@ -72,13 +83,14 @@ class AdaptiveBatches:
         self._samples = samples
         self._loss = loss
         self._controller = policy.build_controller(batch_size, samples)
-        # A node with too few samples for the agreed size still passes it on, and takes its learning rate.
+        # A node with too few samples for the agreed size still passes that size on, and scales its learning rate by it.
         self._agreed = batch_size
         self._drawn = 0  # samples so far
-        self._unobserved: tuple[Tensor, Tensor] | None = None
+        self._unobserved: tuple[Tensor, Tensor] | None = None  # the last batch, until `observe` has used it
 
     @property
     def taken(self) -> int:
+        """The number of minibatches drawn from `parts` so far."""
         return self._parts.taken
 
     @taken.setter
@@ -87,42 +99,46 @@ class AdaptiveBatches:
 
     @property
     def wanted(self) -> int:
-        """The size that the node tells its neighbors."""
+        """The batch size that the node proposes to its neighbors in an agreement."""
         return max(self._controller.wanted, self._agreed)
 
     @property
     def counts(self) -> tuple[int, int]:
-        """The present size, and the number of samples drawn so far."""
+        """The current batch size, and the number of samples drawn so far."""
         size = self._controller.size
         return min(size, self._samples or size), self._drawn
 
     @property
-    def _multiple(self) -> int:
+    def _parts_per_batch(self) -> int:
         return self._controller.size // self._controller.first_size
 
     def integer_seed(self, purpose: str) -> int:
         return self._parts.integer_seed(purpose)
 
     def next(self) -> tuple[Tensor, Tensor]:
-        parts = [self._parts.next() for _ in range(self._multiple)]
+        """Draw the inputs and targets of the next batch, at the current size."""
+        parts = [self._parts.next() for _ in range(self._parts_per_batch)]
         inputs, targets = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
         self._drawn += len(inputs)
         self._unobserved = inputs, targets
         return inputs, targets
 
     def observe(self, module: nn.Module) -> None:
-        """Show the controller the last batch, once, with the module at the point of its gradient."""
+        """Let the controller measure the last batch, unless it has done so already.
+
+        Call this while `module` holds the parameters at which the batch's gradient is computed.
+        """
         if self._unobserved is not None:
             self._controller.observe(module, self._loss, *self._unobserved)
             self._unobserved = None
 
     def count_work(self, effect: Computation[Any]) -> int:
-        """Return how many gradients of the first size a computation of this step is worth in virtual time."""
+        """Return the cost of a computation in virtual time, counted in gradients of the initial batch size."""
         kind = getattr(effect, "kind", type(effect))  # a Byzantine node's gradient names the kind that it stands for
-        return self._multiple if kind in (Gradient, RepeatedGradient) else 1
+        return self._parts_per_batch if kind in (Gradient, RepeatedGradient) else 1
 
     def resize(self, agreed: Tensor | None) -> None:
-        """Set the size of a step, from the result `()` of an agreement if there was one."""
+        """Set the batch size of the next step; `agreed` is the result `()` of an agreement, or None without one."""
         if agreed is not None:
             self._agreed = min(int(agreed), self.policy.find_max_size(self._controller.first_size, None))
             self._controller.step(self._agreed)
@@ -130,7 +146,7 @@ class AdaptiveBatches:
             self._controller.step()
 
     def set_learning_rate(self, factory: TorchOptimizerFactory, optimizer: torch.optim.Optimizer, round: int) -> None:
-        """Set the scheduled rate of a round times the factor of the size, if the rate follows it."""
+        """Set the learning rate to the round's scheduled rate, scaled for the batch size; needs an `lr_rule` to act."""
         if self.policy.lr_rule is not None:
             size = max(self._controller.size, self._agreed)
             factor = compute_lr_factor(self.policy.lr_rule, size, self._controller.first_size)
@@ -140,7 +156,7 @@ class AdaptiveBatches:
     async def step(self, open_step: OpenStep, algorithm: Algorithm, state: State, peer: Peer) -> Tensor:
         """Set batch size and learning rate, then run the method's step; this is a step hook of the `Node`."""
         agreed = None
-        # Before the method's exchanges, of which neighbors need not have equally many.
+        # The agreement comes first, because neighbors may make different numbers of exchanges in the method's step.
         if (turn := self.policy.find_turn(peer.round)) is not None:
             agreed = await agree(algorithm, peer.row(turn), peer.nodes, self.wanted, state.x.device)
         self.resize(agreed)
@@ -150,12 +166,12 @@ class AdaptiveBatches:
         return await open_step(algorithm, state, peer)
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return all that a checkpoint needs beside `taken`."""
+        """Return the state for a checkpoint, except `taken`, which is saved separately."""
         state = self._controller.state_dict() | {"agreed": self._agreed, "drawn": self._drawn}
         return {name: torch.as_tensor(value) for name, value in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Load what `state_dict` returned, here or at another node."""
+        """Load a result of `state_dict`, which may come from another node."""
         self._controller.load_state_dict(state)
         self._drawn = int(state["drawn"])
         if self.policy.agree_every is not None:

@@ -1,8 +1,9 @@
 """The training loop of asynchronous methods: each node steps at its own pace and never stops for evaluations.
 
 A run lasts for a time, by the driver's clock, or for a number of steps of each node; nodes that are done continue to
-answer the others. Evaluations need all nodes, so each node takes snapshots of its model when evaluations are due
-(`deferred_evaluation`), and they are evaluated after the run or after a segment of it (`segments`).
+answer the others. An evaluation needs all nodes, so each node only copies its model when one is due
+(`deferred_evaluation.py`). Real processes evaluate the copies when they meet at the end of a segment, which is the part
+of a run between two checkpoints (`segments.py`).
 """
 
 from collections.abc import Callable, Mapping
@@ -20,8 +21,8 @@ from decentral.experiment.training.segments import SegmentPolicy
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
 
-MOST_SKIPS = 3
-"""Segments in a row at whose end the nodes fail to meet, after which a run measures no more."""
+MAX_FAILED_MEETINGS = 3
+"""After the nodes have failed to meet at the end of this many segments in a row, the run ends without evaluations."""
 
 
 def train_asynchronously(
@@ -36,9 +37,10 @@ def train_asynchronously(
     """Train the hosted nodes, each at its own pace; a peer's `round` is the node's own step.
 
     Args:
+        hosted: builds and steps the nodes of this process.
         start: `(d,)`, the initial model of every node.
         schedule: duration and evaluation interval.
-        measure: called with the mean number of steps in place of the round.
+        measure: evaluates the models; it gets the mean number of steps in place of the round.
         segments: the segments after which the run is checkpointed; one segment by default.
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
         on_skip: called with a message if the run goes on without a measurement.
@@ -51,8 +53,9 @@ def train_asynchronously(
         DivergedError: a node's loss is not finite.
     """
     driver = hosted.driver
-    for dtype in {start.dtype, torch.float64} if is_worth_compiling(driver, start, schedule) else ():
-        warm_up(dtype)  # float64 for sums of weights
+    if is_worth_compiling(driver, start, schedule):
+        for dtype in {start.dtype, torch.float64}:  # float64 for sums of weights
+            warm_up(dtype)
     nodes = hosted.build(dict.fromkeys(driver.hosted_nodes, start))
     segments = segments or SegmentPolicy()
     evaluation = DeferredEvaluation(hosted, nodes, measure)
@@ -68,7 +71,8 @@ def train_asynchronously(
             run.synchronize(driver)
         else:
             evaluation.take_snapshots(0, dict.fromkeys(nodes, 0.0))
-            if driver.lost_neighbors:  # at once: the nodes that have these snapshots may fail
+            # A run that survives failures evaluates them at once, since the nodes that hold them may fail.
+            if driver.lost_neighbors:
                 evaluation.evaluate_rows(0, 0)
 
     def run_segment() -> None:
@@ -82,23 +86,23 @@ def train_asynchronously(
         with suppress(ExcludedNodeError):
             _try_to_meet(begin, on_skip)
             segments.begin(snapshots)
-    skips = 0  # in a row
-    while skips or driver.is_left_out or not run.is_over:
+    failed_meetings = 0  # since the last meeting that succeeded
+    while failed_meetings or driver.is_left_out or not run.is_over:
         if _try_to_meet(run_segment, on_skip):
-            skips = 0
+            failed_meetings = 0
             continue
-        skips = skips + 1
-        segments.number = segments.number + 1
-        if skips == MOST_SKIPS:
+        failed_meetings += 1
+        segments.number += 1
+        if failed_meetings == MAX_FAILED_MEETINGS:
             run.finish_unmeasured()
             break
     return hosted.read_models(nodes)
 
 
-def _try_to_meet(act: Callable[[], None], on_skip: Callable[[str], None]) -> bool:
-    """Call a function in which all nodes act together; return False if they go on without that."""
+def _try_to_meet(meet: Callable[[], None], on_skip: Callable[[str], None]) -> bool:
+    """Call `meet`, which needs all nodes; if they fail to meet, tell `on_skip` why and return False."""
     try:
-        act()
+        meet()
     except LostMeetingError as error:
         on_skip(str(error))
         return False

@@ -1,4 +1,9 @@
-"""The state of an asynchronous run: steps, segments and snapshots of the hosted nodes."""
+"""Tracks the progress of an asynchronous run and runs its segments, for `train_asynchronously`.
+
+A segment is the part of a run between two checkpoints. A row is the number of an evaluation, that is, of a row of the
+metrics; row 0 is the initial model. A timed run ends after `duration_s`, any other run after `rounds` steps of each
+node.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -21,7 +26,11 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 
 
 class AsynchronousTraining(AsynchronousRun):
-    """The state of an asynchronous run: the hosted nodes' steps, times and snapshots."""
+    """The progress of an asynchronous run: the hosted nodes' steps, times and snapshots.
+
+    A simulator steps the nodes itself, by calling the methods of `AsynchronousRun`. In a real process, `_run_on_rank`
+    steps the one hosted node.
+    """
 
     def __init__(
         self,
@@ -34,45 +43,47 @@ class AsynchronousTraining(AsynchronousRun):
         self._hosted = hosted
         self._nodes = nodes
         self._driver = hosted.driver
-        self._pace = schedule
+        self._schedule = schedule
         self._evaluation = evaluation
         self._segments = segments
         for node in nodes.values():
             node.shared["segment"] = self
-        self._ended_s = dict.fromkeys(nodes, 0.0)
-        self._snapshots_taken = 0
-        self._least = 0  # steps of the slowest node
+        self._ended_s = dict.fromkeys(nodes, 0.0)  # by node, when its last step ended
+        self._snapshots_taken = 0  # in a timed run, the row of the latest snapshots
+        self._slowest_steps = 0  # steps of the slowest node at the last `synchronize`
         self._has_synchronized = False
-        self._segment_steps = self._pace.rounds
-        self._segment_end_s = inf
-        self.round = 0
+        self._segment_steps = self._schedule.rounds  # the count of steps at which a node ends this segment
+        self._segment_end_s = inf  # when this segment of a timed run ends
+        self.round = 0  # about the nodes' mean number of steps; it names checkpoints
 
     @property
     def is_timed(self) -> bool:
-        return self._pace.duration_s is not None
+        return self._schedule.duration_s is not None
 
     @property
     def _time_limit_s(self) -> float:
-        return (
-            inf if self._pace.duration_s is None or self._segment_end_s < self._pace.duration_s else self._segment_end_s
-        )
+        """The time at which a waiting step is cut short; only the last segment of a timed run has such a limit."""
+        duration_s = self._schedule.duration_s
+        if duration_s is None or self._segment_end_s < duration_s:
+            return inf
+        return self._segment_end_s
 
     @property
     def is_over(self) -> bool:
         """Whether all nodes have taken their steps, or the time is over."""
-        if self._pace.duration_s is None:
-            return self._least >= self._pace.rounds
-        return self.elapsed_s >= self._pace.duration_s
+        if self._schedule.duration_s is None:
+            return self._slowest_steps >= self._schedule.rounds
+        return self.elapsed_s >= self._schedule.duration_s
 
     @property
     def last_row(self) -> int:
-        """Row of the evaluation after the run: the same in all processes, whatever their nodes have done."""
-        if self._pace.duration_s is None:
-            return -(-self._pace.rounds // self._pace.evaluate_every)
-        return ceil(self._pace.duration_s / self._evaluation_interval_s() - 1e-9)
+        """The row of the final evaluation; it depends only on the schedule, so all processes agree on it."""
+        if self._schedule.duration_s is None:
+            return -(-self._schedule.rounds // self._schedule.evaluate_every)  # rounded up
+        return ceil(self._schedule.duration_s / self._evaluation_interval_s() - 1e-9)
 
     def progress(self, node: int) -> NodeProgress:
-        """Return what a node carries to the next segment beside its State."""
+        """Return the progress that a checkpoint saves of a node, in addition to the method's `State`."""
         evaluation = self._evaluation
         clock = (self.simulator_state or {}).get(node)
         steps = self._nodes[node].round
@@ -89,9 +100,10 @@ class AsynchronousTraining(AsynchronousRun):
             self._nodes[node].round = progress.steps
             self._nodes[node].loss = progress.loss
             self._ended_s[node] = progress.ended_s
-            # The final row of a shorter run, at its last step, need not be a row of this one.
-            ended = self.is_timed or progress.steps >= self._pace.rounds
-            self._evaluation.last_rows[node] = progress.row if ended else progress.steps // self._pace.evaluate_every
+            # If the saved run was shorter, its final evaluation need not fall on a row of this run.
+            keeps_row = self.is_timed or progress.steps >= self._schedule.rounds
+            row = progress.row if keeps_row else progress.steps // self._schedule.evaluate_every
+            self._evaluation.last_rows[node] = row
             self._evaluation.restore_snapshots(node, progress.kept)
         self._snapshots_taken = min(self._evaluation.last_rows.values())
         self.elapsed_s = max(snapshot.seconds for snapshot in saved.values())
@@ -99,9 +111,12 @@ class AsynchronousTraining(AsynchronousRun):
         self.simulator_state = None if None in clocks.values() else clocks
 
     def synchronize(self, driver: Driver) -> None:
-        """Gather the progress of all nodes between two segments, and evaluate the rows that all have snapshots of."""
+        """Gather all nodes' progress, and evaluate the rows that every node has reached.
+
+        All processes call this together, between two segments.
+        """
         evaluation = self._evaluation
-        own = {
+        hosted_progress = {
             node: [
                 float(self._nodes[node].round),
                 self.elapsed_s,
@@ -110,13 +125,14 @@ class AsynchronousTraining(AsynchronousRun):
             ]
             for node in self._nodes
         }
-        gathered = driver.gather(own)
+        gathered = driver.gather(hosted_progress)
         steps, seconds, first_rows, rows = zip(*(gathered[node] for node in driver.living_nodes), strict=True)
         self.elapsed_s = max(seconds)
-        self._least = int(min(steps))
+        self._slowest_steps = int(min(steps))
         self._has_synchronized = True
-        mean = round(sum(steps) / len(steps))
-        self.round = mean if mean >= self.round else self.round + 1  # it names checkpoints; a fast node may fail
+        mean_steps = round(sum(steps) / len(steps))
+        # The mean falls when a fast node fails, but the round names checkpoints and must not go back.
+        self.round = mean_steps if mean_steps >= self.round else self.round + 1
         if self.is_over and min(rows) < self.last_row:
             evaluation.take_snapshots(self.last_row, {node: self.ended_s(node) for node in self._nodes})
             rows = (self.last_row,)
@@ -142,20 +158,22 @@ class AsynchronousTraining(AsynchronousRun):
         """Set the end of the next segment, and resume the nodes."""
         every = self._segments.every
         every_s = self._segments.every_s
-        schedule = self._pace
+        schedule = self._schedule
         if schedule.duration_s is not None:
             self._segment_end_s = min(schedule.duration_s, inf if every_s is None else self.elapsed_s + every_s)
         else:
-            self._segment_steps = min(
-                schedule.rounds, schedule.rounds if every is None else every * (self._least // every + 1)
-            )
+            next_checkpoint = schedule.rounds if every is None else every * (self._slowest_steps // every + 1)
+            self._segment_steps = min(schedule.rounds, next_checkpoint)
         for node in self._nodes.values():
             node.elapsed_s = self.elapsed_s
             if self._has_synchronized:
                 node.resume()
 
     def _run_on_rank(self, driver: Driver) -> bool:
-        """Take the hosted node's steps of a segment, then serve the others; return False if they have left it out."""
+        """Run a segment in a real process: take the node's steps, then answer other nodes until all have stopped.
+
+        Return False if the other nodes have gone on without this node.
+        """
         assert isinstance(driver, RankDriver)
         ((number, node),) = self._nodes.items()
         if not driver.is_left_out:
@@ -164,7 +182,7 @@ class AsynchronousTraining(AsynchronousRun):
         try:
             while self._prepare_step(node, driver):
                 try:
-                    self._pace.on_round(node.round)
+                    self._schedule.on_round(node.round)
                     self._record_step(number, self._hosted.run_step(node), driver.now_s())
                 except TimeOverError:
                     break
@@ -176,8 +194,8 @@ class AsynchronousTraining(AsynchronousRun):
         return not driver.is_left_out
 
     def _prepare_step(self, node: Node, driver: RankDriver) -> bool:
-        """Do what is due between two steps of a real process; return whether its node has another in this segment."""
-        if node.prepare():
+        """Rejoin and take snapshots as needed before a step; return whether the node has a step left in the segment."""
+        if node.prepare():  # the node has come back, with a neighbor's progress
             self._segments.number = node.segment
             self._ended_s[node.peer.node] = node.elapsed_s
         if not node.is_in_segment:
@@ -190,12 +208,12 @@ class AsynchronousTraining(AsynchronousRun):
             self.snapshot_models(now_s)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a node that comes back in the middle of a segment takes from the hosted one beside the model."""
-        row = min(self._evaluation.last_rows.values(), default=0)  # a new process has none
+        """Return the progress that is handed over to a neighbor which comes back in the middle of a segment."""
+        row = min(self._evaluation.last_rows.values(), default=0)  # a new process has no rows yet
         return {"round": self.round, "row": row, "last_step": self._segment_steps, "end_s": self._segment_end_s}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue the hosted node from where its neighbor is."""
+        """Take over a neighbor's progress, as its `state_dict` returned it, when the hosted node comes back."""
         self.round = state_dict["round"]
         self._snapshots_taken = state_dict["row"]
         self._segment_steps = state_dict["last_step"]
@@ -203,16 +221,17 @@ class AsynchronousTraining(AsynchronousRun):
         self._evaluation.restart(self._driver.hosted_nodes[0], state_dict["row"])
 
     def finish_unmeasured(self) -> None:
-        """Make all remaining steps in one segment, since nodes can no longer agree on the end of one."""
+        """Take all remaining steps without checkpoints or evaluations; for nodes that can no longer meet."""
         self._segments = SegmentPolicy()
         with suppress(LostMeetingError):
             self.run_segment()
 
     def ended_s(self, node: int) -> float:
         """Return when a node's last step ended, or the end of a timed run."""
-        return max(self._ended_s[node], self._pace.duration_s or 0.0)
+        return max(self._ended_s[node], self._schedule.duration_s or 0.0)
 
     def _has_step(self, node: Node, now_s: float) -> bool:
+        """Whether a node takes another step: the segment is not over, and no early end of it is requested."""
         is_over = now_s >= self._segment_end_s if self.is_timed else node.round >= self._segment_steps
         return not is_over and not self._segments.is_requested()
 
@@ -220,7 +239,7 @@ class AsynchronousTraining(AsynchronousRun):
         self._nodes[node].prepare()
         if not self._has_step(self._nodes[node], now_s):
             return None
-        self._pace.on_round(self._nodes[node].round)
+        self._schedule.on_round(self._nodes[node].round)
         return self._nodes[node].next_step()
 
     def end_step(self, node: int, loss: Tensor, now_s: float) -> None:
@@ -228,19 +247,20 @@ class AsynchronousTraining(AsynchronousRun):
         self._record_step(node, loss, now_s)
 
     def _record_step(self, node: int, loss: Tensor, now_s: float) -> None:
+        """Check the loss of a finished step, note its time, and take the node's snapshot if its step count is due."""
         steps = self._nodes[node].round
         check_finite({node: loss}, steps - 1)
         self._ended_s[node] = now_s
-        self._pace.on_time(now_s)
-        row, rest = divmod(steps, self._pace.evaluate_every)
-        if not self.is_timed and not rest and row < self.last_row:
+        self._schedule.on_time(now_s)
+        row, remainder = divmod(steps, self._schedule.evaluate_every)
+        if not self.is_timed and remainder == 0 and row < self.last_row:
             self._evaluation.take_snapshot(row, node, now_s)
 
     def serve(self, node: int) -> Step:
         return self._nodes[node].serve()
 
     def next_snapshot_s(self) -> float:
-        if self._pace.duration_s is None or self._snapshots_taken + 1 >= self.last_row:
+        if self._schedule.duration_s is None or self._snapshots_taken + 1 >= self.last_row:
             return inf
         return (self._snapshots_taken + 1) * self._evaluation_interval_s()
 
@@ -249,6 +269,10 @@ class AsynchronousTraining(AsynchronousRun):
         self._evaluation.take_snapshots(self._snapshots_taken, dict.fromkeys(self._nodes, now_s))
 
     def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:  # noqa: ARG002
+        """Give a simulated node that was down the model of the neighbor with the most steps.
+
+        Return that neighbor and the bytes sent; None if the node receives from no neighbor.
+        """
         sources = self._nodes[node].peer.row().sources
         if not sources:
             return None
@@ -260,5 +284,6 @@ class AsynchronousTraining(AsynchronousRun):
         return neighbor, HEADER_BYTES + x.nbytes
 
     def _evaluation_interval_s(self) -> float:
-        assert self._pace.duration_s is not None
-        return self._pace.evaluate_every_s or self._pace.duration_s / 20
+        """Return the seconds between two evaluations of a timed run; by default a twentieth of the run."""
+        assert self._schedule.duration_s is not None
+        return self._schedule.evaluate_every_s or self._schedule.duration_s / 20

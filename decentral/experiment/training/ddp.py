@@ -1,4 +1,8 @@
-"""The DDP baseline in experiments: torch's process group, and the passes that answer the requests of a `DDPNode`."""
+"""Runs the baseline of experiments: PyTorch's DistributedDataParallel (DDP), on real processes.
+
+`ddp_group` opens torch's process group, and `HostedDDP` lets the usual training loop step a `DDPNode`. When that node
+asks for a gradient, `ModulePasses` runs the forward and backward pass.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -31,10 +35,11 @@ from decentral.runtime.transport.media.gloo import describe_connection_error
 
 
 class ModulePasses:
-    """The passes of an ordinary PyTorch loop, with the loss, precision, regularizers and sparsity of an objective.
+    """Runs forward pass, backward pass and optimizer step as an ordinary PyTorch loop does.
 
     Args:
-        optimizer: of the parameters of the objective's module.
+        objective: gives the module, minibatches, loss, precision, regularizers and sparsity.
+        optimizer: optimizes the parameters of the objective's module.
     """
 
     def __init__(self, objective: Objective, optimizer: Optimizer) -> None:
@@ -44,10 +49,14 @@ class ModulePasses:
         self._sparse = None if sparsity is None else SparseTraining(objective.module, optimizer, sparsity.rule)
 
     def run(self, model: nn.Module) -> BackwardPass:
-        """Add the gradients of the next minibatch to the parameters' `grad`; `model` is a DDP around the module."""
+        """Add the gradients of the next minibatch to the parameters' `grad`.
+
+        `model` is the DDP wrapper of the objective's module. The result holds the loss and a function that steps the
+        optimizer.
+        """
         objective = self._objective
         precision = self._objective.precision
-        penalty = objective.penalty() if objective.penalty else None  # of the dense weights
+        penalty = objective.penalty() if objective.penalty else None  # before sparsity masks the weights
         with nullcontext() if self._sparse is None else self._sparse.training():
             inputs, targets = objective.batches.next()
             if objective.adaptive_batches is not None:
@@ -70,7 +79,11 @@ class ModulePasses:
 
 @dataclass(kw_only=True)
 class HostedDDP(HostedNodes):
-    """The one `DDPNode` of this process. It trains the objective's module, and its `x` follows when it is read."""
+    """Hosts the one `DDPNode` of this process.
+
+    DDP trains the parameters of the objective's module directly. The node's flat vector `x` is only a copy of them,
+    which `read_models` refreshes.
+    """
 
     communication: DDPCommunication
     timeline: Timeline | None = None
@@ -86,7 +99,7 @@ class HostedDDP(HostedNodes):
         assert isinstance(local, TorchOptimizerFactory)
         module = objective.module
         optimizer = local.constructor(module.parameters(), **local.options)
-        # The node sets the learning rates of this optimizer, and gets none for `x`.
+        # Give the node the module's optimizer, whose learning rates it sets, in place of a new optimizer for `x`.
         algorithm = replace(self.algorithm, local=replace(local, constructor=lambda *_, **__: optimizer))
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
@@ -115,10 +128,13 @@ class HostedDDP(HostedNodes):
 
 @contextmanager
 def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
-    """Use torch's default process group, over gloo or NCCL, within the context.
+    """Open torch's default process group, over gloo or NCCL, and destroy it when the context ends.
 
-    Returns:
-        What averages gradients over shared memory; None if the process group does so itself.
+    Args:
+        epoch: the number of this run within the job.
+
+    Yields:
+        The averager of gradients over shared memory; None if the process group averages them itself.
 
     Raises:
         ConfigError: DDP cannot train the model.
@@ -151,10 +167,10 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
         if averager is not None and averager.failure is not None:
             error = averager.failure
             backend = averager.name
-        how = str(error) if isinstance(error, BrokenLinkError) else describe_connection_error(error)
-        if how is None:
+        reason = str(error) if isinstance(error, BrokenLinkError) else describe_connection_error(error)
+        if reason is None:
             raise
-        raise LostNeighborError(f"node {world.rank} lost another node: {how} (DDP, {backend})") from error
+        raise LostNeighborError(f"node {world.rank} lost another node: {reason} (DDP, {backend})") from error
     finally:
         if averager is not None:
             averager.close()

@@ -1,7 +1,8 @@
-"""Deferred evaluation of asynchronous runs: snapshots of the nodes, evaluated together by row of the metrics.
+"""Evaluates an asynchronous run from copies of the nodes' models, so that no node waits for an evaluation.
 
-A simulator hosts all nodes and evaluates a row as soon as it has the last node's snapshot; real processes evaluate
-between segments of the run, when no message is under way.
+Each copy, a `ModelSnapshot`, belongs to a row: the number of an evaluation in the run's metrics. A simulator hosts all
+nodes and evaluates a row as soon as it has the last node's snapshot. Real processes evaluate between segments of the
+run, when no message is under way.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,28 +25,29 @@ class ModelSnapshot:
     """A copy of one node's model and progress."""
 
     x: Tensor  # (d,)
-    share: tuple[Tensor, float] | None  # of `weighted_model`
+    share: tuple[Tensor, float] | None  # its summand of the averaged model and its weight; see `weighted_model`
     buffers: tuple[Tensor, ...]
     loss: Tensor | None  # of its last step
     steps: int
     seconds: float
     bytes_sent: int
-    staleness: list[int]
-    batch_counts: tuple[int, int] | None = None  # of adaptive batches
+    staleness: list[int]  # a histogram: counts by age in steps
+    batch_counts: tuple[int, int] | None = None  # `AdaptiveBatches.counts`, if the batch size adapts
 
 
 @dataclass
 class DeferredEvaluation:
-    """The snapshots of the hosted nodes that wait for their evaluation, by row."""
+    """Takes snapshots of the hosted nodes, and keeps them until their row can be evaluated."""
 
     hosted: HostedNodes
     nodes: Mapping[int, Node]
     evaluate: EvaluateFunction
     last_rows: dict[int, int] = field(default_factory=dict)  # the row of each node's latest snapshot
-    _pending: dict[int, dict[int, ModelSnapshot]] = field(default_factory=dict)
+    _pending: dict[int, dict[int, ModelSnapshot]] = field(default_factory=dict)  # by row, then by node
 
     def __post_init__(self) -> None:
-        self.driver, self.objectives = self.hosted.driver, self.hosted.objectives
+        self.driver = self.hosted.driver
+        self.objectives = self.hosted.objectives
 
     def take_snapshots(self, row: int, seconds: Mapping[int, float]) -> None:
         """Take snapshots of all hosted nodes for one row."""
@@ -53,42 +55,53 @@ class DeferredEvaluation:
             self.take_snapshot(row, node, seconds[node])
 
     def take_snapshot(self, row: int, node: int, seconds: float) -> None:
-        """Take a snapshot of one node for one row."""
+        """Take a snapshot of one node for one row, and evaluate the row if this completes it."""
         self._pending.setdefault(row, {})[node] = self._copy_node(node, seconds)
         self.last_rows[node] = row
         if len(self._pending[row]) == self.nodes[node].peer.nodes:  # only in a simulator, which hosts all nodes
             self._evaluate_row(self._pending.pop(row))
 
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
-        hosted = self.nodes[node]
+        hosted_node = self.nodes[node]
         batches = self.objectives[node].adaptive_batches
-        model = self.hosted.read_model(hosted)
-        share = self.hosted.weigh_model(hosted)
-        if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
+        model = self.hosted.read_model(hosted_node)
+        share = self.hosted.weigh_model(hosted_node)
+        # A node that is down cannot know how far behind it is, so it gets almost no weight in the merged model.
+        if hosted_node.algorithm.ends_with_merge and node in self.driver.down_nodes:
             share = model * OUTDATED_WEIGHT, OUTDATED_WEIGHT
+        x = store_copy(model)
+        if share is not None:
+            summand, weight = share
+            share = (x if summand is model else store_copy(summand)), weight
         return ModelSnapshot(
-            x=(x := store_copy(model)),
-            share=None if share is None else (x if share[0] is model else store_copy(share[0]), share[1]),
+            x=x,
+            share=share,
             buffers=tuple(buffer.clone() for buffer in self.objectives[node].module.buffers()),
-            loss=hosted.loss,
-            steps=hosted.round,
+            loss=hosted_node.loss,
+            steps=hosted_node.round,
             seconds=seconds,
             bytes_sent=self.driver.bytes_sent[node],
-            staleness=hosted.algorithm.staleness(hosted.state),
+            staleness=hosted_node.algorithm.staleness(hosted_node.state),
             batch_counts=None if batches is None else batches.counts,
         )
 
     def find_first_row(self, node: int) -> float:
-        """Return the first row of which a node has a snapshot that is not evaluated; infinite if there is none."""
+        """Return the row of a node's oldest snapshot that awaits evaluation; infinity if no snapshot does."""
         return min(self.pending_snapshots(node), default=inf)
 
     def evaluate_rows(self, first: int, last: int) -> None:
-        """Evaluate some rows, each over the nodes that have a snapshot of it; all processes call this together."""
+        """Evaluate the rows `first` to `last`, inclusive; all processes call this together.
+
+        Each row is evaluated over the nodes that have a snapshot for it.
+        """
         for row in range(first, last + 1):
             self._evaluate_row(self._pending.pop(row, {}))
 
     def restart(self, node: int, row: int) -> None:
-        """Continue after a row with the node of a process that comes back; the others may have evaluated without it."""
+        """Drop all pending snapshots, and let a node that comes back continue after `row`.
+
+        The other nodes may have evaluated the dropped rows without this node.
+        """
         self._pending.clear()
         self.last_rows[node] = row
 
@@ -105,9 +118,10 @@ class DeferredEvaluation:
         statistics, measured = self._gather_statistics(snapshots)
         if not measured:
             return
-        # A node without a snapshot takes part in the collectives, and counts in no result.
-        snapshots = {**snapshots, **{n: self._copy_node(n, 0.0) for n in self.nodes if n not in snapshots}}
-        self.driver.measure_without({*range(len(statistics.steps))} - measured)
+        # A node without a snapshot must still join the collectives. It does so with a fresh copy that no result counts.
+        placeholders = {node: self._copy_node(node, 0.0) for node in self.nodes if node not in snapshots}
+        snapshots = {**snapshots, **placeholders}
+        self.driver.measure_without(set(range(len(statistics.steps))) - measured)
         # `evaluate` reads the modules' buffers and the driver's bytes_sent: both get the snapshots' values meanwhile.
         bytes_sent = dict(self.driver.bytes_sent)
         buffers = {node: self._swap_buffers(node, snapshot.buffers) for node, snapshot in snapshots.items()}
@@ -125,32 +139,36 @@ class DeferredEvaluation:
         )
         self.driver.measure_without(())
         self.driver.bytes_sent.update(bytes_sent)
-        for node, before in buffers.items():
-            self._swap_buffers(node, before)
+        for node, previous in buffers.items():
+            self._swap_buffers(node, previous)
 
     def _gather_statistics(self, snapshots: Mapping[int, ModelSnapshot]) -> tuple[AsynchronousProgress, set[int]]:
-        """Gather the progress of all nodes at their snapshots, and which nodes have one; the others count 0."""
-        own = dict.fromkeys(self.nodes, [nan] * (2 + STALENESS_BINS))
+        """Return all nodes' progress at their snapshots of one row, and the set of nodes that have such a snapshot.
+
+        A node without a snapshot is listed with 0 steps and 0 seconds.
+        """
+        # A node's report is [seconds, steps, *staleness histogram], or all NaN without a snapshot.
+        hosted_reports = dict.fromkeys(self.nodes, [nan] * (2 + STALENESS_BINS))
         for node, snapshot in snapshots.items():
             padding = [0.0] * (STALENESS_BINS - len(snapshot.staleness))
-            own[node] = [snapshot.seconds, snapshot.steps, *snapshot.staleness, *padding]
-        rows = self.driver.gather(own)
-        measured = {node for node, row in enumerate(rows) if not isnan(row[0])}
-        rows = [row if node in measured else [0.0, 0.0] for node, row in enumerate(rows)]
-        histograms = [_trim([int(count) for count in row[2:]]) for row in rows]
-        steps = [int(row[1]) for row in rows]
-        seconds = [row[0] for row in rows]
+            hosted_reports[node] = [snapshot.seconds, snapshot.steps, *snapshot.staleness, *padding]
+        reports = self.driver.gather(hosted_reports)
+        measured = {node for node, report in enumerate(reports) if not isnan(report[0])}
+        reports = [report if node in measured else [0.0, 0.0] for node, report in enumerate(reports)]
+        histograms = [_drop_trailing_zeros([int(count) for count in report[2:]]) for report in reports]
+        steps = [int(report[1]) for report in reports]
+        seconds = [report[0] for report in reports]
         return AsynchronousProgress(steps=steps, staleness=histograms, seconds=seconds), measured
 
     def _swap_buffers(self, node: int, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Set the values of a module's buffers, and return the previous ones."""
-        own = list(self.objectives[node].module.buffers())
-        before = [buffer.clone() for buffer in own]
-        for buffer, value in zip(own, buffers, strict=True):
+        module_buffers = list(self.objectives[node].module.buffers())
+        previous = [buffer.clone() for buffer in module_buffers]
+        for buffer, value in zip(module_buffers, buffers, strict=True):
             buffer.copy_(value)
-        return before
+        return previous
 
 
-def _trim(histogram: list[int]) -> list[int]:
+def _drop_trailing_zeros(histogram: list[int]) -> list[int]:
     last = max((age for age, count in enumerate(histogram) if count), default=-1)
     return histogram[: last + 1]

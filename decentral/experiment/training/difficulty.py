@@ -1,4 +1,7 @@
-"""The difficulty of a node's samples for a curriculum: their loss under a teacher that has trained on them alone."""
+"""Scores how difficult each of a node's samples is, for data orders that follow a curriculum.
+
+The score is the sample's loss under a teacher: a copy of the initial model, trained briefly on this node's data alone.
+"""
 
 from copy import deepcopy
 
@@ -22,9 +25,10 @@ def score_difficulty(
     device: torch.device,
     pass_size: int,
 ) -> Tensor:
-    """Train a copy of the initial model on a node's minibatches, and return its losses `(N,)` on the node's samples.
+    """Train a teacher on a node's minibatches, and return the teacher's loss `(N,)` on each of the node's samples.
 
-    They depend on nothing that the run changes, so that no checkpoint has to hold them.
+    The scores depend on nothing that the run changes, so a resumed run computes them again and no checkpoint holds
+    them.
 
     Raises:
         ConfigError: the teacher fails or diverges.

@@ -1,7 +1,8 @@
-"""An experiment's node of several ranks. The first runs the training loop, evaluates and saves; the others follow it.
+"""Hosts an experiment's node that consists of several ranks (processes).
 
-Each rank has a `Node` for its share of the model. Before the first rank does anything that needs the others, it gives
-them an `Order`, and they make the same call. To evaluations and checkpoints the node has one whole model.
+Each rank has a `Node` for its share of the model. Only the first rank runs the training loop, evaluates and saves; the
+other ranks wait in `DividedNode.follow`. Before the first rank makes a call that needs them, it sends them an `Order`,
+and they make the same call. Evaluations and checkpoints see one whole model.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -34,10 +35,11 @@ from decentral.runtime.node import Node
 from decentral.runtime.state_serialization import read_bytes, write_bytes
 
 _PLACE = "the wait for its first rank"
+"""Names the collectives that carry orders, for error messages."""
 
 
 class Order(IntEnum):
-    """What the first rank is about to do."""
+    """The call that the first rank is about to make, and that the other ranks must make too."""
 
     PREPARE = auto()
     START_SEGMENT = auto()
@@ -52,15 +54,18 @@ class Order(IntEnum):
 
 
 class LeadingNode(Node):
-    """The first rank's node, which has the other ranks make its calls too."""
+    """The `Node` of the first rank; it orders the other ranks to make each call that needs all ranks."""
 
     def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
         super().__init__(algorithm, x, peer, driver)
-        self.are_others_waiting = True  # for an order
+        self.are_others_waiting = True  # whether the other ranks wait for the next order
 
     @contextmanager
     def order(self, order: Order) -> Iterator[None]:
-        """Have the other ranks do something within the context; they need no orders for the calls that it makes."""
+        """Send an order to the other ranks, which carry it out while the first rank runs the body of the context.
+
+        A nested order is not sent: the other ranks reach the nested call by themselves.
+        """
         if not self.are_others_waiting:
             yield
             return
@@ -69,7 +74,8 @@ class LeadingNode(Node):
         try:
             yield
         except (ExcludedNodeError, LostMeetingError):
-            self.are_others_waiting = order is Order.DRAIN  # where all get these, and go on
+            # In a drain, the other ranks get the same error, ignore it, and wait for the next order.
+            self.are_others_waiting = order is Order.DRAIN
             raise
         self.are_others_waiting = True
 
@@ -79,7 +85,8 @@ class LeadingNode(Node):
         with self.order(Order.PREPARE):
             return super().prepare()
 
-    def start_segment(self, limit_s: float = inf) -> None:  # noqa: ARG002  a limit would end a step at only some ranks
+    def start_segment(self, limit_s: float = inf) -> None:  # noqa: ARG002
+        # The time limit is not passed on: it would end a step at only some of the ranks.
         with self.order(Order.START_SEGMENT):
             super().start_segment()
 
@@ -98,31 +105,41 @@ class LeadingNode(Node):
 
 @dataclass
 class DividedNode(HostedNodes):
-    """Hosts one rank's share of a node; `local` is the algorithm's, and the peer has the layout of its share."""
+    """Hosts one rank's share of a node.
+
+    `local` is also the algorithm's local optimizer, and the peer's layout covers only this rank's share.
+    """
 
     local: RankShare = field(kw_only=True)
     _node: Node | None = None
 
     def _create_node(self, number: int, start: Tensor) -> Node:
         ranks = self.local.share.ranks
-        kind = LeadingNode if ranks.is_first else Node
-        node = self._node = kind(self.algorithm, start[self.local.share.part].clone(), self.peers[number], self.driver)
+        node_class = LeadingNode if ranks.is_first else Node
+        node = node_class(self.algorithm, start[self.local.share.part].clone(), self.peers[number], self.driver)
+        self._node = node
         node.shared[OPTIMIZER] = DividedOptimizer(self.local.whole.optimizer, ranks)
         return node
 
     def read_model(self, node: Node) -> Tensor:
+        """Gather the whole model `(d,)` from the shares of all ranks."""
         with _order(node, Order.GATHER):
             return self.local.gather(node.x)
 
     def weigh_model(self, node: Node) -> tuple[Tensor, float] | None:
-        """Return the whole model with the first rank's weight; the other ranks may have weights of their own."""
+        """Return the whole node's summand of the averaged model and its weight; None if no rank has a weight.
+
+        The ranks' weights may differ, so each share is rescaled to the weight of the first rank.
+        """
         with _order(node, Order.WEIGH):
             weighted = self.algorithm.weighted_model(node.state, node.peer)
-            own, own_weight = weighted or (node.x, 1.0)
-            (weight, *_), are_weighted = node.ranks.agree("an evaluation", own_weight, weighted is not None)
+            summand, rank_weight = weighted or (node.x, 1.0)
+            weights, are_weighted = node.ranks.agree("an evaluation", rank_weight, weighted is not None)
             if not any(are_weighted):
                 return None
-            return self.local.share.assemble(own * (weight / own_weight) if own_weight else node.x * weight), weight
+            first_weight = weights[0]
+            rescaled = summand * (first_weight / rank_weight) if rank_weight else node.x * first_weight
+            return self.local.share.assemble(rescaled), first_weight
 
     def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
         """Return a snapshot of the whole model and its optimizer, with the method's state of each rank as bytes."""
@@ -141,10 +158,10 @@ class DividedNode(HostedNodes):
             self._load(node, snapshot)
 
     def _load(self, node: Node, snapshot: Snapshot | None) -> None:
-        """Restore each rank from the snapshot that the first one has."""
+        """Restore this rank from a snapshot; all ranks call this together, and all but the first pass None."""
         ranks = node.ranks
         whole = self.local.whole
-        own_state = _scatter_states(node, {} if snapshot is None else snapshot.tensors)
+        rank_state = _scatter_states(node, {} if snapshot is None else snapshot.tensors)
         content = b""
         if snapshot is not None:
             common = {name: t for name, t in snapshot.tensors.items() if not name.startswith((RANK_PREFIX, "course."))}
@@ -153,18 +170,23 @@ class DividedNode(HostedNodes):
         snapshot = snapshot or Snapshot.from_document(*read_bytes(content))
         restore(snapshot, replace(node.state, x=whole.x, local=whole), self.objectives[node.peer.node])
         node.x.copy_(whole.x[self.local.share.part])
-        if own_state:
-            document, tensors = read_bytes(own_state)
+        if rank_state:
+            document, tensors = read_bytes(rank_state)
             node.load_state_dict({**document, "algorithm": tensors})
 
     def follow(self, start: Tensor, rounds: int) -> None:
-        """Follow the first rank's orders to the end of the run, as any other rank.
+        """Carry out the first rank's orders until the run ends; every rank but the first calls this.
+
+        Args:
+            start: `(d,)`, the whole initial model.
+            rounds: the number of rounds of the run.
 
         Raises:
-            DecentralError: the first rank has ended the run with one.
+            DecentralError: the first rank has ended the run with this error.
         """
         (node,) = self.build(dict.fromkeys(self.peers, start)).values()
-        node.last_round = node.last_round if self.algorithm.is_asynchronous else rounds
+        if not self.algorithm.is_asynchronous:
+            node.last_round = rounds
         actions: dict[Order, Callable[[], object]] = {
             Order.PREPARE: node.prepare,
             Order.START_SEGMENT: node.start_segment,
@@ -177,53 +199,63 @@ class DividedNode(HostedNodes):
             Order.LOAD: lambda: self._load(node, None),
         }
         while True:
+            # Only the first rank's three numbers count; the zeros are placeholders.
             order, round, node.elapsed_s = (by_rank[0] for by_rank in node.ranks.agree(_PLACE, 0, 0, 0))
             node.round = int(round)
             if order == Order.END:
                 break
             actions[Order(int(order))]()
         self._leave_together()
-        code, _, text = node.ranks.broadcast_bytes(_PLACE, b"").decode().partition(" ")
-        if code:
-            error = build_error(text, int(code))
+        outcome = node.ranks.broadcast_bytes(_PLACE, b"").decode()  # sent by `_end_other_ranks`
+        exit_code, _, message = outcome.partition(" ")
+        if exit_code:
+            error = build_error(message, int(exit_code))
             error.echo = True
             raise error
 
     @contextmanager
     def lead(self) -> Iterator[None]:
-        """Let the other ranks end with the context, as the first rank; an error of ours becomes theirs too."""
+        """Wrap the first rank's training: when the context ends, the other ranks return from `follow`.
+
+        If a `DecentralError` ends the context, the other ranks raise the same error.
+        """
         try:
             yield
         except DecentralError as error:
             with suppress(LostNeighborError):
-                self._dismiss(f"{error.exit_code} {error}")
+                self._end_other_ranks(f"{error.exit_code} {error}")
             raise
-        self._dismiss("")
+        self._end_other_ranks("")
 
-    def _dismiss(self, outcome: str) -> None:
-        if isinstance(node := self._node, LeadingNode) and node.are_others_waiting:
+    def _end_other_ranks(self, outcome: str) -> None:
+        """Send the last order; `outcome` is an exit code and a message, or empty after a successful run."""
+        node = self._node
+        if isinstance(node, LeadingNode) and node.are_others_waiting:
             with node.order(Order.END):
                 self._leave_together()
                 node.ranks.broadcast_bytes(_PLACE, outcome.encode())
 
     def _leave_together(self) -> None:
-        """If one rank has left the job, as after SIGTERM on this host alone, let no other wait for its neighbors."""
+        """Make all ranks leave the job if any has left, as after SIGTERM on this host, so none waits for neighbors."""
         assert isinstance(self.driver, RankDriver)
         self.driver.leave_together()
 
 
 def _order(node: Node, order: Order) -> AbstractContextManager[None]:
-    """Give an order at the first rank; the others have come here because of it."""
+    """Return a context that sends the order at the first rank, and does nothing at the ranks that follow it."""
     return node.order(order) if isinstance(node, LeadingNode) else nullcontext()
 
 
 def _drain(node: Node) -> None:
-    with suppress(ExcludedNodeError, LostMeetingError):  # the first rank gets it too, and decides
+    with suppress(ExcludedNodeError, LostMeetingError):  # the first rank gets the same error, and handles it
         node.drain()
 
 
 def _gather_states(node: Node) -> dict[str, Tensor]:
-    """Return at the first rank the method's state of each rank, as bytes; one after the other, to save memory."""
+    """Collect each rank's state of the method at the first rank, as tensors of bytes; other ranks get an empty dict.
+
+    The ranks send one after the other, to save memory.
+    """
     ranks = node.ranks
     saved = node.state_dict()
     contents = [write_bytes({key: value for key, value in saved.items() if key != "algorithm"}, saved["algorithm"])]
@@ -236,13 +268,17 @@ def _gather_states(node: Node) -> dict[str, Tensor]:
 
 
 def _scatter_states(node: Node, tensors: Mapping[str, Tensor]) -> bytes:
-    """Return this rank's part of what `_gather_states` has returned to the first; empty if that has none."""
+    """Send each rank its state from the first rank's `tensors`, and return this rank's state.
+
+    This is the inverse of `_gather_states`. The result is empty if `tensors` holds no state for this rank.
+    """
     ranks = node.ranks
     if not ranks.is_first:
         return ranks.select((0, ranks.index)).broadcast_bytes("the load of a checkpoint", b"")
 
     def read(index: int) -> bytes:
-        return tensors[name].numpy().tobytes() if (name := f"{RANK_PREFIX}{index}") in tensors else b""
+        name = f"{RANK_PREFIX}{index}"
+        return tensors[name].numpy().tobytes() if name in tensors else b""
 
     for index in range(1, ranks.size):
         ranks.select((0, index)).broadcast_bytes("the load of a checkpoint", read(index))

@@ -1,4 +1,8 @@
-"""The nodes of an experiment that one process trains, each with the objective that answers its requests."""
+"""Builds, steps, reads and saves the nodes that one process trains, on behalf of the training loops.
+
+A real process hosts one node, and a simulator hosts all. `HostedDDP` and `DividedNode` are the variants for the DDP
+baseline and for a node of several ranks.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,10 +23,14 @@ from decentral.runtime.stored_vectors import page_out
 
 @dataclass
 class HostedNodes:
-    """The nodes that this process trains; peers and objectives are by node.
+    """Builds and steps the nodes of this process; the training loop keeps the `Node` objects that `build` returns.
 
     Args:
-        gradient: answers the requests of a real process's node; a simulator has such functions itself.
+        peers: by node, the method's view of the graph.
+        objectives: by node, the module and minibatches from which gradients are computed.
+        gradient: replaces the objective's `gradient` in a real process, for example to time it. A simulator has its own
+            gradient functions.
+        tracer: records the steps on a timeline.
     """
 
     algorithm: Algorithm
@@ -31,11 +39,11 @@ class HostedNodes:
     objectives: Mapping[int, Objective]
     gradient: GradientFunction | None = None
     tracer: StepTracer | None = None
-    mixes: ClassVar[bool] = True  # by the compiled sums of `fused`
+    mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
 
     @property
     def transports(self) -> frozenset[str]:
-        """Names of what has carried the nodes' messages."""
+        """The names of the transports that have carried the nodes' messages."""
         return self.driver.transports
 
     def build(self, starts: Mapping[int, Tensor]) -> dict[int, Node]:
@@ -46,9 +54,11 @@ class HostedNodes:
         return nodes
 
     def _create_node(self, number: int, start: Tensor) -> Node:
+        """Construct a `Node` with its own copy of the initial model."""
         return Node(self.algorithm, start.clone(), self.peers[number], self.driver)
 
     def _build_node(self, number: int, start: Tensor) -> Node:
+        """Create a node, and connect it to its objective and the tracer."""
         node = self._create_node(number, start)
         objective = self.objectives[number]
 
@@ -68,7 +78,7 @@ class HostedNodes:
         return node.run_step(self.gradient or self.objectives[node.peer.node].gradient)
 
     def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
-        """Take a step of each node; return the losses `()` of those that live to its end."""
+        """Take a step of each node; return the loss `()` of each node that is still alive afterwards."""
         if not isinstance(self.driver, Simulator):
             return {number: self.run_step(node) for number, node in nodes.items()}
         losses = self.driver.advance({number: node.next_step() for number, node in nodes.items()}, round)
@@ -85,11 +95,11 @@ class HostedNodes:
         return node.x
 
     def weigh_model(self, node: Node) -> tuple[Tensor, float] | None:
-        """Return a node's part of the averaged model, as `Algorithm.weighted_model` does."""
+        """Return a node's summand of the averaged model and its weight, as `Algorithm.weighted_model` does."""
         return self.algorithm.weighted_model(node.state, node.peer)
 
     def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
-        """Take a snapshot of a node, which shares its memory; see `snapshot.capture`."""
+        """Take a snapshot of a node for a checkpoint; it shares the node's memory. See `snapshot.capture`."""
         number = node.peer.node
         return capture(node.state, self.objectives[number], round, seconds, self.driver.bytes_sent[number], progress)
 

@@ -77,8 +77,8 @@ class Transformer(nn.Module):
         self.head = nn.Linear(width, vocabulary, bias=False)
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
-                into_stream = name.endswith(("outward.weight", "hidden.2.weight"))
-                nn.init.normal_(parameter, std=INITIAL_STD / sqrt(2 * layers) if into_stream else INITIAL_STD)
+                writes_residual = name.endswith(("outward.weight", "hidden.2.weight"))
+                nn.init.normal_(parameter, std=INITIAL_STD / sqrt(2 * layers) if writes_residual else INITIAL_STD)
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 

@@ -1,4 +1,8 @@
-"""The training loop of methods with rounds, for every driver; evaluations do not count as training time."""
+"""The training loop of methods with rounds, in which all nodes take one step at a time.
+
+`experiment/run.py` calls `train`, both in a simulator and on real processes. Evaluations and checkpoints do not count
+as training time.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -20,17 +24,22 @@ from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
 from decentral.runtime.transport.gpu.devices import synchronize
 
 EvaluateFunction = Callable[..., None]
-"""Called for evaluations as measure(rounds completed, training seconds, models by node, losses by node), not on the
-training clock. If the averaged model is not the mean of these models, the results of `Algorithm.weighted_model` by node
-follow. Keywords are `notes`, the method's `metrics`, and the results of `FinalCallback`."""
+"""Evaluates the models: `measure(rounds completed, training seconds, models by node, losses by node)`.
+
+If the averaged model is not the plain mean of the models, a fifth argument has each node's result of
+`Algorithm.weighted_model`. The keyword `notes` has the result of `Algorithm.metrics`, and a `FinalCallback` may add
+more keywords. The call does not count as training time.
+"""
 
 RoundCallback = Callable[[int, Callable[[], dict[int, Snapshot]]], None]
-"""Called as boundary(rounds completed, function that takes a snapshot of each hosted node) before each round and after
-the last, not on the training clock; may end the run by an exception."""
+"""Called before each round and after the last, to write checkpoints: `boundary(rounds completed, take_snapshots)`.
 
+`take_snapshots()` returns a snapshot of each hosted node. The callback may end the run by raising an exception, and
+does not count as training time.
+"""
 
 FinalCallback = Callable[[Mapping[int, State]], dict[str, Any]]
-"""Called as conclude(states by node) after the last round, by all nodes together; returns keywords for `measure`."""
+"""Called by all nodes after the last round: `conclude(states by node)` returns keywords for the last evaluation."""
 
 
 @dataclass(frozen=True)
@@ -39,10 +48,10 @@ class TrainingSchedule:
 
     rounds: int
     evaluate_every: int
-    duration_s: float | None = None  # of an asynchronous run
-    evaluate_every_s: float | None = None
+    duration_s: float | None = None  # if set, an asynchronous run ends after this time and not after `rounds`
+    evaluate_every_s: float | None = None  # the evaluation interval of a run with `duration_s`
     on_round: Callable[[int], None] = lambda _: None  # called with the number of completed rounds before each round
-    on_time: Callable[[float], None] = lambda _: None  # of an asynchronous run: called with the time after each step
+    on_time: Callable[[float], None] = lambda _: None  # called with the time after each asynchronous step
 
     def is_evaluation_due(self, round: int) -> bool:
         """Whether an evaluation follows this round."""
@@ -51,7 +60,7 @@ class TrainingSchedule:
 
 @dataclass
 class _TrainingClock:
-    """The seconds of training so far, which a node that comes back takes from its neighbor."""
+    """The seconds of training so far; a node that comes back after a failure takes them over from a neighbor."""
 
     seconds: float = 0.0
 
@@ -72,11 +81,14 @@ def train(
     conclude: FinalCallback | None = None,
     own_starts: Mapping[int, Tensor] | None = None,
 ) -> dict[int, Tensor]:
-    """Train the hosted nodes for some rounds.
+    """Train the hosted nodes until `schedule.rounds` rounds are complete.
 
     Args:
+        hosted: builds and steps the nodes of this process.
         start: `(d,)`, the initial model of every node.
         schedule: number of rounds and evaluation interval.
+        measure: evaluates the models before the first round, and whenever the schedule says so.
+        boundary: called between rounds, to write checkpoints.
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
         conclude: called before the last evaluation.
         own_starts: by hosted node, its initial model in place of `start`, if the nodes' models differ.
@@ -93,9 +105,9 @@ def train(
         warm_up(start.dtype)
     driver = hosted.driver
     nodes = hosted.build(own_starts or dict.fromkeys(hosted.peers, start))
-    first = nodes[driver.hosted_nodes[0]]
+    first_node = nodes[driver.hosted_nodes[0]]
     clock = _TrainingClock()
-    pending_losses = PendingLosses(not start.is_cpu)
+    pending_losses = PendingLosses(on_gpu=not start.is_cpu)
     for node in nodes.values():
         node.last_round = schedule.rounds
         node.shared["clock"] = clock
@@ -104,22 +116,25 @@ def train(
         clock.seconds = max(saved[number].seconds for number in nodes)
 
     def evaluate(losses: Mapping[int, Tensor]) -> None:
-        is_last = conclude is not None and first.round == schedule.rounds
+        is_last = conclude is not None and first_node.round == schedule.rounds
         _evaluate(hosted, nodes, clock.seconds, losses, measure, conclude if is_last else None)
 
     boundary = boundary or (lambda *_: None)
     snapshots = partial(_take_snapshots, hosted, nodes, clock)
-    is_evaluated = bool(saved)
-    while first.round < schedule.rounds:
-        # Before a checkpoint, which does not record what is left to forget.
-        if not _prepare_all(driver, nodes) and not is_evaluated:
+    is_initial_evaluation_due = not saved
+    while first_node.round < schedule.rounds:
+        # Preparing makes nodes forget lost neighbors. That must happen before a checkpoint, which does not record
+        # the neighbors that are still to be forgotten.
+        has_returned = _prepare_all(driver, nodes)
+        if is_initial_evaluation_due and not has_returned:
             evaluate({})
-        if (round := first.round) == schedule.rounds:
+        round = first_node.round
+        if round == schedule.rounds:  # a node may come back at the very end of the run
             break
         boundary(round, snapshots)
         schedule.on_round(round)
         began = driver.read_clock()
-        is_evaluated = True
+        is_initial_evaluation_due = False
         losses = hosted.run_round(nodes, round)
         pending_losses.add(round, losses)
         if schedule.is_evaluation_due(round):
@@ -138,11 +153,12 @@ def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
     if isinstance(driver, SurvivingRoundSimulator):
         for number, content in driver.bring_back(lambda neighbor: nodes[neighbor].hand_over().to_bytes()):
             nodes[number].take_over(Handover.from_bytes(content))
-    returns = [node.prepare() for node in nodes.values()]
-    return any(returns)
+    have_returned = [node.prepare() for node in nodes.values()]  # a list, so that `any` skips no node
+    return any(have_returned)
 
 
 def _select_living(driver: Driver, nodes: Mapping[int, Node]) -> Mapping[int, Node]:
+    """Return the hosted nodes without those that have failed in a simulation."""
     is_simulated = isinstance(driver, SurvivingRoundSimulator)
     return {number: nodes[number] for number in driver.living_nodes} if is_simulated else nodes
 
@@ -155,41 +171,54 @@ def _evaluate(
     measure: EvaluateFunction,
     conclude: FinalCallback | None,
 ) -> None:
+    """Call `measure` with the models of the living nodes; see `EvaluateFunction` for its arguments."""
     algorithm = hosted.algorithm
     living = _select_living(hosted.driver, nodes)
     concluded = {} if conclude is None else conclude({number: node.state for number, node in living.items()})
     weighted = {number: hosted.weigh_model(node) for number, node in living.items()}
     shares = {number: share for number, share in weighted.items() if share is not None}
-    first = living[min(living)]
+    first_node = living[min(living)]
     models = hosted.read_models(living)
-    notes = algorithm.metrics(first.state)
+    notes = algorithm.metrics(first_node.state)
     keywords = ({"notes": notes} if notes else {}) | concluded
-    measure(first.round, seconds, models, losses, *([shares] if shares else []), **keywords)
+    measure(first_node.round, seconds, models, losses, *([shares] if shares else []), **keywords)
 
 
 def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _TrainingClock) -> dict[int, Snapshot]:
-    """Take snapshots from which all nodes can resume: if some are down, only models and optimizers of the living."""
+    """Take a snapshot of each hosted node, from which the run can resume.
+
+    If some simulated nodes are down, the snapshots hold only models and optimizers, and each node that is down gets the
+    model and optimizer of the first living node.
+    """
     driver = hosted.driver
     driver.finish_exchanges()
     snapshots = {number: hosted.capture(node, node.round, clock.seconds) for number, node in nodes.items()}
     living = tuple(_select_living(driver, nodes))
     if len(living) == len(snapshots):
         return snapshots
-    return {
-        node: replace(snapshots[node if node in living else living[0]].for_another_node(), bytes_sent=own.bytes_sent)
-        for node, own in snapshots.items()
-    }
+    reduced = {}
+    for number, snapshot in snapshots.items():
+        source = snapshot if number in living else snapshots[living[0]]
+        reduced[number] = replace(source.for_another_node(), bytes_sent=snapshot.bytes_sent)
+    return reduced
 
 
 def is_worth_compiling(driver: Driver, x: Tensor, schedule: TrainingSchedule) -> bool:
-    """Whether compiled sums save more time than their loading takes: not in short simulations, which are not timed."""
+    """Whether to load the compiled sums of `interface/fused.py` before training a model like `x`.
+
+    Real processes always load them, since their steps are timed. A simulation loads them only if it is long enough to
+    win back the time of loading.
+    """
     sums = schedule.rounds * len(driver.hosted_nodes)
     return not isinstance(driver, Simulator) or sums * max(x.numel(), 10_000) > 1e8
 
 
 @dataclass
 class PendingLosses:
-    """Losses that are not checked yet: on a GPU, checks wait for the next synchronization instead of forcing one."""
+    """Losses that are still to be checked for divergence.
+
+    Reading a loss on a GPU forces a synchronization, so there the check waits until the loop synchronizes anyway.
+    """
 
     on_gpu: bool
     _by_round: dict[int, Mapping[int, Tensor]] = field(default_factory=dict)
@@ -210,5 +239,6 @@ class PendingLosses:
 def check_finite(losses: Mapping[int, Tensor], round: int) -> None:
     """Raise DivergedError for the first node whose loss is not finite."""
     for node, loss in sorted(losses.items()):
-        if not math.isfinite(value := loss.item()):
+        value = loss.item()
+        if not math.isfinite(value):
             raise DivergedError.at(node, round, value)

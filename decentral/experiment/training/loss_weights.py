@@ -1,7 +1,8 @@
-"""Finds out how a loss weighs samples by calling it, so that it may be any function of the user's.
+"""Finds the class weights of a loss by calling the loss, so that it may be any function of the user's.
 
-If the loss of two samples is `(w_a l_a + w_b l_b) / (w_a + w_b)`, its gradient with respect to the prediction for b is
-that of l_b times `w_b / (w_a + w_b)`. That gives w_a / w_b for any two classes.
+Suppose that the loss of two samples a and b is `(w_a l_a + w_b l_b) / (w_a + w_b)`. Its gradient with respect to the
+prediction for b is then the gradient of l_b alone times `w_b / (w_a + w_b)`. Comparing the two gradients gives w_a /
+w_b for any two classes.
 """
 
 import torch
@@ -14,12 +15,19 @@ from decentral.interface.local_problem import copy_for_evaluation
 from decentral.interface.sample_weights import SampleWeights, scale_samples
 
 MAX_NUMBERS = 1 << 26
-"""Numbers in the predictions of all calls. Of a large vocabulary only the ends are tried, where padding is."""
+"""Limits the cost of measuring: the total size of the predictions in all calls of the loss.
+
+If a vocabulary is too large for this limit, only its first and last classes are tried, since padding tokens are there.
+"""
 TOLERANCE = 1e-3
+"""The relative difference up to which weights or gradients count as equal."""
 
 
 def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
-    """Return the weights `(classes,)` with which the loss takes its mean, up to a factor; None if they are equal."""
+    """Return the class weights `(classes,)` of the data's loss, up to a common factor.
+
+    Return None if all classes weigh the same, or if the weights cannot be found.
+    """
     loss = get_original_loss(data.loss)
     if data.classes is None or loss is cross_entropy:
         return None
@@ -31,15 +39,15 @@ def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
     else:
         try:
             weights = _measure_class_weights(copy_for_evaluation(module), data, data.classes)
-        except Exception:  # of any kind: the user's loss need not take one sample, or one class  # noqa: BLE001
+        except Exception:  # the user's loss may refuse a single sample or class with any error  # noqa: BLE001
             return None
     is_valid = bool(weights.isfinite().all() and weights.max() > 0)
     return weights if is_valid and weights.min() < (1 - TOLERANCE) * weights.max() else None
 
 
 def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tensor:
-    """Return each class's weight over that of one class; all 1 if the loss is no such mean."""
-    inputs = data.test_inputs[:1]  # not a training sample, of which a private method must not tell
+    """Return each class's weight relative to a reference class; all 1 if the loss is not a weighted mean."""
+    inputs = data.test_inputs[:1]  # a test sample, since a private method must reveal nothing of training samples
     with torch.no_grad():
         alone = module(inputs)
         pair = module(torch.cat([inputs, inputs]))
@@ -53,17 +61,18 @@ def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tenso
         prediction.requires_grad_()
         return torch.autograd.grad(data.loss(outputs, targets), prediction)[0][-1].flatten().double()
 
-    numbers = 2 * classes * torch.Size(shape).numel()
-    count = max(MAX_NUMBERS // numbers // 2, 4)
-    tried = sorted({*range(classes)[:count], *range(classes)[-count:]})
-    # From the middle, and of several the steepest: the model may be sure of one class, and another may be ignored.
+    numbers_per_call = 2 * classes * torch.Size(shape).numel()
+    classes_per_end = max(MAX_NUMBERS // numbers_per_call // 2, 4)
+    tried = sorted({*range(classes)[:classes_per_end], *range(classes)[-classes_per_end:]})
+    # The reference class needs a gradient, which it lacks if the loss ignores it or the model is sure of it. So take
+    # the candidate with the largest gradient, and prefer the middle, where padding tokens are rare.
     candidates = {label: differentiate(alone, label).nan_to_num() for label in (classes // 2, classes // 2 - 1, 0)}
     reference = max(candidates, key=lambda label: float(candidates[label].norm()))
     single = candidates[reference]
     weights = torch.ones(classes, dtype=torch.float64)
     for label in tried:
         paired = differentiate(pair, label, reference)
-        share = paired @ single / (single @ single)
+        share = paired @ single / (single @ single)  # w_reference / (w_label + w_reference)
         if not (paired - share * single).norm() <= TOLERANCE * paired.norm():
             return torch.ones(classes)
         weights[label] = 1 / share - 1
@@ -74,7 +83,10 @@ def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tenso
 
 @torch.no_grad()
 def is_weighted_mean(module: nn.Module, data: Data, pairs: int = 8) -> bool:
-    """Return whether the loss of some pairs of test samples is the mean of their own losses, by its `SampleWeights`."""
+    """Whether the loss of a batch is the mean of its samples' losses, weighted by the loss's `SampleWeights`.
+
+    This is tested on `pairs` batches of two test samples.
+    """
     module = copy_for_evaluation(module)
     for indices in torch.linspace(0, len(data.test_inputs) - 1, 2 * pairs).long().view(2, -1).T:
         inputs = data.test_inputs[indices]

@@ -1,4 +1,8 @@
-"""A further score: of the test loss, or by the user's own function from the outputs and targets of all test samples."""
+"""The experiment's `metric`: a score that evaluations report in addition to loss and accuracy.
+
+A built-in metric is a function of the test loss. The user's own is a function of the outputs and targets of all test
+samples.
+"""
 
 import math
 import warnings
@@ -14,11 +18,12 @@ from decentral.config.user_code import describe_error, import_function, validate
 from decentral.errors import ConfigError
 
 OF_LOSS: dict[str, Callable[[float], float]] = {"loss": float, "perplexity": lambda loss: math.exp(min(loss, 709))}
+"""The built-in metrics, as functions of the test loss; above 709, the exponential would overflow."""
 
 
 @dataclass(frozen=True)
 class Metric:
-    """A function and its options."""
+    """The function that computes an experiment's metric, with the options to call it with."""
 
     section: config.Metric
     function: Callable[..., Any]
@@ -26,13 +31,17 @@ class Metric:
 
     @property
     def needs_outputs(self) -> bool:
-        """False if the function takes the test loss."""
+        """Whether the function takes the model's outputs and the targets; if not, it takes the test loss."""
         return self.section.name not in OF_LOSS
 
     def compute(self, outputs: Tensor, targets: Tensor) -> float:
-        """Compute the score of outputs `(K, classes)` for targets `(K,)`, or of numbers `(M, ...)`; NaN if it has none.
+        """Return the score; if the function fails, warn and return NaN.
 
         A model that diverges may have outputs that the function refuses, so an error does not end the run.
+
+        Args:
+            outputs: `(K, classes)` for classification, `(M, ...)` for regression.
+            targets: `(K,)` for classification, `(M, ...)` for regression.
         """
         try:
             return self.call(outputs, targets)
@@ -41,21 +50,21 @@ class Metric:
             return math.nan
 
     def call(self, outputs: Tensor, targets: Tensor) -> float:
-        """Call the function as `compute` does.
+        """Return the score like `compute`, but raise an error where `compute` warns.
 
         Raises:
-            ConfigError: it fails, or does not return a number.
+            ConfigError: the function fails, or does not return a number.
         """
         try:
-            found = self.function(outputs, targets, **self.options)
+            score = self.function(outputs, targets, **self.options)
         except Exception as error:
             raise ConfigError(f"{self.section.name} failed: {describe_error(error)}", self.section.path) from error
-        if isinstance(found, Tensor) and found.numel() == 1:
-            found = found.item()
-        if not isinstance(found, SupportsFloat) or isinstance(found, Tensor):
-            kind = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, Tensor) else type(found).__name__
+        if isinstance(score, Tensor) and score.numel() == 1:
+            score = score.item()
+        if not isinstance(score, SupportsFloat) or isinstance(score, Tensor):
+            kind = f"a tensor of shape {tuple(score.shape)}" if isinstance(score, Tensor) else type(score).__name__
             raise ConfigError(f"{self.section.name} returned {kind}; required: one number", self.section.path)
-        return float(found)
+        return float(score)
 
 
 def load_metric(section: config.Metric | None, folder: Path) -> Metric | None:

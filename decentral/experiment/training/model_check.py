@@ -1,4 +1,7 @@
-"""Check on a few samples that model, data and loss fit together, and adapt the loss to what the model returns."""
+"""Checks before a run that model, data and loss fit together, and adapts the loss to what the model returns.
+
+A model may return several tensors. The prediction is the tensor whose shape fits the targets; see `data/outputs.py`.
+"""
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -32,24 +35,25 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     """Test the model and the loss on two samples, and warn of what would train poorly.
 
     Returns:
-        The data, whose loss takes what the model returns, leaves out ignored targets, and knows its class weights.
+        The data with an adapted loss, which accepts the model's outputs, leaves out ignored targets, and knows its
+        class weights.
 
     Raises:
         ConfigError: the model does not take the samples or returns no prediction for them, or the loss fails.
     """
     inputs = data.train_inputs[:2]
     targets = data.train_targets[:2]
-    own_model = isinstance(section, OwnCode)
-    own_data = isinstance(experiment.data, OwnCode)
+    is_own_model = isinstance(section, OwnCode)
+    is_own_data = isinstance(experiment.data, OwnCode)
     try:
-        results = list(_run_model(module, inputs, trains=own_model))
+        results = list(_run_model(module, inputs, trains=is_own_model))
     except Exception as error:
         raise ConfigError(
             f"model {section.name} does not take the samples of data {experiment.data.name}, "
             f"{tuple(data.sample_shape)} each: {describe_error(error)}",
             section.path,
         ) from error
-    data = _fit_positions(results[0], targets, data, is_own_model=own_model)
+    data = _fit_positions(results[0], targets, data, is_own_model=is_own_model)
     prediction_format = PredictionFormat.of(data.loss, data.classes)
     for outputs in results:
         _check_prediction(outputs, targets, data, section, experiment)
@@ -62,16 +66,23 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     if (weights := find_class_weights(module, data)) is not None:
         loss = data.loss if isinstance(data.loss, AdaptedLoss) else AdaptedLoss(data.loss, prediction_format)
         data = replace(data, loss=replace(loss, class_weights=weights))
-    if own_data or own_model:
+    if is_own_data or is_own_model:
         warn_of_loss(module, data, experiment.data.name)
-    if own_data and not own_model and targets.ndim < 2 + inputs.is_floating_point() and data.input_format is None:
-        column = data.train_inputs  # tokens have no scale, and the user's own model may scale its inputs itself
-        warn_of_scale(column if isinstance(column, Tensor) else column.load_some(), experiment.data.name)
+    # Tokens have no scale, and the user's own model may scale its inputs itself.
+    if is_own_data and not is_own_model and data.input_format is None:
+        max_target_dims = 2 if inputs.is_floating_point() else 1
+        if targets.ndim <= max_target_dims:
+            column = data.train_inputs
+            warn_of_scale(column if isinstance(column, Tensor) else column.load_some(), experiment.data.name)
     return data
 
 
 def _fit_positions(outputs: Any, targets: Tensor, data: Data, *, is_own_model: bool) -> Data:
-    """Give classes `(b, positions)` the loss of a model whose logits come last, and the size of its vocabulary."""
+    """Adapt data with a class at each position, `(b, positions)`, to logits `(b, positions, vocabulary)`.
+
+    The returned data has the loss of a language model, and the model's vocabulary as its classes. Other data, and data
+    whose loss already fits the user's own model, is returned unchanged.
+    """
     if data.read_as is None or data.classes is None or targets.ndim != 2:
         return data
     if is_own_model and PredictionFormat.of(data.loss, data.classes).find(outputs, targets) is not None:
@@ -84,11 +95,14 @@ def _fit_positions(outputs: Any, targets: Tensor, data: Data, *, is_own_model: b
 
 
 def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[Any]:
-    """Yield the outputs in evaluation mode, and with `trains` in training mode, which may have more of them."""
+    """Yield the model's outputs in evaluation mode; with `trains`, then also its outputs in training mode.
+
+    A model may return more tensors in training mode, such as the logits of an auxiliary head.
+    """
     with torch.no_grad():
         yield copy_for_evaluation(module)(inputs)
         if trains:
-            with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):  # dropout draws from it
+            with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):  # dropout draws from the global generator
                 try:
                     outputs = deepcopy(module)(inputs)
                 except Exception:  # BatchNorm needs more than one number per channel  # noqa: BLE001
@@ -97,7 +111,10 @@ def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[A
 
 
 def _check_prediction(outputs: Any, targets: Tensor, data: Data, section: Model, experiment: Experiment) -> None:
-    """Check that the outputs have a prediction; for numbers, only the user's own loss may know which it is."""
+    """Raise ConfigError if the outputs hold no prediction, and warn if several tensors could be the prediction.
+
+    Regression with the user's own loss needs no prediction, since only that loss may know how to read the outputs.
+    """
     model = f"model {section.name}"
     name = f"data {experiment.data.name}"
     prediction_format = PredictionFormat.of(data.loss, data.classes)
@@ -112,23 +129,27 @@ def _check_prediction(outputs: Any, targets: Tensor, data: Data, section: Model,
         )
     fitting = [tensor for tensor in list_tensors(outputs) if prediction_format.find(tensor, targets) is not None]
     if len(fitting) > 1 and not (isinstance(outputs, Mapping) and "logits" in outputs):
-        found = f"{model} returns {describe_outputs(outputs)}"
-        warnings.warn(f"{found}: scores are those of the first that fits the targets", Notice, stacklevel=3)
+        finding = f"{model} returns {describe_outputs(outputs)}"
+        warnings.warn(f"{finding}: scores are those of the first that fits the targets", Notice, stacklevel=3)
 
 
 def _check_loss(
     results: Sequence[Any], targets: Tensor, data: Data, prediction_format: PredictionFormat, experiment: Experiment
 ) -> bool:
-    """Check the loss of each result, and return whether it takes only the prediction among several outputs."""
+    """Check that the loss gives one number for each of the model's `results`.
+
+    Return True if the loss must be given the prediction alone, and False if it takes all that the model returns.
+    """
     name = f"data {experiment.data.name}"
     path = experiment.data.path
-    alone = AdaptedLoss(data.loss, prediction_format, takes_prediction=True)
+    loss_of_prediction = AdaptedLoss(data.loss, prediction_format, takes_prediction=True)
     losses, failure = _compute_losses(data.loss, results, targets)
-    if takes_prediction := failure is not None:
-        losses, still = _compute_losses(alone, results, targets)
-        if still is not None:
-            # A loss of the user's own may need all outputs; torch's need the prediction.
-            failure = still if prediction_format.has_channels_first else failure
+    takes_prediction = failure is not None
+    if takes_prediction:
+        losses, second_failure = _compute_losses(loss_of_prediction, results, targets)
+        if second_failure is not None:
+            # Report the attempt that was meant: torch's losses take the prediction, the user's may take all outputs.
+            failure = second_failure if prediction_format.has_channels_first else failure
             assert failure is not None
             raise ConfigError(
                 f"the loss of {name} failed for outputs {describe_outputs(results[len(losses)])} and targets "
@@ -146,7 +167,7 @@ def _check_loss(
 def _compute_losses(
     loss: LossFunction, results: Sequence[Any], targets: Tensor
 ) -> tuple[list[Tensor], Exception | None]:
-    """Return the losses until the first error, and the error."""
+    """Compute the loss of each result until one fails; return the losses so far, and the error or None."""
     losses: list[Tensor] = []
     with torch.no_grad():
         for outputs in results:
@@ -158,7 +179,10 @@ def _compute_losses(
 
 
 def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experiment: Experiment) -> AdaptedLoss:
-    """Return the loss with the class by which it knows ignored targets: that of the data, or torch's own.
+    """Return the loss, set up to leave out ignored targets.
+
+    A loss may expect such targets to be marked by the data's ignored class or by torch's default `ignore_index`. Both
+    marks are tried.
 
     Raises:
         ConfigError: the loss depends on outputs whose targets are ignored.
@@ -169,13 +193,13 @@ def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experim
     targets = targets.where(targets != data.ignored, 0)
     targets.view(-1)[0] = data.ignored
     for given in dict.fromkeys((data.ignored, IGNORED)):
-        found = replace(loss, ignored=data.ignored, given=given)
+        candidate = replace(loss, ignored=data.ignored, given=given)
         outputs = copy_for_evaluation(module)(inputs)
         prediction = loss.format.find(outputs, targets)
         assert prediction is not None
         try:
-            if not depends_on_ignored(found(outputs, targets), prediction, targets, found):
-                return found
+            if not depends_on_ignored(candidate(outputs, targets), prediction, targets, candidate):
+                return candidate
         except Exception:  # such as a class that is out of bounds  # noqa: BLE001
             continue
     raise ConfigError(

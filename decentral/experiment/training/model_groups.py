@@ -1,4 +1,7 @@
-"""The models of an experiment, each with the nodes that have it."""
+"""Builds the initial models of an experiment, and groups the nodes by their model.
+
+There is one group unless the experiment's `model` is a list of different models.
+"""
 
 import json
 from collections.abc import Sequence
@@ -20,7 +23,7 @@ from decentral.interface.local_problem import copy_for_evaluation
 
 @dataclass(frozen=True, eq=False)
 class ModelGroup:
-    """The nodes that have the same model."""
+    """A model of the experiment, and the nodes that train it."""
 
     nodes: tuple[int, ...]  # ascending
     initial_model: nn.Module
@@ -34,16 +37,17 @@ def build_model_groups(
     """Build each distinct model of an experiment, and test it on a few samples; the largest comes first.
 
     Raises:
-        ConfigError: the models cannot be dealt to the nodes, or one does not fit the data or the metric.
+        ConfigError: the models cannot be divided among the nodes, or a model does not fit the data or the metric.
     """
     groups = []
     dtype = getattr(torch, experiment.dtype)
     for section, nodes in deal_models(experiment):
         module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder, data)
         if data.input_format is not None:
-            if len(names := data.input_format.inputs) > 1 and not isinstance(section, OwnCode | Pretrained):
-                found = f"found samples with {', '.join(names)}, and model {section.name} takes one tensor"
-                raise ConfigError(f"{found}; use a pretrained model, or one of your own", section.path)
+            names = data.input_format.inputs
+            if len(names) > 1 and not isinstance(section, OwnCode | Pretrained):
+                problem = f"found samples with {', '.join(names)}, and model {section.name} takes one tensor"
+                raise ConfigError(f"{problem}; use a pretrained model, or one of your own", section.path)
             data.input_format.attach(module)
         adapted = check_model(module, section, data, experiment)
         pass_size = choose_pass_size(module, data.test_inputs[:1], min(batch_sizes[node] for node in nodes))
@@ -59,17 +63,18 @@ def count_parameters(module: nn.Module) -> int:
 
 
 def deal_models(experiment: Experiment) -> list[tuple[Model, list[int]]]:
-    """Return each distinct model with its nodes; each entry of a list is for equally many consecutive nodes."""
+    """Return each distinct model with its nodes; the entries of a list get equal blocks of consecutive nodes."""
     sections = experiment.model if isinstance(experiment.model, list) else [experiment.model]
-    size, rest = divmod(experiment.nodes, len(sections))
-    if rest:
+    block_size, remainder = divmod(experiment.nodes, len(sections))
+    if remainder:
         raise ConfigError(
             f"found {len(sections)} models for {experiment.nodes} nodes; required: one for each node, or for each of "
             "some groups of equal size; repeat a model to give it more nodes",
             ("model",),
         )
-    dealt: dict[str, tuple[Model, list[int]]] = {}
+    by_settings: dict[str, tuple[Model, list[int]]] = {}
     for index, section in enumerate(sections):
-        _, nodes = dealt.setdefault(json.dumps(section.model_dump(mode="json"), sort_keys=True), (section, []))
-        nodes.extend(range(index * size, (index + 1) * size))
-    return [*dealt.values()]
+        settings = json.dumps(section.model_dump(mode="json"), sort_keys=True)
+        _, nodes = by_settings.setdefault(settings, (section, []))
+        nodes.extend(range(index * block_size, (index + 1) * block_size))
+    return list(by_settings.values())

@@ -40,17 +40,17 @@ def build_model(
         sample_shape: shape of one input.
         outputs: number of outputs: of classes, or of values to predict.
         folder: where the user's own module is searched for.
-        data: by whose targets a pretrained model gets its head.
+        data: the data set, whose targets decide which head a pretrained model gets.
 
     Raises:
         ConfigError: the model does not accept such samples, or the user's function fails.
     """
     tags = {config.OwnCode: config.OWN_CODE, config.Pretrained: config.PRETRAINED}
-    make = MODELS[tags.get(type(section), section.name)]
+    build = MODELS[tags.get(type(section), section.name)]
     with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):
         torch.manual_seed(derive_seed(seed, -1, "model"))
         try:
-            model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder, data=data)
+            model = build(section, sample_shape=sample_shape, outputs=outputs, folder=folder, data=data)
         except RuntimeError as error:
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
     if any(isinstance(module, BatchNormBase) and module.training for module in model.modules()):
@@ -63,19 +63,21 @@ def build_model(
 
 
 def _linear(section: config.Linear, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
-    return nn.Sequential(nn.Flatten(), nn.Linear(_features(section, sample_shape), outputs, bias=section.bias))
+    return nn.Sequential(nn.Flatten(), nn.Linear(_count_features(section, sample_shape), outputs, bias=section.bias))
 
 
 def _mlp(section: config.MLP, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
-    widths = [_features(section, sample_shape), *section.hidden]
+    widths = [_count_features(section, sample_shape), *section.hidden]
     layers: list[nn.Module] = [nn.Flatten()]
-    for width, following in pairwise(widths):
-        layers += [nn.Linear(width, following), nn.ReLU()]
+    for width, next_width in pairwise(widths):
+        layers += [nn.Linear(width, next_width), nn.ReLU()]
     layers.append(nn.Linear(widths[-1], outputs))
     return nn.Sequential(*layers) if section.gain == 1 else nn.Sequential(*layers, _Gain(section.gain))
 
 
 class _Gain(nn.Module):
+    """Multiplies its input by a constant."""
+
     def __init__(self, factor: float) -> None:
         super().__init__()
         self.factor = factor
@@ -84,7 +86,7 @@ class _Gain(nn.Module):
         return self.factor * inputs
 
 
-def _features(section: config.Linear | config.MLP, sample_shape: Shape) -> int:
+def _count_features(section: config.Linear | config.MLP, sample_shape: Shape) -> int:
     if not sample_shape:
         raise ConfigError(
             f"model {section.name!r} found inputs of shape (samples,); it needs (samples, features): add a dimension",
@@ -104,16 +106,16 @@ def _cnn(section: config.CNN, *, sample_shape: Shape, outputs: int, **_: Any) ->
     first = section.channels
     second = 2 * section.channels
     last = nn.Linear(second * (height // 4) * (width // 4), outputs)
-    return nn.Sequential(*_stage(planes, first), *_stage(first, second), nn.Flatten(), last)
+    return nn.Sequential(*_build_stage(planes, first), *_build_stage(first, second), nn.Flatten(), last)
 
 
-def _stage(planes: int, channels: int) -> list[nn.Module]:
+def _build_stage(planes: int, channels: int) -> list[nn.Module]:
     """Return a 3x3 convolution that keeps the image size, followed by pooling that halves it."""
     return [nn.Conv2d(planes, channels, 3, padding=1), nn.GroupNorm(2, channels), nn.ReLU(), nn.MaxPool2d(2)]
 
 
 def _gru(section: config.GRU, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
-    _context(section, sample_shape)
+    _read_context_length(section, sample_shape)  # only to check the shape
     return RecurrentModel(outputs, section.width, section.layers)
 
 
@@ -123,11 +125,12 @@ def _gpt(section: config.GPT, *, sample_shape: Shape, outputs: int, **_: Any) ->
             f"{section.heads} heads cannot share a width of {section.width}; width must be a multiple of heads",
             (*section.path, "heads"),
         )
-    context = _context(section, sample_shape)
+    context = _read_context_length(section, sample_shape)
     return Transformer(outputs, context, section.width, section.heads, section.layers, section.dropout)
 
 
-def _context(section: config.GRU | config.GPT, sample_shape: Shape) -> int:
+def _read_context_length(section: config.GRU | config.GPT, sample_shape: Shape) -> int:
+    """Return the number of characters in a sample; raise ConfigError if samples are not sequences."""
     if len(sample_shape) != 1:
         raise ConfigError(
             f"model {section.name!r} found samples of shape {sample_shape}; it needs (context,), the numbers of "
@@ -138,6 +141,7 @@ def _context(section: config.GRU | config.GPT, sample_shape: Shape) -> int:
 
 
 def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.Module:
+    """Call the user's function, and check that it returns a module that can be trained."""
     function = import_function(section.name, folder, section.path)
     model = call_user_function(
         function, options=validate_options(function, section.options, section.path), at=section.path
@@ -149,9 +153,9 @@ def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.
     _set_training_mode(model, section.name)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not trained or any(is_lazy(parameter) for parameter in trained):
-        found = "lazy parameters, of no size yet" if trained else "no trainable parameter"
+        problem = "lazy parameters, of no size yet" if trained else "no trainable parameter"
         raise ConfigError(
-            f"{section.name} returned a {type(model).__name__} with {found}; "
+            f"{section.name} returned a {type(model).__name__} with {problem}; "
             "it must have at least one parameter with requires_grad, and the shape of each must be set",
             section.path,
         )
@@ -159,14 +163,14 @@ def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.
 
 
 def _set_training_mode(model: nn.Module, name: str) -> None:
-    """Call `model.train()`, as a training loop does, but leave parts in evaluation mode that were put there to stay."""
+    """Call `model.train()`, as a training loop does, but keep the parts that the user has put in evaluation mode."""
     frozen = dict(_find_frozen_parts(model))
     modes = [(layer, layer.training) for part in frozen.values() for layer in part.modules()]
     model.train()
     for layer, was_training in modes:
         layer.training = layer.training and was_training
     for path, part in frozen.items():
-        if next(part.children(), None) is not None and _is_trained(part):
+        if _has_children(part) and _is_trained(part):
             warnings.warn(
                 f"{name} returned a model whose part `{path}` is in evaluation mode, and it is trained so, without "
                 "dropout or new running statistics; if that is not meant, call `train()` on it",
@@ -176,15 +180,21 @@ def _set_training_mode(model: nn.Module, name: str) -> None:
 
 
 def _find_frozen_parts(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
-    """Yield names and parts that are in evaluation mode within a module in training mode."""
+    """Yield the name and module of each part that was put in evaluation mode within a model in training mode."""
     if not module.training:
         return
     for name, part in module.named_children():
         if part.training:
             yield from _find_frozen_parts(part, f"{prefix}{name}.")
-        elif not (hasattr(part, "from_pretrained") and _is_trained(part) and next(part.children(), None) is not None):
-            # `from_pretrained` returns evaluation mode unasked, also for the backbone of a model of one's own.
+            continue
+        # `from_pretrained` always returns evaluation mode, so a trainable backbone is not in that mode by choice.
+        is_trained_backbone = hasattr(part, "from_pretrained") and _is_trained(part) and _has_children(part)
+        if not is_trained_backbone:
             yield f"{prefix}{name}", part
+
+
+def _has_children(module: nn.Module) -> bool:
+    return next(module.children(), None) is not None
 
 
 def _is_trained(module: nn.Module) -> bool:
@@ -200,3 +210,4 @@ MODELS: dict[str, Callable[..., nn.Module]] = {
     config.PRETRAINED: load_pretrained,
     config.OWN_CODE: _build_user_model,
 }
+"""The function that builds each kind of model; `build_model` calls it."""

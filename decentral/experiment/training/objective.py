@@ -1,4 +1,8 @@
-"""A node's module and minibatches as a function of one flat vector; algorithms never see the module."""
+"""Presents a node's module and minibatches as a function of one flat vector of parameters.
+
+Methods work on such vectors and never see the module. When a method awaits a gradient or another computation, the
+driver gets the answer from `Objective.gradient`.
+"""
 
 from collections.abc import Callable
 from functools import cache
@@ -39,21 +43,24 @@ def flat_parameters(module: nn.Module) -> Tensor:
 
 
 class Objective:
-    """One node's objective, and the `LocalProblem` of its computations.
+    """Computes one node's losses, gradients and predictions at any vector of parameters.
+
+    It implements `LocalProblem`, whose methods are documented there.
 
     Args:
-        module: the node's own; its trainable parameters hold the values of the latest vector.
+        module: this node's copy of the model; its trainable parameters hold the values of the latest vector.
         loss: computes the mean loss of a minibatch from outputs and targets.
         samples: loads all inputs and targets of the node, if that is possible.
         unlabeled: loads the samples that all nodes share, if there are any.
 
     Attributes:
-        penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
+        penalty: computes the regularizers' term, which counts in the gradient but not in the reported loss.
         sparsity: the rule and masks with which the module computes.
-        max_grad_norm: to which each gradient that the method gets is clipped.
+        max_grad_norm: the norm to which each gradient that the method gets is clipped.
         on_gradient: called with each gradient that the method gets.
         estimate_statistics: returns, for a vector and a round, the running statistics to save in place of the module's.
         step: the round, or in an asynchronous run the node's own step.
+        pass_size: the largest number of samples that the module takes at once.
     """
 
     def __init__(
@@ -74,8 +81,9 @@ class Objective:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._forward_seed = batches.integer_seed("forward") >> 1
         self._views = ParameterViews(self._parameters, self.layout)
-        self._gradients: list[tuple[Tensor, list[Tensor]]] = []  # by Gradient effect of a step: a vector and its blocks
-        self._gradients_taken = 0
+        # Memory for the first, second, ... gradient of a step: the flat vector, and a view of it for each parameter.
+        self._gradients: list[tuple[Tensor, list[Tensor]]] = []
+        self._gradients_taken = 0  # in this step
         self._samples = None if samples is None else cache(samples)
         self._unlabeled = None if unlabeled is None else cache(unlabeled)
         self._last_batch: Batch | None = None
@@ -88,13 +96,13 @@ class Objective:
         self.pass_size = MAX_PASS_SIZE
 
     def begin_step(self, step: int = 0) -> None:
-        """Begin the node's step of this number, and reuse the memory of the last step's gradients."""
+        """Begin a step of the node; its gradients will overwrite the gradients of the previous step."""
         self.step = step
         self._gradients_taken = 0
         self._last_batch = None
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
-        """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""
+        """Return the loss `()` and gradient `(d,)` of the next minibatch at `at`, or the answer to `computation`."""
         answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
         if self.adaptive_batches is not None:
             self.adaptive_batches.observe(self.module)
@@ -111,7 +119,7 @@ class Objective:
         return self._last_batch
 
     def get_last_batch(self) -> Batch:
-        if self._last_batch is None:  # a checkpoint would not have that of an earlier step
+        if self._last_batch is None:  # an earlier step's batch is not offered, since checkpoints do not hold it
             raise ConfigError("found again=True in the first gradient of a step; await peer.gradient(x) before it")
         return self._last_batch
 
@@ -141,12 +149,14 @@ class Objective:
             self._views.point_at(at)  # the dense weights: a pruned one stays 0, however far a penalty pushes it
             penalty = self.penalty()
         module = self.module_at(at)
-        is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
-        statistics = copy_buffers(module) if is_kept else {}
+        keeps_statistics = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
+        statistics = copy_buffers(module) if keeps_statistics else {}
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
+        # Autograd accumulates straight into the flat vector. A parameter that is not contiguous needs a gradient with
+        # its own strides, which autograd allocates and which is added to the vector below.
         for parameter, block in zip(self._parameters, blocks, strict=True):
-            parameter.grad = block if parameter.is_contiguous() else None  # autograd makes one with the same strides
+            parameter.grad = block if parameter.is_contiguous() else None
         # Dropout draws from torch's global generator, which other nodes use too: seed it by this node and batch.
         with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
             seed_generators(at.device, batch.seed)
@@ -165,20 +175,24 @@ class Objective:
         return LossAndGradient(value.detach(), gradient)
 
     def _allocate_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:
+        """Return a new vector for a gradient, and a view of it for each parameter."""
         gradient = torch.empty_like(at)
         return gradient, [block.of(gradient) for block in self.layout]
 
     def module_at(self, at: Tensor) -> nn.Module:
-        """Return the module with the parameters `at: (d,)`, as sparse as this step trains it."""
+        """Return the module with the parameters `at: (d,)`, after applying this step's sparsity, if any."""
         self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at, self.step))
         return self.module
 
     def release(self) -> None:
-        """Let go of the latest vector; the module has no values until it is given the next."""
+        """Drop the module's references to the latest vector; its parameters have no values until it gets the next."""
         self._views.release()
 
     def release_gradients(self) -> None:
-        """Give the latest step's gradients new memory without values, which counts only once it is written."""
+        """Free the main memory of the latest step's gradients, whose values are lost.
+
+        Each gradient gets a fresh allocation, which takes up no physical memory until the next step writes to it.
+        """
         for gradient, _ in self._gradients:
             if gradient.is_cpu and (storage := gradient.untyped_storage()).resizable():
                 nbytes = storage.nbytes()
@@ -186,11 +200,12 @@ class Objective:
                 storage.resize_(nbytes)
 
     def deploy(self, x: Tensor) -> nn.Module:
-        """Return the module with the deployed model of `x: (d,)`; without sparsity that is x."""
+        """Return the module with the deployed form of `x: (d,)`: its sparse form, or `x` itself without sparsity."""
         self._views.point_at(x if self.sparsity is None else deploy_vector(self.sparsity.rule, x, self.layout))
         return self.module
 
     def _next_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:
+        """Return the reused vector for this step's next gradient, and a view of it for each parameter."""
         if self._gradients_taken == len(self._gradients):
             self._gradients.append((torch.empty_like(at), []))
         gradient, blocks = self._gradients[self._gradients_taken]

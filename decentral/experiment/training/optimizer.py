@@ -1,4 +1,8 @@
-"""Builds the local optimizer that an experiment names, any torch.optim class, and checks its options before the run."""
+"""Builds the local optimizer that an experiment names, and checks its options before the run.
+
+The optimizer may be any subclass of `torch.optim.Optimizer`. Lookahead wraps an inner optimizer, which the experiment
+names under the key `of`. An argument `at` is the place in the experiment file to which an error message points.
+"""
 
 import warnings
 from collections.abc import Callable, Mapping
@@ -24,7 +28,7 @@ from decentral.synonyms import OPTIMIZERS, SHORT_OPTIMIZERS
 
 
 def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOptimizerFactory:
-    """Import the optimizer class and try it on one parameter.
+    """Return the factory of the nodes' optimizers, after trying one step of the optimizer on a dummy parameter.
 
     Args:
         rounds: length of the experiment, over which schedules decay the learning rate by default.
@@ -34,7 +38,7 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
     """
     if IS_COMMAND_LINE.is_set():
         defer_exclusion()
-    factory, options = _load(section.name, section.lr, section.options, section.path)
+    factory, options = _load_constructor(section.name, section.lr, section.options, section.path)
     parameter = torch.nn.Parameter(torch.zeros(2, 2))
     parameter.grad = torch.zeros_like(parameter)
     try:
@@ -54,14 +58,14 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
 
 
 def warn_of_default_learning_rate(section: config.Optimizer) -> None:
-    """Warn if another optimizer than SGD gets this package's default learning rate, which suits SGD."""
+    """Warn if `lr` is left at this package's default, which suits SGD, and the optimizer's own default is lower."""
     name, factory = find_stepping_class(section)
-    own = read_signature(factory).parameters.get("lr")
-    if "lr" in section.model_fields_set or factory is torch.optim.SGD or own is None:
+    lr_parameter = read_signature(factory).parameters.get("lr")
+    if "lr" in section.model_fields_set or factory is torch.optim.SGD or lr_parameter is None:
         return
-    if isinstance(own.default, float) and own.default < section.lr:
+    if isinstance(lr_parameter.default, float) and lr_parameter.default < section.lr:
         warnings.warn(
-            f"{name} runs with lr: {section.lr:g}, the default for SGD; its own default is {own.default:g}: "
+            f"{name} runs with lr: {section.lr:g}, the default for SGD; its own default is {lr_parameter.default:g}: "
             "set optimizer.lr",
             stacklevel=2,
         )
@@ -71,55 +75,66 @@ def report_late_changes(section: config.Optimizer, rounds: int) -> None:
     """Report changes of the learning rate that are scheduled after the last round."""
     schedule = section.schedule
     late = [f"at: {drop}" for drop in schedule.at if drop >= rounds] if isinstance(schedule, Step) else []
-    late += [f"warmup: {schedule.warmup}"] if schedule.warmup > rounds else []
+    if schedule.warmup > rounds:
+        late.append(f"warmup: {schedule.warmup}")
     if late:
         text = f"the learning rate's schedule has {', '.join(late)}, which counts rounds, and the run has {rounds}"
         warnings.warn(text, Notice, stacklevel=2)
 
 
 def count_state_vectors(local: TorchOptimizerFactory) -> float:
-    """Count the numbers of optimizer state per parameter, by how the state after one step grows with a matrix."""
+    """Return how many numbers of state the optimizer keeps for each number in the model, such as 2 for Adam.
+
+    The state is measured after one step on matrices of two sizes, so that state of a fixed size cancels out.
+    """
 
     def count(size: int) -> int:
         parameter = torch.nn.Parameter(torch.eye(size))
         parameter.grad = torch.zeros_like(parameter)
-        take_step(optimizer := local.constructor([parameter], **local.options))
+        optimizer = local.constructor([parameter], **local.options)
+        take_step(optimizer)
         return sum(tensor.numel() for tensor in iterate_state_tensors(optimizer))
 
     return (count(80) - count(40)) / (80**2 - 40**2)
 
 
 def find_stepping_class(section: config.Optimizer) -> tuple[str, type[torch.optim.Optimizer]]:
-    """Return the import path and the class of the optimizer that uses the learning rate: Lookahead's inner one."""
+    """Return the import path and class of the optimizer; for Lookahead, those of the innermost optimizer.
+
+    The innermost optimizer is the one that uses the learning rate.
+    """
     name = section.name
     options = section.options
     at = section.path
-    while issubclass(kind := import_optimizer(name, at), MultilayerLookahead):
+    optimizer_class = import_optimizer(name, at)
+    while issubclass(optimizer_class, MultilayerLookahead):
         at = (*at, "of")
         name, options = _read_inner(options, at)
-    return name, kind
+        optimizer_class = import_optimizer(name, at)
+    return name, optimizer_class
 
 
-def _load(
+def _load_constructor(
     name: str, lr: float, options: Mapping[str, Any], at: KeyPath
 ) -> tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]:
-    """Return a constructor that takes parameters, and its checked options."""
-    kind = import_optimizer(name, at)
-    if not issubclass(kind, MultilayerLookahead):
-        return kind, validate_options(kind, {"lr": lr, **options}, at, positional=1)
+    """Return a function that constructs the named optimizer from parameters, and the checked options to pass to it."""
+    optimizer_class = import_optimizer(name, at)
+    if not issubclass(optimizer_class, MultilayerLookahead):
+        return optimizer_class, validate_options(optimizer_class, {"lr": lr, **options}, at, positional=1)
     inner_name, given = _read_inner(options, (*at, "of"))
-    inner, inner_options = _load(inner_name, lr, given, (*at, "of"))
+    inner, inner_options = _load_constructor(inner_name, lr, given, (*at, "of"))
     for key in options:
-        if key in read_signature(inner).parameters and key not in read_signature(kind).parameters:
+        if key in read_signature(inner).parameters and key not in read_signature(optimizer_class).parameters:
             raise ConfigError(f"is an option of {inner_name}; write it under `of:`", (*at, key))
     if "optimizer" in options:
         raise ConfigError("unknown key; did you mean 'of'?", (*at, "optimizer"))
-    own = validate_options(kind, {key: value for key, value in options.items() if key != "of"}, at, positional=1)
+    outer_given = {key: value for key, value in options.items() if key != "of"}
+    outer_options = validate_options(optimizer_class, outer_given, at, positional=1)
 
     def construct(parameters: Any, lr: float, **layers: Any) -> torch.optim.Optimizer:
-        return kind(inner(parameters, **inner_options | {"lr": lr}), **layers)
+        return optimizer_class(inner(parameters, **inner_options | {"lr": lr}), **layers)
 
-    return construct, {"lr": lr, **own}
+    return construct, {"lr": lr, **outer_options}
 
 
 def _read_inner(options: Mapping[str, Any], at: KeyPath) -> tuple[str, dict[str, Any]]:
@@ -137,7 +152,7 @@ def _read_inner(options: Mapping[str, Any], at: KeyPath) -> tuple[str, dict[str,
 
 
 def import_optimizer(path: str, at: KeyPath) -> type[torch.optim.Optimizer]:
-    """Import the class that the section at `at` names; raise ConfigError if there is no such optimizer."""
+    """Import an optimizer class by a path such as `torch.optim.SGD`; raise ConfigError if there is no such class."""
     module_name, _, class_name = path.rpartition(".")
     at = (*at, "name")
     try:
@@ -147,14 +162,14 @@ def import_optimizer(path: str, at: KeyPath) -> type[torch.optim.Optimizer]:
         advice = hint if hint.endswith("?") else "; use a path such as torch.optim.SGD"
         raise ConfigError(f"cannot import {module_name!r} ({error}){advice}", at) from error
     try:
-        found: Any = getattr(module, class_name, None)
+        candidate: Any = getattr(module, class_name, None)
     except ModuleNotFoundError as error:
         raise MissingEnvironmentError(f"{path} needs {error.name}; install it: pip install {error.name}") from error
-    if not _is_optimizer(found):
+    if not _is_optimizer(candidate):
         known = [name for name, value in vars(module).items() if _is_optimizer(value)]
         hint = suggest_name(class_name, known or getattr(module, "__all__", ()))
         raise ConfigError(f"{module_name} has no optimizer {class_name!r}{hint}", at)
-    return found
+    return candidate
 
 
 def _is_optimizer(value: object) -> TypeGuard[type[torch.optim.Optimizer]]:
