@@ -21,15 +21,15 @@ from decentral.optim.sample_gradients import sum_sample_gradients
 def scale_learning_rate(
     local: TorchOptimizerFactory, method: ResolvedMethod, experiment: Experiment
 ) -> TorchOptimizerFactory:
-    """Return the optimizer with the rate for the mean `batch_size`, and state the rule.
+    """Apply `optimizer.batch_scaling`: scale the learning rate for the nodes' mean `batch_size`, and tell the user.
 
     Raises:
-        ConfigError: there is no rule for the optimizer, or nothing for the rate to follow.
+        ConfigError: there is no scaling rule for the optimizer, or neither a reference size nor `adaptive_batch`.
     """
     if (section := method.optimizer.batch_scaling) is None:
         return local
     grows = isinstance(method.local_training.adaptive_batch, GrowingBatch)
-    # An entry that turns the experiment's adaptive_batch off may keep its optimizer.
+    # A method with `adaptive_batch: none` passes this check, so that it can share the experiment's optimizer section.
     if section.reference is None and method.local_training.adaptive_batch is None:
         raise ConfigError(
             "found neither a reference nor adaptive_batch, so the rate has nothing to follow; give the batch size for "
@@ -41,12 +41,14 @@ def scale_learning_rate(
     reference = section.reference or size
     factor = compute_lr_factor(rule, size, reference)
     formula = f"{'sqrt' if rule == 'sqrt' else ''}(batch size / {reference:g})"
-    text = f"{method.label}: the learning rate is lr * {formula}, which is lr * {factor:.4g}{' at first' * grows}"
+    when = " at first" if grows else ""
+    text = f"{method.label}: the learning rate is lr * {formula}, which is lr * {factor:.4g}{when}"
     warnings.warn(text, Notice, stacklevel=2)
     return replace(local, options={**local.options, "lr": local.options["lr"] * factor})
 
 
 def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
+    """Return the scaling rule, `linear` or `sqrt`; for `auto`, the rule that suits the method's optimizer."""
     if section.name != "auto":
         return section.name
     if method.has_own_adam:
@@ -57,7 +59,7 @@ def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
 
 
 def set_up_batches(task: Task, algorithm: Algorithm, method: ResolvedMethod) -> Task:
-    """Return the task with the batch policy of a method; `algorithm` is bound to its graph.
+    """Return the task with the method's `BatchPolicy`; `algorithm` must already be bound to its graph.
 
     Raises:
         ConfigError: the sections do not suit the method, the data or the model.
@@ -79,17 +81,22 @@ def set_up_batches(task: Task, algorithm: Algorithm, method: ResolvedMethod) -> 
 
 
 def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm, name: str) -> None:
+    """Refuse to scale the learning rate for a `batch_size` that the steps do not really use."""
     if algorithm.takes_all_samples:
         raise ConfigError(f"{name} takes all samples in every step, whatever batch_size; leave this out", section.path)
-    if task.data.stream is None and (most := max(map(len, task.shards))) < max(task.batch_sizes):
+    if task.data.stream is not None:
+        return
+    largest_shard = max(map(len, task.shards))
+    if largest_shard < max(task.batch_sizes):
         raise ConfigError(
-            f"found batch_size {max(task.batch_sizes)}, and no node has more than {most} samples, so the rate would be "
-            "too large; lower batch_size",
+            f"found batch_size {max(task.batch_sizes)}, and no node has more than {largest_shard} samples, so the "
+            "rate would be too large; lower batch_size",
             section.path,
         )
 
 
 def _check_method(section: GrowingBatch, algorithm: Algorithm, name: str) -> None:
+    """Refuse a method that cannot work with growing batches, or with `agree_every` if that is set."""
     method = algorithm.to_part(name)
     remedy = "give it adaptive_batch: none"
     check_parts(Part("adaptive_batch", needs=Guarantee.BATCH_GROWTH, remedy=remedy, at=section.path), method)
@@ -100,10 +107,12 @@ def _check_method(section: GrowingBatch, algorithm: Algorithm, name: str) -> Non
 
 
 def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
+    """Refuse sizes and data with which batches cannot grow, and models without gradients of single samples."""
     sizes = task.batch_sizes
-    if section.max_size < (least := max(*sizes, 2 * min(sizes))):
+    required = max(*sizes, 2 * min(sizes))
+    if section.max_size < required:
         raise ConfigError(
-            f"found max_size {section.max_size}; batches grow in multiples of batch_size: give {least} or more",
+            f"found max_size {section.max_size}; batches grow in multiples of batch_size: give {required} or more",
             section.path,
         )
     if all(policy.find_max_size(size, task.count_samples(node)) == size for node, size in enumerate(sizes)):
@@ -112,15 +121,18 @@ def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
         raise ConfigError("found different sizes; with agree_every all begin alike: give one number", ("batch_size",))
     if isinstance(section, DiveBatch) and section.samples is None and task.data.stream is not None:
         raise ConfigError("found a stream, whose epoch has no known length; give one as samples: 1000", section.path)
-    small = replace(task, device_name="cpu", batch_sizes=(2,) * len(sizes), batch_policy=None)
-    for node in [group.nodes[0] for group in task.groups if not task.data.is_local] or task.held_nodes[:1]:
-        objective = small.build_objective(node)
+    # The controllers need the gradients of single samples: try that on two samples, at one node of each model.
+    trial_task = replace(task, device_name="cpu", batch_sizes=(2,) * len(sizes), batch_policy=None)
+    first_nodes = [group.nodes[0] for group in task.groups if not task.data.is_local]
+    for node in first_nodes or task.held_nodes[:1]:
+        objective = trial_task.build_objective(node)
         sum_sample_gradients(objective.module, objective.loss, *objective.batches.next())
 
 
 def _check_changing_rate(
     scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm, method: ResolvedMethod
 ) -> None:
+    """Check that the method allows learning rates that follow growing batches; warn if the nodes' rates may differ."""
     name = method.stepping_algorithm.name
     remedy = "leave out batch_scaling or adaptive_batch"
     part = Part("batch_scaling with adaptive_batch", needs=Guarantee.OWN_RATES, remedy=remedy, at=scaling.path)
@@ -135,7 +147,7 @@ def _check_changing_rate(
 
 
 def report_first_size(task: Task) -> None:
-    """Say that a step time does not cover the growth of batches, if they grow."""
+    """Tell the user that measured step times hold only for the initial batch size, if batches grow."""
     if isinstance(task.local_training.adaptive_batch, GrowingBatch):
         text = "step times are those of the first batch size, without the measurements of adaptive_batch"
         warnings.warn(text, Notice, stacklevel=1)

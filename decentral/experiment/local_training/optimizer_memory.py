@@ -1,4 +1,4 @@
-"""Warns before M-FAC's gradients fill the memory."""
+"""Warns if the optimizer M-FAC, which keeps a history of past gradients at each node, will take much memory."""
 
 import warnings
 
@@ -12,13 +12,16 @@ LARGE_BYTES = 4e9
 
 
 def warn_of_large_history(section: Optimizer, local: TorchOptimizerFactory, task: Task, nodes: int) -> None:
-    """Warn if all nodes' M-FAC together takes much memory; the machines that will run them are not known here."""
+    """Warn if the M-FAC optimizers of all nodes together take more than `LARGE_BYTES`.
+
+    The limit is fixed, since the machines that will run the nodes are not known here.
+    """
     if not issubclass(find_stepping_class(section)[1], MFAC):
         return
-    each = count_state_vectors(local) * task.parameter_count * task.dtype.itemsize
-    if nodes * each > LARGE_BYTES:
+    node_bytes = count_state_vectors(local) * task.parameter_count * task.dtype.itemsize
+    if nodes * node_bytes > LARGE_BYTES:
         warnings.warn(
-            f"M-FAC takes {each / 1e9:.3g} GB at each node and {nodes * each / 1e9:.3g} GB in all, in memory and in "
-            "each checkpoint; a lower `history` takes less",
+            f"M-FAC takes {node_bytes / 1e9:.3g} GB at each node and {nodes * node_bytes / 1e9:.3g} GB in all, "
+            "in memory and in each checkpoint; a lower `history` takes less",
             stacklevel=2,
         )

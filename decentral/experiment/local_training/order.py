@@ -1,4 +1,4 @@
-"""Refuses a data order that a method or the data cannot follow."""
+"""Checks the key `order`, the order in which a node draws its samples, against the method and the data."""
 
 import warnings
 
@@ -12,7 +12,7 @@ from decentral.interface.guarantees import Guarantee, Part, check_parts
 
 
 def check_order(task: Task, algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment) -> None:
-    """Raise ConfigError if a method cannot follow its `order`, and report one that the run makes no full use of."""
+    """Raise ConfigError if the method or the data cannot follow `order`; warn if the order has little or no effect."""
     order = method.local_training.order
     if order is None or order.name == "default":
         return
@@ -22,8 +22,8 @@ def check_order(task: Task, algorithm: Algorithm, method: ResolvedMethod, experi
     remedy = "give this method order: default"
     part = Part(f"`order: {order.name}`", needs=Guarantee.SAMPLE_ORDER, remedy=remedy, at=order.path)
     check_parts(part, algorithm.to_part(method.stepping_algorithm.name))
-    is_full = all(len(shard) <= size for shard, size in zip(task.shards, task.batch_sizes, strict=True))
-    if is_full and order.name != "with-replacement":
+    is_full_batch = all(len(shard) <= size for shard, size in zip(task.shards, task.batch_sizes, strict=True))
+    if is_full_batch and order.name != "with-replacement":
         text = f"order: {order.name} changes nothing: every minibatch is all samples of its node; lower batch_size"
         warnings.warn(text, Notice, stacklevel=2)
     if not isinstance(order, PacedOrder):

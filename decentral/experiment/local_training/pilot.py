@@ -1,4 +1,7 @@
-"""A simulated run that records the norms of its gradients, from which a schedule is refined."""
+"""Runs the pilot of `decentral explain --refine`: a simulation that records the norms of its gradients.
+
+A refined schedule of learning rates is computed from these norms.
+"""
 
 from collections import defaultdict
 from dataclasses import dataclass, field, fields, replace
@@ -22,7 +25,7 @@ from decentral.optim.schedules import POWERS, Norm
 
 @dataclass(frozen=True, eq=False)
 class _PilotTask(Task):
-    """A task whose nodes record |g|_p^p of each gradient, by the number of their step."""
+    """A task whose nodes record the norm of each gradient, raised to `power`, in `recorded` by step."""
 
     power: int = 2
     recorded: dict[int, list[float]] = field(default_factory=lambda: defaultdict(list))
@@ -32,7 +35,7 @@ class _PilotTask(Task):
 
         def record(gradient: Tensor) -> None:
             if self.sparsity is not None and not self.sparsity.updates_statistics(objective.step):
-                return  # a core and the full network take turns, and their norms differ
+                return  # steps of a sparse core alternate with steps of the full network, and their norms differ
             self.recorded[objective.step].append(float(torch.linalg.vector_norm(gradient, self.power)) ** self.power)
 
         objective.on_gradient = record
@@ -47,17 +50,18 @@ def choose_norm(prepared: PreparedRun) -> Norm:
 
 
 def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[float]:
-    """Simulate a method, and return a norm for each round: over nodes, the mean of l1 or root mean square of l2 norms.
+    """Simulate a method, and return one gradient norm for each round.
 
-    Asynchronous nodes count their own steps. Rounds in which no node computes a gradient are interpolated.
+    The nodes' l1 norms are combined by their mean, and l2 norms by their root mean square. Asynchronous nodes count
+    their own steps. Rounds in which no node computes a gradient are interpolated.
 
     Raises:
         ConfigError: the method cannot be a pilot.
         DivergedError: a loss is not finite.
     """
     _check_pilot(prepared)
-    shared = {each.name: getattr(prepared.task, each.name) for each in fields(Task)}
-    task = _PilotTask(**shared, power=POWERS[norm])
+    task_fields = {entry.name: getattr(prepared.task, entry.name) for entry in fields(Task)}
+    task = _PilotTask(**task_fields, power=POWERS[norm])
     report = partial(progress, "pilot")
     simulate(replace(prepared, task=task, diagnostics=frozenset()).report_rounds(report), report)
     steps = sorted(task.recorded)
@@ -68,6 +72,7 @@ def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[flo
 
 
 def _check_pilot(prepared: PreparedRun) -> None:
+    """Refuse DDP, private methods and timed runs, which cannot serve as a pilot."""
     section = prepared.method.algorithm
     if prepared.is_ddp:
         raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)

@@ -1,4 +1,4 @@
-"""Refuses regularizers that would have no effect."""
+"""Checks before a run that the experiment's `regularizers` fit the method, the batch sizes and the models."""
 
 from copy import deepcopy
 
@@ -9,7 +9,7 @@ from decentral.interface.algorithm import Algorithm
 
 
 def check_regularizers(task: Task, algorithm: Algorithm, name: str) -> None:
-    """Raise ConfigError if a regularizer does not fit the method or the task."""
+    """Raise ConfigError if a regularizer does not fit the method or the task; `name` names the method in errors."""
     for section in task.local_training.regularizers or ():
         if algorithm.is_private:
             raise ConfigError(
@@ -20,4 +20,4 @@ def check_regularizers(task: Task, algorithm: Algorithm, name: str) -> None:
         if section.name == "ghost-noise" and min(task.batch_sizes) == 1:
             raise ConfigError("found batch_size: 1; ghost-noise needs at least 2 samples to draw from", section.path)
         for model in task.initial_models:
-            regularize(deepcopy(model), model, [section])
+            regularize(deepcopy(model), model, [section])  # a trial on a copy, which raises if the model does not fit

@@ -1,4 +1,4 @@
-"""Reads the file that a method's `optimizer.schedule` names."""
+"""Reads a refined schedule of learning rates from the file that a method's `optimizer.schedule` names."""
 
 import os
 from dataclasses import replace
@@ -11,7 +11,10 @@ from decentral.errors import ConfigError, locate_at
 
 
 def read_schedule_file(method: ResolvedMethod, folder: Path) -> ResolvedMethod:
-    """Return the method with the factors of its schedule's file, if it has one.
+    """Return the method with its schedule's factors loaded from the file; unchanged if the schedule has no file.
+
+    Args:
+        folder: the experiment's folder, where relative paths start.
 
     Raises:
         ConfigError: the file is missing, or holds no schedule.
@@ -29,5 +32,6 @@ def read_schedule_file(method: ResolvedMethod, folder: Path) -> ResolvedMethod:
         raise ConfigError(f"found no file {path}; {remedy}", section.path)
     with locate_at(section.path):
         table = Schedule.load(path)
-    read = section.with_factors(table.interpolate, crc32(repr(table.factors).encode()))
-    return replace(method, optimizer=method.optimizer.model_copy(update={"schedule": read}))
+    checksum = crc32(repr(table.factors).encode())
+    loaded = section.with_factors(table.interpolate, checksum)
+    return replace(method, optimizer=method.optimizer.model_copy(update={"schedule": loaded}))

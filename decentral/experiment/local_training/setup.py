@@ -22,7 +22,7 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 
 
 def build_local_optimizer(method: ResolvedMethod, experiment: Experiment) -> TorchOptimizerFactory:
-    """Build a method's optimizer, with the rate of its batch size and the steps of its sparsity."""
+    """Build a method's optimizer factory, with the learning rate scaled for the batch size and with sparse steps."""
     local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
     if experiment.duration_s is None:
         report_late_changes(method.optimizer, experiment.rounds)
@@ -38,11 +38,12 @@ def set_up_local_training(
     method: ResolvedMethod,
     experiment: Experiment,
 ) -> tuple[Task, Algorithm]:
-    """Return task and algorithm with a method's local training.
+    """Check a method's settings of local training, and return the task and the algorithm with them applied.
 
     Args:
-        task: may have the local training of another method.
-        algorithm: bound to its graph.
+        task: may still have the settings of another method, which are replaced.
+        algorithm: must already be bound to its graph.
+        local: the result of `build_local_optimizer`.
 
     Raises:
         ConfigError: a setting does not fit the method, the data, the model or another setting.
@@ -52,6 +53,8 @@ def set_up_local_training(
     warn_of_large_history(method.optimizer, local, task, experiment.nodes)
     check_order(task, algorithm, method, experiment)
     check_regularizers(task, algorithm, method.algorithm.name)
-    algorithm = set_up_matching(set_up_sparsity(algorithm, task, method), task, method.algorithm.name)
+    algorithm = set_up_sparsity(algorithm, task, method)
+    algorithm = set_up_matching(algorithm, task, method.algorithm.name)
     algorithm = skip_unused_parameters(algorithm, task)
-    return set_up_batches(task, algorithm, method), algorithm  # last, since it tries the model with all the rest
+    task = set_up_batches(task, algorithm, method)  # last, since it tries the model with all other settings applied
+    return task, algorithm

@@ -1,4 +1,7 @@
-"""Fits a method to the section `sparsity:`, and deploys the dense models of checkpoints."""
+"""Applies the section `sparsity:` to a method's optimizer and messages, and to models exported from checkpoints.
+
+Nodes keep and save dense weights. The deployed model is the sparse, narrow or low-rank model that is made from them.
+"""
 
 from collections.abc import Mapping
 from dataclasses import fields
@@ -20,7 +23,7 @@ from decentral.runtime.averaged_model import StateDict
 
 
 def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> TorchOptimizerFactory:
-    """Return the local optimizer with the core steps or truncations of a method's sparsity, if it has any."""
+    """Return the optimizer factory, wrapped if the method's sparsity changes updates, as cores and low ranks do."""
     rule = build_rule(method.local_training.sparsity)
     if rule is None or not rule.changes_updates:
         return local
@@ -28,7 +31,7 @@ def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> To
 
 
 def set_up_sparsity(algorithm: Algorithm, task: Task, method: ResolvedMethod) -> Algorithm:
-    """Return the algorithm as it runs with the task's sparsity.
+    """Check the task's sparsity, and return the algorithm; with `gossip: mask`, a form that sends sparse messages.
 
     Raises:
         ConfigError: the sparsity does not fit the method or a model.
@@ -39,7 +42,8 @@ def set_up_sparsity(algorithm: Algorithm, task: Task, method: ResolvedMethod) ->
         return algorithm
     for model in task.initial_models:
         with locate_at(section.path, ValueError):
-            rule.init_state({name: p for name, p in model.named_parameters() if p.requires_grad})
+            trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+            rule.init_state(trained)  # a trial, which raises if the model does not fit
     if rule.changes_updates and algorithm.stepping_method.replaces_optimizer:
         raise ConfigError(
             f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
@@ -57,28 +61,33 @@ def set_up_sparsity(algorithm: Algorithm, task: Task, method: ResolvedMethod) ->
 
 
 def _mask_messages(algorithm: Algorithm, task: Task, section: DPF, name: str) -> Algorithm:
+    """Return the algorithm that sends only unpruned weights; raise ConfigError if that would save no bytes."""
     from decentral.algorithms.gossip.masked_dsgd import add_mask  # it imports numba, which few runs need
 
     assert isinstance(task.sparsity, DynamicPruning)
     masked = add_mask(algorithm, task.sparsity, section.consensus_step, name)
     space = Space(task.parameter_count, task.dtype, task.layout)
-    sent = masked.build_compressor(space).message_bytes
-    if sent >= (dense := build_compressor(masked.compression, space).message_bytes):
+    masked_bytes = masked.build_compressor(space).message_bytes
+    dense_bytes = build_compressor(masked.compression, space).message_bytes
+    if masked_bytes >= dense_bytes:
         raise ConfigError(
-            f"found mask, whose values and indices take {sent} bytes, and the dense model {dense}; prune more, or use "
-            "gossip: dense"
+            f"found mask, whose values and indices take {masked_bytes} bytes, and the dense model {dense_bytes}; "
+            "prune more, or use gossip: dense"
         )
     return masked
 
 
 def deploy_saved(model: StateDict, experiment: Mapping[str, Any], layout: Layout) -> StateDict:
-    """Return the deployed model of a dense one.
+    """Return the deployed model for the dense weights of a checkpoint; `model` itself if the run had no sparsity.
 
     Args:
-        experiment: as a checkpoint's manifest has it.
-        layout: tells trained parameters from buffers.
+        experiment: the experiment's settings, as the checkpoint's manifest stores them.
+        layout: lists the trained parameters; the other entries of `model`, such as buffers, stay as they are.
     """
     section = experiment.get("sparsity")
-    if section is None or (rule := build_rule(TypeAdapter(SparsitySection).validate_python(section))) is None:
+    if section is None:
+        return model
+    rule = build_rule(TypeAdapter(SparsitySection).validate_python(section))
+    if rule is None:
         return model
     return {**model, **rule.deploy({block.name: model[block.name] for block in layout})}

@@ -1,4 +1,8 @@
-"""Parameters that the loss leaves out. In the flat gradient they have zeros, on which weight decay would act."""
+"""Finds the parameters that the loss does not depend on, so that the local optimizer leaves them alone.
+
+In plain PyTorch their `grad` is None, and optimizers skip them. In a flat gradient they have zeros, so weight decay
+would shrink them.
+"""
 
 from copy import deepcopy
 from dataclasses import replace
@@ -15,7 +19,7 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 def skip_unused_parameters(algorithm: Algorithm, task: Task) -> Algorithm:
     """Return the algorithm with a local optimizer that skips parameters without a gradient, as torch's do."""
-    # Under torch's DDP the optimizer reads the parameters' own gradients, and no flat one.
+    # Under torch's DDP the optimizer reads the parameters' own gradients, and not a flat vector.
     if algorithm.uses_torch_ddp or not isinstance(algorithm.local, TorchOptimizerFactory):
         return algorithm
     models = [(group.initial_model, group.data) for group in task.groups] or [(task.initial_model, task.data)]

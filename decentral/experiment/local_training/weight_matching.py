@@ -1,4 +1,8 @@
-"""Applies an experiment's `weight_matching` to a method and its task, or says why it does not fit them."""
+"""Checks an experiment's `weight_matching` against a method and its task, and applies it.
+
+Weight matching permutes the hidden units of a model so that they line up with another model's before the two are
+averaged. It is done either in evaluations only, or also whenever nodes mix their models.
+"""
 
 from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.errors import ConfigError, locate_at
@@ -8,11 +12,11 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 
 EXAMPLES = 8
-"""Test samples on which a model is traced, and its permutations are checked."""
+"""The largest number of test samples with which a model is traced and its permutations are checked."""
 
 
 def is_matched(task: Task) -> bool:
-    """Whether evaluations match weights."""
+    """Whether evaluations match the weights of the nodes' models before averaging them."""
     section = task.local_training.weight_matching
     return section is not None and section.name != "none"
 
@@ -23,7 +27,10 @@ def build_matching(task: Task) -> WeightMatching:
 
 
 def set_up_matching(algorithm: Algorithm, task: Task, name: str) -> Algorithm:
-    """Return the method in the form that the task's `weight_matching` asks for.
+    """Check `weight_matching`, and return the algorithm; for `mixing`, a form that matches models before it mixes.
+
+    Args:
+        name: the method's name, for error messages.
 
     Raises:
         ConfigError: the method or the model cannot be matched.
