@@ -1,1 +1,9 @@
-"""Jobs of real processes: what the commands `train` and `speedup` and the functions of those names both call."""
+"""Jobs of real processes: the code behind the commands `train`, `speedup`, `join` and `status`.
+
+The Python functions `train` and `speedup` call the same code as the commands. Begin with `train.py`, which decides
+whether a process starts the ranks, supervises a rank, or trains.
+
+- `speedup.py` compares several methods, and `ranks.py` starts and joins the ranks for both commands.
+- `resuming.py` chooses the run folder and the checkpoint, and `netlab.py` runs the ranks on an emulated network.
+- `supervised.py` and `running_job.py` serve jobs that survive failures, and `status.py` tells how a job is doing.
+"""

@@ -1,4 +1,8 @@
-"""`--netlab HOSTS`: run a command's ranks on the hosts of `launch/netlab`, which is a separate program."""
+"""The option `--netlab HOSTS`, which runs a command's ranks in a network lab.
+
+A network lab is a set of emulated hosts on this machine, whose links have a chosen rate, latency, jitter and loss. The
+separate program `launch/netlab` creates and removes the lab; this module builds its command line and runs it.
+"""
 
 import json
 import os
@@ -27,11 +31,11 @@ _POLL_INTERVAL_S = 0.1  # as often as torchrun's launcher does
 
 @dataclass(frozen=True)
 class NetworkLab:
-    """A network lab to be created.
+    """Description of a network lab, which exists only while `start` runs.
 
     Args:
         hosts: number of hosts, one per node.
-        options: options of `launch/netlab` that describe its links.
+        options: options of `launch/netlab` that describe the links between the hosts.
     """
 
     hosts: int
@@ -41,8 +45,8 @@ class NetworkLab:
         """Check that the lab fits the experiment and can be created here, without creating it.
 
         Raises:
-            ConfigError: the number of hosts is not that of nodes, or the lab rejects an option.
-            MissingEnvironmentError: not root, or a program or a part of the kernel is missing.
+            ConfigError: the numbers of hosts and nodes differ, or the lab rejects an option.
+            MissingEnvironmentError: the user is not root, or a program or a part of the kernel is missing.
         """
         if self.hosts != nodes:
             raise ConfigError(
@@ -50,16 +54,15 @@ class NetworkLab:
                 f"or -s nodes={self.hosts}"
             )
         command = [*self._command(), "--dry-run", "--", "true"]
-        done = subprocess.run(command, capture_output=True, text=True)
-        if done.returncode:
-            known = {error.exit_code: error for error in (ConfigError, MissingEnvironmentError)}
-            error_lines = done.stderr.strip().splitlines()
-            raise known.get(done.returncode, DecentralError)(
-                error_lines[-1].removeprefix("netlab: ") if error_lines else "no lab"
-            )
+        dry_run = subprocess.run(command, capture_output=True, text=True)
+        if dry_run.returncode:
+            error_classes = {error.exit_code: error for error in (ConfigError, MissingEnvironmentError)}
+            error_class = error_classes.get(dry_run.returncode, DecentralError)
+            error_lines = dry_run.stderr.strip().splitlines()
+            raise error_class(error_lines[-1].removeprefix("netlab: ") if error_lines else "no lab")
 
     def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> "JobOutcome":
-        """Run `python -m decentral ARGUMENTS` as one rank per host and wait for their end."""
+        """Create the lab, run `python -m decentral ARGUMENTS` as one rank per host, and wait for the ranks to end."""
         from decentral.runtime.launch.launchers.torchrun import JobOutcome, RankOutcome, combine_outcomes
 
         with TemporaryDirectory(prefix="decentral-") as folder:
@@ -70,13 +73,13 @@ class NetworkLab:
             code = _run_lab([*self._command(), *options, "--", *program], environment)
             if report.exists():
                 ranks = {
-                    one["host"]: RankOutcome(one["code"], one["ended_s"], Path(folder) / f"{one['host']}.json")
-                    for one in json.loads(report.read_text())
+                    row["host"]: RankOutcome(row["code"], row["ended_s"], Path(folder) / f"{row['host']}.json")
+                    for row in json.loads(report.read_text())
                 }
                 return combine_outcomes(ranks)
         if code == INTERRUPTED:
             return JobOutcome(code, "interrupted", is_reported=False)
-        if code > 128:
+        if code > 128:  # as in a shell: 128 plus the number of the signal
             return JobOutcome(code, f"ended by {signal.Signals(code - 128).name}", is_reported=False)
         return JobOutcome(code, "the network lab failed; see its message on stderr")
 
@@ -107,7 +110,7 @@ def build_lab(
 
 
 def lab_options(network: "Network") -> list[str]:
-    """Return the command-line options that create this lab."""
+    """Return the command-line options that create a lab with the hosts and links of `network`."""
     options = ["--netlab", str(network.hosts)]
     for option, value, scale, unit in (
         ("--rate", network.rate_bit_s, 1e-6, "mbit"),
@@ -115,7 +118,8 @@ def lab_options(network: "Network") -> list[str]:
         ("--jitter", network.jitter_s, 1e3, "ms"),
         ("--loss", network.loss, 100, "%"),
     ):
-        options += [] if value is None else [option, f"{value * scale:.12g}{unit}"]
+        if value is not None:
+            options += [option, f"{value * scale:.12g}{unit}"]
     for key, rows in network.matrices.items():
         options += ["--rate" if key == "rates" else "--latency", json.dumps(rows, separators=(",", ":"))]
     return options
@@ -125,7 +129,8 @@ def current_lab_options() -> str:
     """Return the options of the lab that this rank runs in, with a leading space; empty outside a lab."""
     from decentral.experiment.results.run_folder import read_network
 
-    return "" if (found := read_network()) is None else f" {shlex.join(lab_options(found))}"
+    network = read_network()
+    return "" if network is None else f" {shlex.join(lab_options(network))}"
 
 
 def _run_lab(command: Sequence[str], environment: Mapping[str, str]) -> int:

@@ -1,4 +1,8 @@
-"""Run a command as a job of several processes: as one of the job's ranks, or by starting all of them here."""
+"""Run a command as a job of several processes: as one of the job's ranks, or by starting all of them here.
+
+A process that no launcher has started checks the input, and `launch_job` then runs the same command again in each rank.
+A rank calls `join_world`. The argument `this` is the rank that a launcher gave to this process, or None.
+"""
 
 import os
 import shlex
@@ -58,12 +62,13 @@ ONE_SIMULATOR_REMEDY = "all simulated nodes run in one process, so start one, or
 
 @dataclass(frozen=True)
 class Invocation:
-    """What the user typed, for the ranks to run again.
+    """The command line that the user typed, which each rank runs again.
 
     Args:
-        verb: words of the command.
-        overrides: of settings, by `-s`.
-        more: further options.
+        verb: the subcommand, such as `train` or `bench step`.
+        file: the experiment file.
+        overrides: the `key=value` settings that were given with `-s`.
+        more: further command-line options.
     """
 
     verb: str
@@ -77,20 +82,19 @@ class Invocation:
         return format_command(self.verb, self.file, self.overrides, self.more)
 
     def list_arguments(self, folder: Path) -> list[str]:
-        """Return the arguments of a rank that records in a run folder."""
+        """Return the arguments of `decentral` for a rank, with `folder` as its run folder."""
         overrides = _override_options(self.overrides)
         return [*self.verb.split(), str(self.file), *overrides, *self.more, "--out", str(folder)]
 
 
 def format_command(verb: str, file: Path, overrides: Sequence[str], more: Sequence[str] = ()) -> str:
     """Return the command that a user would type for this job."""
-    return shlex.join(["decentral", verb, str(file), *_override_options(overrides), *more]) + (
-        "" if verb == "simulate" else current_lab_options()
-    )
+    command = shlex.join(["decentral", verb, str(file), *_override_options(overrides), *more])
+    return command if verb == "simulate" else command + current_lab_options()
 
 
 def trace_options(rounds: int | None) -> list[str]:
-    """Return the options with which a rank records a trace of `rounds` rounds; none for None."""
+    """Return the options with which a rank records a trace of `rounds` rounds; no options if `rounds` is None."""
     return [] if rounds is None else ["--trace", "--trace-rounds", str(rounds)]
 
 
@@ -103,18 +107,19 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     """Check a job before its ranks start; warnings within the context are ignored, since rank 0 repeats them.
 
     Raises:
-        ConfigError: the number of processes is not that of nodes, or other options are invalid.
+        ConfigError: `--nproc` does not fit the number of nodes, or other options are invalid.
         MissingEnvironmentError: this machine does not have the GPU, or cannot create the network lab.
     """
     nodes = experiment.nodes
-    check_transport_device(experiment.transport, device := resolve_own_device(experiment.device))
+    device = resolve_own_device(experiment.device)
+    check_transport_device(experiment.transport, device)
     read_emulated_links(experiment.transport, nodes, experiment.folder, device, one_machine=lab is None)
     check_tls()
     if lab is not None:
-        if (transport := experiment.transport).survive:
+        if experiment.transport.survive:
             raise ConfigError(
                 "survive with --netlab, which stops all ranks when one fails; leave one of the two out",
-                (*transport.path, "survive"),
+                (*experiment.transport.path, "survive"),
             )
         if nproc is not None:
             raise ConfigError("--nproc starts processes on this machine and --netlab on the hosts of a lab; give one")
@@ -128,10 +133,11 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
 
 
 def check_nproc(nproc: int | None, experiment: Experiment, this: LaunchedRank | None, vacant: int = 0) -> None:
-    """Raise ConfigError if `--nproc` differs from the number of the nodes' ranks, also in ranks of another launcher."""
+    """Raise ConfigError if `--nproc` is given and differs from the total ranks of the nodes that are not vacant."""
     nodes = experiment.nodes
     count = count_node_ranks(experiment, this)
-    if nproc in (None, required := (nodes - vacant) * count):
+    required = (nodes - vacant) * count
+    if nproc in (None, required):
         return
     if vacant:
         raise ConfigError(f"--nproc {nproc} for nodes: {nodes}, {vacant} of them vacant; use --nproc {required}")
@@ -143,7 +149,7 @@ def check_nproc(nproc: int | None, experiment: Experiment, this: LaunchedRank | 
 
 
 def warn_of_separate(this: LaunchedRank | None, remedy: str = REMEDY) -> bool:
-    """Warn if a launcher started more processes than join this process's job, and return whether it did."""
+    """Warn if a launcher's processes run as separate jobs instead of one job; return whether there was a warning."""
     separate = None if is_launched_by_decentral() else describe_separate_jobs(this, remedy)
     if separate is not None:
         warnings.warn(separate, stacklevel=3)
@@ -164,7 +170,7 @@ def run_on_ranks(
 
     Args:
         work: called as work(world, run folder) in each rank.
-        continues: whether `out` may have a comparison that has begun.
+        continues: whether `out` may hold an unfinished comparison, which then goes on.
 
     Returns:
         The run folder in the process that reports the results; None in all others.
@@ -179,16 +185,16 @@ def run_on_ranks(
     experiment = loaded.experiment
     this = detect_launcher()
     with loaded.document.locate_errors():
-        if (transport := experiment.transport).survive:
-            at = (*transport.path, "survive")
-            raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", at)
+        if experiment.transport.survive:
+            key_path = (*experiment.transport.path, "survive")
+            raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", key_path)
         refuse_several_ranks(experiment, invocation.verb)
-        if fewer := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
-            raise ConfigError(f"found `nodes` in {fewer[0]}, but all processes train; remove it, or simulate the nodes")
+        if sized := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
+            raise ConfigError(f"found `nodes` in {sized[0]}, but all processes train; remove it, or simulate the nodes")
         if this is None:
             with check_before_launch(nproc, experiment, lab):
                 steps = load_consensus_steps(None, log=log_consensus_step)
-                check = partial(check_transport_support, transport=transport)
+                check = partial(check_transport_support, transport=experiment.transport)
                 prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps, check=check)
                 check_cpu_limits(experiment.stragglers)
             folder = open_comparison_folder(out, experiment.name, continues)
@@ -206,7 +212,7 @@ def run_on_ranks(
 
 
 def _leave_store(world: "World") -> None:
-    """Keep rank 0, with which the store may end, until all ranks have read its last results there."""
+    """Make rank 0 wait until all ranks have read their last results, since the store may end with its process."""
     with suppress(RuntimeError):  # the work is done, and a rank that has failed says so itself
         world.store.set(f"left/{world.rank}", "")
         if world.rank == 0:
@@ -226,8 +232,8 @@ def launch_job(
     """Run a command as the ranks of all nodes, on this machine or in a network lab, and return if all ranks succeed.
 
     Args:
-        environment: further variables of the ranks.
-        disturb: injures a run that survives failures.
+        environment: further environment variables of the ranks.
+        disturb: injects faults into the ranks of a job that survives failures, for `decentral chaos`.
 
     Raises:
         JobFailedError: a rank failed.
@@ -254,7 +260,7 @@ def _supervise_all(
     made_secret: str | None,
     disturb: "Disturb | None",
 ) -> "JobOutcome":
-    """Run the ranks of a job that survives failures, and stay until those that join it have ended, too."""
+    """Supervise all ranks of a job that survives failures, until they and the ranks that join later have ended."""
     from decentral.experiment.jobs.running_job import advise_join, announce_job
     from decentral.experiment.run import experiment_digest
     from decentral.runtime.launch.supervision.independent_ranks import Supervisor
@@ -275,7 +281,7 @@ def _supervise_all(
 
 
 def build_rank_variables(experiment: Experiment) -> dict[str, str]:
-    """Return the variables of ranks that this process starts."""
+    """Return the environment variables for the ranks that this process starts."""
     return {STARTED_BY: str(os.getpid()), "OMP_NUM_THREADS": str(experiment.threads)}
 
 
@@ -304,17 +310,21 @@ def is_launched_by_decentral() -> bool:
 
 
 def reports_results(this: LaunchedRank | None) -> bool:
-    """Whether this process speaks for the job: the one that starts the ranks, or rank 0 of another launcher."""
+    """Whether this process reports the job's results: it starts the ranks, or is rank 0 of another launcher."""
     return this is None or (this.rank == 0 and not is_launched_by_decentral())
 
 
 def choose_log_callback(world: World) -> Callable[[str], None] | None:
-    """Return the log of the rank that prints the job's messages: rank 0, unless our launcher prints them."""
+    """Return the function that logs consensus steps on rank 0; None on other ranks, or if our launcher logs them."""
     return log_consensus_step if world.rank == 0 and not is_launched_by_decentral() else None
 
 
 def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World:
-    """Join the job as one of its ranks, and return the world of its counterparts in all nodes."""
+    """Set up torch in this rank, join the job, and return the world of the rank and its counterparts in other nodes.
+
+    Args:
+        digest: the experiment's digest, by which the ranks check that they all run the same experiment.
+    """
     import torch
 
     from decentral.experiment.training.precision import Precision
@@ -342,7 +352,8 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
     job = replace(job, on_linked=log_links if job.rank == 0 else None)
     if experiment.ranks_per_node == 1:
         return job
-    return form_nodes(job, experiment.ranks_per_node, this, is_patient=True)  # with the first rank's evaluations
+    # A node's other ranks have to wait while its first rank evaluates.
+    return form_nodes(job, experiment.ranks_per_node, this, is_patient=True)
 
 
 @contextmanager
@@ -352,7 +363,7 @@ def stay_in_node(world: World) -> Iterator[None]:
     try:
         yield
         is_graceful = True
-    except PreemptedError:  # all of them get it
+    except PreemptedError:  # all ranks of the node raise this error
         is_graceful = True
         raise
     except BaseException as error:
@@ -364,7 +375,7 @@ def stay_in_node(world: World) -> Iterator[None]:
 
 @contextmanager
 def advise_if_left_over() -> Iterator[None]:
-    """Add to errors within the context what to do if this process is no rank, but has variables of an earlier job."""
+    """Add advice to errors of the context, in case a launcher's variables are only left over from an earlier job."""
     try:
         yield
     except (ConfigError, MissingEnvironmentError, LostNeighborError) as error:
@@ -380,7 +391,7 @@ def agree_on_run_folder(world: World, out: Path | None, name: str, continues: bo
     if is_launched_by_decentral():
         assert out is not None
         return out
-    own = str(open_comparison_folder(out, name, continues)) if world.rank == 0 else ""
-    folder = Path(world.broadcast_text("folder", own))
+    created = str(open_comparison_folder(out, name, continues)) if world.rank == 0 else ""
+    folder = Path(world.broadcast_text("folder", created))
     folder.mkdir(parents=True, exist_ok=True)
     return folder

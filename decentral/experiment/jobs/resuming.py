@@ -1,4 +1,8 @@
-"""Where a run goes on, by `--resume`, `--from` and `--continue`, and how the ranks agree on that."""
+"""Choose the run folder and the checkpoint from the options `--resume`, `--from` and `--continue`.
+
+The hosts of a job need not share a disk. So each node reports its checkpoints in the job's store, node 0 chooses among
+them, and the other nodes adopt the choice.
+"""
 
 import json
 from collections.abc import Sequence
@@ -43,11 +47,11 @@ def parse_resume_point(resume: Path | None, checkpoint: str | None, out: Path | 
 
 
 def find_begun_run(out: Path | None, continues: bool, rounds: Sequence[int] = ()) -> ResumePoint | None:
-    """Return the newest checkpoint of the run in `out`, which is to go on; None if it has to begin.
+    """Return the newest checkpoint of the run in `out` if that run is to continue; None to start from round 0.
 
     Args:
         continues: whether `--continue` was given, or torchrun has started the ranks again.
-        rounds: those of which any host has a manifest, ascending; by default this one's.
+        rounds: the rounds for which any host has a checkpoint manifest, ascending; if empty, this host's are read.
 
     Raises:
         ConfigError: `--continue` without `--out`, or the run has ended and left no checkpoint.
@@ -59,7 +63,8 @@ def find_begun_run(out: Path | None, continues: bool, rounds: Sequence[int] = ()
         raise ConfigError("--continue without --out; give the run folder with --out RUN")
     if not rounds and not (out / "started.json").exists():
         return None
-    if rounds := rounds or CheckpointStore(out).list_rounds():
+    rounds = rounds or CheckpointStore(out).list_rounds()
+    if rounds:
         print_stderr(f"started again: the run goes on from round {rounds[-1]}")
         return ResumePoint(out, f"round-{rounds[-1]}")
     if (out / COMPARISON_FILE).exists():
@@ -77,7 +82,7 @@ def clear_begun_run(out: Path | None, continues: bool) -> None:
 
 
 def report_checkpoints(store: Any, node: int, out: Path | None, resume_point: ResumePoint | None) -> None:
-    """Tell node 0, when the hosts meet, which checkpoints the disk of this one has."""
+    """Publish in the job's store which checkpoints this host has, for `choose_run_folder` on node 0."""
     folder = resume_point.run_folder if resume_point else out
     store.set(f"{_ROUNDS_KEY}/{node}", json.dumps(CheckpointStore(folder).list_rounds() if folder else []))
 
@@ -85,11 +90,11 @@ def report_checkpoints(store: Any, node: int, out: Path | None, resume_point: Re
 def choose_run_folder(
     store: Any, experiment: Experiment, out: Path | None, resume_point: ResumePoint | None, continues: bool
 ) -> tuple[Path, ResumePoint | None]:
-    """Return the run folder of a job and its checkpoint, which may be on another host; node 0 calls this.
+    """On node 0, choose the job's run folder and the checkpoint to resume from, if any, which may be on any host.
 
     Raises:
         ConfigError: there is no such checkpoint, or the folder cannot be used.
-        LostNeighborError: a node did not `report_checkpoints`.
+        LostNeighborError: a node did not call `report_checkpoints`.
     """
     starting = experiment.transport.list_starting_nodes(experiment.nodes)
     try:
@@ -98,9 +103,10 @@ def choose_run_folder(
         raise LostNeighborError(
             "node 0 waited in vain for the others' checkpoints; check that all ranks run"
         ) from error
-    if found := select_checkpoint(resume_point, rounds) if resume_point else find_begun_run(out, continues, rounds):
-        adopt_run_folder(found.run_folder, format_start(), resumes=True)
-        return found.run_folder, found
+    chosen = select_checkpoint(resume_point, rounds) if resume_point else find_begun_run(out, continues, rounds)
+    if chosen:
+        adopt_run_folder(chosen.run_folder, format_start(), resumes=True)
+        return chosen.run_folder, chosen
     clear_begun_run(out, continues)
     return create_run_folder(out, experiment.name), None
 
@@ -108,19 +114,20 @@ def choose_run_folder(
 def agree_on_start(
     world: World, experiment: Experiment, out: Path | None, resume_point: ResumePoint | None, continues: bool
 ) -> tuple[Path, ResumePoint | None]:
-    """Return what rank 0 gets by `choose_run_folder` on all ranks, each of whose hosts then has that folder.
+    """Return the run folder and the checkpoint that rank 0 chooses, and create the folder on every host.
 
-    After a restart by torchrun, a run with `--out` always continues.
+    All ranks call this together. After a restart by torchrun, a run with `--out` always continues.
     """
-    if is_launched_by_decentral():  # which has chosen
+    if is_launched_by_decentral():  # the parent process has already chosen
         assert out is not None
         return out, resume_point
     report_checkpoints(world.store, world.rank, out, resume_point)
-    own = ""
+    choice = ""
     if world.rank == 0:
         continues = continues or (out is not None and count_restarts() > 0)
-        folder, found = choose_run_folder(world.store, experiment, out, resume_point, continues)
-        own = json.dumps([str(folder), found and found.checkpoint, read_start(folder)])
-    name, checkpoint, start = json.loads(world.broadcast_text("start", own))
-    adopt_run_folder(folder := Path(name), start, resumes=checkpoint is not None)
+        folder, chosen = choose_run_folder(world.store, experiment, out, resume_point, continues)
+        choice = json.dumps([str(folder), chosen.checkpoint if chosen else None, read_start(folder)])
+    name, checkpoint, start = json.loads(world.broadcast_text("start", choice))
+    folder = Path(name)
+    adopt_run_folder(folder, start, resumes=checkpoint is not None)
     return folder, None if checkpoint is None else ResumePoint(folder, checkpoint)

@@ -1,4 +1,8 @@
-"""What a job that survives failures leaves in its run folder while it runs, for `decentral join`."""
+"""The description of a running job that survives failures: where it answers, and which command it runs.
+
+The process that begins the job writes the description to the run folder and to the job's store. The other supervisors,
+`decentral join` and `decentral status` read it there.
+"""
 
 import os
 import shlex
@@ -21,14 +25,15 @@ from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import Address
 
 JOB_FILE = "job.json"
+"""File in the run folder that holds the `RunningJob` while the job runs."""
 JOB_KEY = "running job"
-"""Of the same in the job's store."""
+"""Key of the `RunningJob` in the job's store."""
 
 
 class RunningJob(BaseModel):
-    """Address and command of a job. It holds no secret."""
+    """Address and command of a running job. The job's secret is not included, at most the path of its file."""
 
-    id: str  # tells it from a later job at the same port
+    id: str  # distinguishes the job from a later job at the same port
     host: str
     port: int = Field(gt=0, lt=1 << 16)
     machine: str  # name of the first host
@@ -39,18 +44,18 @@ class RunningJob(BaseModel):
     options: list[str]
     secret_file: Path | None
     stores: list[Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]] = []  # hosts and ports of all nodes, as far as known
-    start: str = ""  # the run's started.json
+    start: str = ""  # content of the run's started.json
 
     def write(self) -> None:
-        """Write this to the run folder."""
+        """Write the description to `JOB_FILE` in the run folder."""
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
 
     def read_secret(self) -> str:
-        """Return the secret for this job: the user's, or else the one that the job has made and kept in a file."""
+        """Return the job's secret: from the environment if it is set there, else from `secret_file`."""
         return os.environ.get(SECRET_VARIABLE) or read_kept_secret(self.secret_file)
 
     def list_addresses(self) -> list[Address]:
-        """Return those at which the job may answer."""
+        """Return the addresses at which the job may answer, beginning with `host` and `port`."""
         others = [Address(host, int(port)) for host, port in map(str.split, self.stores)]
         return [*dict.fromkeys([Address(self.host, self.port), *others])]
 
@@ -59,10 +64,11 @@ class RunningJob(BaseModel):
 def announce_job(
     job: JobStore, folder: Path, file: Path, overrides: Sequence[str], options: Sequence[str], made_secret: str | None
 ) -> Iterator[None]:
-    """Describe a job in its run folder and its store within the context.
+    """Write a `RunningJob` to the job's store and run folder, and remove the file when the context ends.
 
     Args:
-        made_secret: the job's secret, if the user does not know it.
+        file, overrides, options: the experiment file, the `-s` settings and the further options of the command.
+        made_secret: the secret that was generated for the job, to be kept in a file; None if the user gave a secret.
     """
     with keep_secret(made_secret) as secret_file:
         running = RunningJob(
@@ -95,7 +101,7 @@ def add_addresses(folder: Path, addresses: list[Address]) -> None:
 
 
 def advise_join(experiment: Experiment, folder: Path) -> str:
-    """Return how to bring back a lost node; an empty text if the method does not allow that."""
+    """Return advice on how to bring back a lost node; an empty string if the method's nodes cannot come back."""
     return f"`decentral join {shlex.quote(str(folder))}` brings it back" if can_return(experiment) else ""
 
 
@@ -109,7 +115,7 @@ def read_running_job(folder: Path) -> RunningJob:
     """Read the description of the job in a run folder.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: the description is missing, unreadable or invalid.
     """
     try:
         return RunningJob.model_validate_json((folder / JOB_FILE).read_bytes())

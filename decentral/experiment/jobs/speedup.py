@@ -1,4 +1,4 @@
-"""Compare all methods of an experiment at every seed, on real processes."""
+"""The command `decentral speedup`: compare all methods of an experiment at every seed, on real processes."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -48,7 +48,9 @@ def measure_speedup(
     if tune and detect_launcher() is None:  # each rank would print the error again
         with loaded.document.locate_errors():
             check_tuning(experiment)
-    options = [*ranks.trace_options(traced_rounds), *(["--tune"] if tune else [])]
+    options = ranks.trace_options(traced_rounds)
+    if tune:
+        options.append("--tune")
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:

@@ -1,4 +1,8 @@
-"""The status of a running job, by the address of a member or by its run folder."""
+"""Publish and read the status of a running job, for `decentral status`.
+
+The members of a job with `survive` answer requests at a port. In any other job, a background thread of node 0 writes
+the status to a file in the run folder.
+"""
 
 import json
 from collections.abc import Iterator
@@ -19,9 +23,9 @@ from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import Address
 
 STATUS_FILE = "status.json"
-"""In the run folder of a job without `survive`, whose members answer at no port, while it runs."""
+"""File in the run folder that holds the status while a job without `survive` runs."""
 OUTDATED_S = 60.0
-"""Age of that file from which on its job is taken for dead."""
+"""Age of the status file at which its job is considered dead."""
 
 
 class NoJobError(ConfigError):
@@ -30,7 +34,7 @@ class NoJobError(ConfigError):
 
 @contextmanager
 def publish_status(world: World, folder: Path) -> Iterator[None]:
-    """Let node 0 of a job without `survive` keep its status in the run folder within the context."""
+    """Update the status file in `folder` during the context; does nothing except on node 0 without `survive`."""
     if world.rank != 0 or world.transport.survive:
         yield
         return
@@ -57,8 +61,8 @@ def read_status(job: str) -> Status:
     """Return the status of a job, given `HOST:PORT` of any member, or its run folder.
 
     Raises:
-        NoJobError: none runs there.
-        ConfigError: the argument is neither, or the job has another secret.
+        NoJobError: no job runs there.
+        ConfigError: `job` is neither an address nor a run folder, or the job has another secret.
     """
     folder = Path(job)
     if address := parse_job_address(job):
@@ -79,6 +83,7 @@ def read_status(job: str) -> Status:
 
 
 def _ask_any(addresses: list[Address]) -> Status:
+    """Return the status from the first address that answers, or raise NoJobError."""
     failures = []
     for address in addresses:
         try:

@@ -1,4 +1,9 @@
-"""Supervise one rank of a job that survives failures: as a process that a launcher started, or for `decentral join`."""
+"""Supervise the ranks of one node in a job that survives failures.
+
+A supervisor does not train: it runs a rank as a child process, and can start the rank again after a failure.
+`supervise_launched_rank` makes a supervisor of a process that a launcher such as torchrun has started. `join_job`,
+which is the command `decentral join`, supervises a node that is missing in a running job.
+"""
 
 import os
 import signal
@@ -72,7 +77,7 @@ def supervise_launched_rank(
     resume_point: ResumePoint | None,
     continues: bool,
 ) -> Path:
-    """Run the rank that a launcher has given to this process as its child, and return the run folder.
+    """Run the rank that a launcher assigned to this process in a child process, and return the run folder.
 
     The supervisor of node 0 chooses the folder and the checkpoint, and holds the folder's lock.
 
@@ -101,7 +106,7 @@ def supervise_launched_rank(
 
 
 def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
-    """Meet the other supervisors; return the job's store and the rank of this one."""
+    """Meet the other supervisors; return the job's store and the rank that this process supervises."""
     transport = experiment.transport
     check_surviving_transport(transport)
     check_tls()
@@ -127,7 +132,7 @@ def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
 
 
 def _receive_job(job: JobStore, who: str) -> RunningJob:
-    """Wait for what node 0 has chosen."""
+    """Wait for the job's description, which node 0 puts in the store; `who` names this process in the error."""
     try:
         return RunningJob.model_validate_json(job.store.get(JOB_KEY))
     except RuntimeError as error:
@@ -135,7 +140,7 @@ def _receive_job(job: JobStore, who: str) -> RunningJob:
 
 
 def _adopt_job(job: JobStore, running: RunningJob) -> None:
-    """Make the job's run folder on this host, with its description, unless the hosts share a disk."""
+    """Create the job's run folder on this host, and write the job's description there unless node 0 has."""
     adopt_run_folder(running.folder, running.start, resumes="--resume" in running.options)
     if running.machine != socket.gethostname() or not (running.folder / JOB_FILE).exists():
         running.model_copy(update={**job.address._asdict(), "working_folder": Path.cwd()}).write()
@@ -144,6 +149,7 @@ def _adopt_job(job: JobStore, running: RunningJob) -> None:
 def _run_launched(
     this: LaunchedRank, job: JobStore, rank: int, invocation: Invocation, experiment: Experiment, folder: Path
 ) -> None:
+    """Claim and run a launched rank; afterwards write the run's comparison if no rank has written it to this disk."""
     restarts = experiment.transport.restarts
     if "restarts" not in experiment.transport.model_fields_set and can_return(experiment):
         restarts = int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))
@@ -172,12 +178,21 @@ def _run(
     folder: Path,
     local_size: int | None,
 ) -> None:
+    """Run the ranks that `supervisor` has claimed, and raise JobFailedError if they or the job fail.
+
+    Args:
+        local_size: number of ranks on this host; None if unknown.
+    """
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
-    variables |= {"LOCAL_WORLD_SIZE": str(local_size)} if local_size else {}
+    if local_size:
+        variables["LOCAL_WORLD_SIZE"] = str(local_size)
     supervisor.on_linked = partial(add_addresses, folder)
     outcome = supervisor.run(invocation.list_arguments(folder), variables)
-    if (fault := read_first_fault(job.store, 0)) is not None and outcome.code == fault[0]:  # once on each host
-        outcome = JobOutcome(*fault, is_reported=not Roster(job.store).claim_report(outcome.code))
+    if (fault := read_first_fault(job.store, 0)) is not None:
+        code, reason = fault
+        if outcome.code == code:
+            # The job's first error is printed once on each host, by the first process that claims the report.
+            outcome = JobOutcome(code, reason, is_reported=not Roster(job.store).claim_report(code))
     ranks.raise_on_failure(outcome, invocation, folder)
 
 
@@ -186,6 +201,7 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
 
     Args:
         run: the job's run folder, or `HOST:PORT` of one of its hosts.
+        node: the node to run; None for any missing node.
 
     Raises:
         ConfigError: the job is over or has another secret, or the node is not missing or cannot come back.
@@ -207,7 +223,7 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
 
 
 def _join_by_address(address: str, node: int | None) -> tuple[int, Path]:
-    """Join with the experiment's file of this host, and record in a run folder of the job's name."""
+    """Join the job at `HOST:PORT`, with this host's copy of the experiment file and the job's run folder path."""
     defaults = Transport()
     with closing(find_job(address, get_named_interface(defaults), defaults.connect_timeout_s)) as job:
         if runs_experiment(job.store, "this process", SCRIPT_DIGEST):
@@ -225,11 +241,13 @@ def _join_by_address(address: str, node: int | None) -> tuple[int, Path]:
 
 
 def _count_joining_ranks(job: JobStore) -> int | None:
-    """Return the ranks of a node that joins, if it has several; one alone may share its host with any number."""
-    return count if (count := read_ranks_per_node(job.store)) > 1 else None
+    """Return the ranks per node; None if that is 1, since such a node may share its host with any number of ranks."""
+    count = read_ranks_per_node(job.store)
+    return count if count > 1 else None
 
 
 def _find_job(running: RunningJob, transport: Transport, run: str) -> JobStore:
+    """Connect to the described job at the first of its addresses that answers; `run` names the job in errors."""
     if is_loopback(running.host) and running.machine != socket.gethostname():
         raise ConfigError(
             f"the job in {run} listens on {running.machine} alone; join it there, or start it with transport.interface"
@@ -253,7 +271,8 @@ def _take_place(
     _check_can_return(experiment)
     if not wait_for_start(job, experiment.nodes, experiment.transport.connect_timeout_s, where):
         raise _explain_over(where)
-    places = experiment.nodes * (count := read_ranks_per_node(job.store))
+    count = read_ranks_per_node(job.store)
+    places = experiment.nodes * count
     if node is not None and not 0 <= node < experiment.nodes:
         raise ConfigError(
             f"--node {node}: no such node; the job has nodes 0 to {experiment.nodes - 1}, and new ones need a place in "
@@ -278,4 +297,5 @@ def _check_can_return(experiment: Experiment) -> None:
 
 
 def _explain_over(where: str, alternative: str = "") -> ConfigError:
+    """Build the error for a job that has ended; `alternative` is a clause with another possible cause."""
     return ConfigError(f"the job {where} is over{alternative}; `decentral train --resume` goes on from a checkpoint")

@@ -1,4 +1,8 @@
-"""Train an experiment's own method on real processes: start the job's ranks here, or be one of them."""
+"""The command `decentral train`: train an experiment's main method on real processes.
+
+The same command runs in every process of the job. `train_experiment` finds out whether this process has to start the
+ranks, supervise a rank, or be a rank, and `_TrainingJob` has a method for each of these roles.
+"""
 
 import signal
 from collections.abc import Sequence
@@ -36,6 +40,7 @@ from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank, 
 from decentral.runtime.launch.world import World
 
 _START = "the start of the run"
+"""Name of the broadcast in which a node's first rank sends the run folder to the node's other ranks."""
 
 
 def train_experiment(
@@ -58,20 +63,22 @@ def train_experiment(
         file: the experiment file.
         overrides: settings that replace those of the file, each as `key=value`.
         out: run folder; None for a new one in `runs/`.
-        resume: run folder whose run continues.
-        checkpoint: checkpoint in that folder; None for the newest.
+        resume: folder of the run to resume.
+        checkpoint: name of the checkpoint to resume from; None for the newest.
         continues: whether to continue the run in `out`, if one has begun there.
         nproc: number of processes that the user expects.
         lab: network lab on whose hosts the ranks run.
         traced_rounds: number of rounds that each rank's trace keeps; None for no trace.
 
     Returns:
-        The run folder in the process that reports the results, also at each site; None in all others.
+        The run folder in the process that reports the results, and in a rank started by hand at a site with local
+        data; None in all other processes.
 
     Raises:
         DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
     """
-    if detect_launcher() is not None:  # Slurm sends it to all processes; those that train take it as a request
+    if detect_launcher() is not None:
+        # Slurm sends SIGUSR1 to all processes. Only the processes that train handle it, later, as a request.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     loaded = load_experiment(file, overrides)
     transport = loaded.experiment.transport
@@ -95,7 +102,7 @@ def train_experiment(
 
 
 def _speaks_for_site(this: LaunchedRank | None, experiment: Experiment) -> bool:
-    """Whether someone has started this rank at a site with local data, and waits for the results there."""
+    """Whether a user started this rank by hand at a site with local data, and so expects the results there."""
     is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
     return (
         is_local
@@ -108,7 +115,7 @@ def _speaks_for_site(this: LaunchedRank | None, experiment: Experiment) -> bool:
 
 @dataclass(frozen=True)
 class _TrainingJob:
-    """The three parts that a process can have in a job. Each returns the run folder."""
+    """A job of `decentral train`, with a method for each role of a process: launcher, supervisor or rank."""
 
     invocation: ranks.Invocation
     experiment: Experiment
@@ -118,7 +125,7 @@ class _TrainingJob:
     nproc: int | None
 
     def start_ranks(self, lab: NetworkLab | None) -> Path:
-        """Check the job, start all of its ranks, and wait for them."""
+        """Check the job, start all of its ranks, wait for them, and return the run folder."""
         resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
         resumed = resume_point.run_folder if resume_point else None
         experiment = keep_plan(keep_table_rules(self.experiment, resumed), resumed)
@@ -129,7 +136,7 @@ class _TrainingJob:
             check_transport_support(prepared, experiment.transport)
             check_cpu_limits(experiment.stragglers)
             place = resumed or self.out or self.invocation.file
-            build_checkpoint_policy(place, prepared, "wall", command, resume_point)
+            build_checkpoint_policy(place, prepared, "wall", command, resume_point)  # only for its checks
             if resume_point:
                 resume_point = select_checkpoint(resume_point)
                 validate_checkpoint(resume_point, prepared, range(experiment.nodes))
@@ -146,14 +153,14 @@ class _TrainingJob:
         return folder
 
     def supervise_rank(self, this: LaunchedRank) -> Path:
-        """Run the rank that another launcher has given to this process as a child, which may fail."""
+        """Run the rank that another launcher assigned to this process in a child process; return the run folder."""
         experiment = self.experiment
         ranks.check_nproc(self.nproc, experiment, this, len(experiment.transport.vacant))
         warn_unused_settings(experiment, simulated=False)
         return supervise_launched_rank(this, self.invocation, experiment, self.out, self.resume_point, self.continues)
 
     def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path | None:
-        """Train one node in this process, or a share of one; only the first rank of a node gets the folder."""
+        """Train a node, or this rank's share of it; return the run folder on the node's first rank, else None."""
         experiment = self.experiment
         ranks.check_nproc(self.nproc, experiment, this)
         if not ranks.is_launched_by_decentral():
@@ -166,10 +173,13 @@ class _TrainingJob:
         return None
 
     def _follow(self, world: World) -> None:
+        """Train as a rank other than the first of its node, in the run folder that the first rank sends."""
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the first rank ends the run, after a checkpoint
-        follow_main_method(world, self.experiment, Path(world.ranks.broadcast_bytes(_START, b"").decode()))
+        folder = Path(world.ranks.broadcast_bytes(_START, b"").decode())
+        follow_main_method(world, self.experiment, folder)
 
     def _lead(self, this: LaunchedRank, world: World, traced_rounds: int | None) -> Path:
+        """Train as the first rank of a node, and return the run folder on which all nodes have agreed."""
         experiment = self.experiment
         folder, resume_point = resuming.agree_on_start(world, experiment, self.out, self.resume_point, self.continues)
         world.ranks.broadcast_bytes(_START, str(folder).encode())
