@@ -1,4 +1,4 @@
-"""Supervise the ranks of one node in a job that survives failures.
+"""Supervise ranks in a job that survives failures.
 
 A supervisor does not train: it runs a rank as a child process, and can start the rank again after a failure.
 `supervise_launched_rank` makes a supervisor of a process that a launcher such as torchrun has started. `join_job`,

@@ -78,7 +78,7 @@ def train_experiment(
         DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
     """
     if detect_launcher() is not None:
-        # Slurm sends SIGUSR1 to all processes. Only the processes that train handle it, later, as a request.
+        # Slurm sends SIGUSR1 to all processes. The processes that train install a handler for it later.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     loaded = load_experiment(file, overrides)
     transport = loaded.experiment.transport
