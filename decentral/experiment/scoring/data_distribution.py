@@ -1,8 +1,9 @@
 """Distribution of the data: the samples of each node by class, and how far the nodes' data differ.
 
-With p_i the shares of the classes among node i's targets and p those among all:
+`decentral data` prints the distribution, and a run records it. With p_ic the share of class c among the targets of
+node i, and p_c its share among the targets of all nodes:
 
-    label distance     1/2 sum_c |p_ic - p_c|, the total variation distance: 0 for the same mixture, near 1 for another
+    label distance     1/2 sum_c |p_ic - p_c|, the total variation distance: 0 for the overall mixture, at most 1
     effective classes  exp(-sum_c p_ic log p_ic): k if k classes are equally frequent
 """
 
@@ -24,8 +25,8 @@ class NodeDataSummary(Document):
 
     samples: int
     counts: list[int] | None
-    """Targets of each class, one a sample unless samples have several; null without classes, or if other processes
-    hold local data."""
+    """Number of targets in each class; a sample may have several targets. null without classes, or if other
+    processes hold local data."""
     label_distance: float | None
     """null if there are no classes, or if all targets of the node are ignored."""
     effective_classes: float | None
@@ -44,35 +45,36 @@ class DataDistribution(Document):
     seed: int
     samples: int
     is_start: bool = False
-    """Whether these are only the first samples of a data set that is read in order, and has an unknown number."""
+    """Whether only the first samples are described, because the data set is a stream of unknown length."""
     test_samples: int
     classes: list[str] | None
     targets: str | None = None
     """How the targets of the user's own data were read; null if the data defines it, and in older documents."""
     versions: dict[str, str]
-    """Versions by which this data is distinguished from other versions of it."""
+    """Versions that identify this edition of the data."""
     label_distance: float | None
-    """The mean over nodes."""
+    """Mean of the nodes' label distances."""
     size_ratio: float
-    """Samples of the largest node over those of the smallest."""
+    """Number of samples of the largest node divided by that of the smallest."""
     nodes: list[NodeDataSummary]
 
 
 def compute_data_distribution(task: Task, experiment: Experiment) -> DataDistribution:
     """Compute the distribution of the data at the task's seed."""
-    counts = _counts(task)
-    nodes = [_node(task, node, counts) for node in range(len(task.shards))]
+    counts = _count_targets(task)
+    nodes = [_summarize_node(task, node, counts) for node in range(len(task.shards))]
     distances = [node.label_distance for node in nodes if node.label_distance is not None]
     sizes = [node.samples for node in nodes]
     has_classes = counts is not None or (task.data.is_local and task.data.classes is not None)
-    is_split = task.data.shards is not None and task.data.stream is None
+    if task.data.is_local:
+        partition = "local"
+    elif task.data.shards is not None and task.data.stream is None:
+        partition = "split by nature"
+    else:
+        partition = _format_partition(experiment.partition)
     return DataDistribution(
         data=experiment.data.name,
-        partition="local"
-        if task.data.is_local
-        else "split by nature"
-        if is_split
-        else _format_partition(experiment.partition),
+        partition=partition,
         seed=task.seed,
         samples=sum(sizes),
         is_start=task.data.stream is not None,
@@ -98,31 +100,31 @@ def _format_partition(section: Section | None) -> str:
     return f"{name}({options})" if options else name
 
 
-def _counts(task: Task) -> NDArray[np.int64] | None:
-    """Count the targets of each node and class, `(nodes, classes)`, without those that are ignored."""
+def _count_targets(task: Task) -> NDArray[np.int64] | None:
+    """Count the targets that are not ignored, `(nodes, classes)`; None without classes or without all targets."""
     classes = task.data.classes
     ignored = task.data.ignored
     targets = task.data.train_targets
     if classes is None or isinstance(targets, StoredColumn) or len(task.held_nodes) < len(task.shards):
         return None
-    own = [targets[shard] for shard in task.shards]
-    rows = [torch.bincount(each[each != ignored], minlength=classes) for each in own]
+    node_labels = [targets[shard] for shard in task.shards]
+    rows = [torch.bincount(labels[labels != ignored], minlength=classes) for labels in node_labels]
     counts: NDArray[np.int64] = torch.stack(rows).numpy()
     return counts
 
 
-def _node(task: Task, node: int, counts: NDArray[np.int64] | None) -> NodeDataSummary:
+def _summarize_node(task: Task, node: int, counts: NDArray[np.int64] | None) -> NodeDataSummary:
     return NodeDataSummary(
         samples=len(task.shards[node]),
         counts=None if counts is None else counts[node].tolist(),
         label_distance=label_distance(counts)[node] if counts is not None and counts[node].any() else None,
         effective_classes=effective_classes(counts)[node] if counts is not None and counts[node].any() else None,
-        origins=_origins(task, node),
+        origins=_list_origins(task, node),
         view=None if task.shift is None else task.shift.describe(node),
     )
 
 
-def _origins(task: Task, node: int) -> list[str] | None:
+def _list_origins(task: Task, node: int) -> list[str] | None:
     origins = task.data.origins
     names = task.data.origin_names
     if origins is None:
@@ -133,13 +135,13 @@ def _origins(task: Task, node: int) -> list[str] | None:
 
 
 def compute_shares(counts: NDArray[np.int64] | Floats) -> Floats:
-    """Divide each row by its sum; a row of zeros stays as it is, of a node whose targets are all ignored."""
+    """Divide each row of `counts` by its sum; a row of zeros (a node whose targets are all ignored) stays zero."""
     shares: Floats = counts / counts.sum(axis=1, keepdims=True).clip(1)
     return shares
 
 
 def label_distance(counts: NDArray[np.int64]) -> list[float]:
-    """Compute the distance of each row of `counts: (nodes, classes)` from their sum."""
+    """Compute each node's label distance from `counts: (nodes, classes)`."""
     shares = compute_shares(counts)
     overall = counts.sum(axis=0) / counts.sum()
     distances: list[float] = (np.abs(shares - overall).sum(axis=1) / 2).tolist()
@@ -147,11 +149,11 @@ def label_distance(counts: NDArray[np.int64]) -> list[float]:
 
 
 def effective_classes(counts: NDArray[np.int64]) -> list[float]:
-    """Compute the effective classes of each row of `counts: (nodes, classes)`."""
+    """Compute each node's effective number of classes from `counts: (nodes, classes)`."""
     shares = compute_shares(counts)
     logarithms = np.log(shares, where=shares > 0, out=np.zeros_like(shares))
-    found: list[float] = np.exp(-(shares * logarithms).sum(axis=1)).tolist()
-    return found
+    effective: list[float] = np.exp(-(shares * logarithms).sum(axis=1)).tolist()
+    return effective
 
 
 def compute_initial_heterogeneity(task: Task) -> tuple[float, float | None]:

@@ -7,7 +7,9 @@ g their mean over the n nodes:
     gradient diversity   1/n sum_i ||g_i||^2 / ||g||^2: 1 if all gradients are equal (Yin et al. 2018,
                          arXiv:1706.05699, up to the factor 1/n)
 
-A sample of m out of N makes zeta^2 larger than over all samples, by up to the gradients' variance over m.
+Using only m of a node's samples overestimates zeta^2, by at most the variance of their gradients divided by m.
+
+With x_i the model of node i, w_ij the mixing weights, and l_2 the second largest eigenvalue of their matrix W:
 
     edge bound           1/(2n) sum_ij w_ij ||x_i - x_j||^2 >= (1 - l_2) 1/n sum_i ||x_i - xbar||^2 for symmetric W:
                          the differences of neighbors bound the consensus distance, which itself is measured exactly.
@@ -36,7 +38,7 @@ from decentral.topology.analysis.summary import mean_matrix_and_gap
 from decentral.topology.topology import Topology
 
 SAMPLE = 256
-"""Training samples of a node on which its gradient is computed, the same in every round; all if it has fewer."""
+"""Maximum number of training samples on which a node's gradient is measured; they are the same in every round."""
 
 
 def draw_fixed_sample(task: Task, node: int) -> tuple[Tensor, Tensor]:
@@ -61,17 +63,22 @@ def compute_gradient(
     total = parameters[0].new_zeros(sum(sizes))
     parts = total.split_with_sizes(sizes)
     # cuDNN's recurrent layers have no gradient in evaluation mode.
-    with use_evaluation_mode(module), torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
-        for some_inputs, some_targets, share in split_batch(loss, inputs, targets, pass_size):
+    without_cudnn = torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext()
+    with use_evaluation_mode(module), without_cudnn:
+        for pass_inputs, pass_targets, share in split_batch(loss, inputs, targets, pass_size):
             with ExitStack() as hooks:
                 for parameter, part in zip(parameters, parts, strict=True):
                     hooks.enter_context(parameter.register_hook(partial(_add_and_drop, part, share)))  # type: ignore[no-untyped-call]
-                torch.autograd.grad(loss(module(some_inputs), some_targets), parameters, allow_unused=True)
+                torch.autograd.grad(loss(module(pass_inputs), pass_targets), parameters, allow_unused=True)
     return total
 
 
 def _add_and_drop(total: Tensor, share: float, gradient: Tensor) -> Tensor:
-    """Return a stand-in, so that the gradients of all parameters are never in memory together."""
+    """Add `share * gradient` to `total`, as the gradient hook of a parameter.
+
+    A dense gradient is replaced by zeros that take no memory, so that the gradients of all parameters are never in
+    memory together.
+    """
     total.add_(gradient.to_dense().reshape(-1), alpha=share)
     if total.is_cpu and total.nbytes > LARGE_BYTES:
         return_freed_memory()
@@ -79,7 +86,7 @@ def _add_and_drop(total: Tensor, share: float, gradient: Tensor) -> Tensor:
 
 
 def gradient_diversity(heterogeneity: float, mean_square: float) -> float | None:
-    """Compute gradient diversity from zeta^2 and ||g||^2; None if g is zero."""
+    """Compute gradient diversity from `heterogeneity` zeta^2 and `mean_square` ||g||^2; None if g is zero."""
     return (heterogeneity + mean_square) / mean_square if mean_square > 0 else None
 
 
@@ -92,7 +99,11 @@ def summarize_accuracies(accuracies: Sequence[float]) -> NodeSpread:
 
 @dataclass(frozen=True)
 class ConsensusBound:
-    """Bound on the consensus distance from the weights of a graph's edges, which are means over a schedule's turns."""
+    """Upper bound on the consensus distance, from the differences between the models of neighbors.
+
+    Args:
+        rows: each node's mixing weights by neighbor, averaged over the turns of the schedule.
+    """
 
     rows: Sequence[Mapping[int, float]]
     algebraic_connectivity: float  # 1 - l_2
@@ -108,7 +119,7 @@ class ConsensusBound:
 
 
 def build_consensus_bound(topology: Topology | None) -> ConsensusBound | None:
-    """Build the bound for a graph of nodes; None without one, or if its matrix is not symmetric and bounds nothing."""
+    """Build the bound for a topology; None without a topology, for a single node, or if W is not symmetric."""
     if topology is None or topology.schedule.kind != "symmetric" or topology.nodes == 1:
         return None
     matrix, _ = mean_matrix_and_gap(topology)

@@ -1,4 +1,8 @@
-"""Evaluation of the nodes' models and their average between rounds: for measurement only, outside the training path."""
+"""Evaluate the nodes' models and their average between rounds, outside the training time.
+
+Every process has an `Evaluator`, and the training loop calls them all together. Each scores the nodes that its process
+hosts, and the driver gathers the numbers. One process, the recorder, makes an `Evaluation` of them.
+"""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -46,34 +50,35 @@ T = TypeVar("T")
 EvaluationCallback = Callable[[Evaluation], None]
 """Receives each evaluation, in the process that hosts the first living node: node 0 unless it has failed.
 
-An evaluation may be delivered twice, if the recording process fails before the others learn that it has it.
+An evaluation may be delivered twice, if the recording process fails before the others learn of the delivery.
 """
 
 ShareFunction = Callable[[float], None]
-"""Called by all processes together after an evaluation, with the seconds that the recording one may take longer."""
+"""Passes an evaluation on to all processes, which call it together with the extra seconds to wait for the recorder."""
 
 
 class Evaluator:
-    """Evaluator of all nodes of a run, which the driver's `mean` and `gather` bring together.
+    """Evaluates all nodes of a run, through the driver's `mean` and `gather`.
 
-    With `weight_matching`, the average and all distances are those of the matched models.
+    With `weight_matching`, the average and all distances are computed from the matched models.
 
     Args:
         modules: modules of the hosted nodes, whose buffers (running statistics) are used with their models.
+        observe: receives each evaluation in the recorder.
         diagnostics: additional measurements, from `config.Experiment.diagnostics`.
         topology: graph whose edges the diagnostic `edges` uses.
-        schedule: schedule of the run; the final averaged model is kept only if given.
-        hub: hub node, which trains nothing; its buffers are the others' mean.
-        estimator: computes the running statistics that the modules' buffers do not have right.
+        schedule: schedule of the run; the final averaged model is kept only if a schedule is given.
+        hub: hub node, which trains nothing; its buffers are the mean of the other nodes' buffers.
+        estimator: recomputes running statistics where the modules' buffers do not fit the evaluated model.
 
     Attributes:
-        averaged_model: final averaged model, in the process that recorded it; None if the mean of the nodes' own models
-            is the same to the bit.
-        counts_merge: whether the time and the bytes of the last averaged model are those of the run.
-        records_merge: whether the last evaluation tells what a merge costs, for which it makes one in any case.
-        merge: makes it.
-        sites: evaluator of nodes that have test samples of their own, if they do.
-        share: gives all processes what the recording one has observed; with it, all keep the averaged model.
+        averaged_model: the final averaged model, in the recorder; None if the plain mean of the nodes' models gives the
+            same bits.
+        counts_merge: whether the time and bytes of the merge, which averages the final models, count as training.
+        records_merge: whether the last evaluation makes a merge in any case, and records its cost.
+        merge: the function that makes the merge.
+        sites: evaluator of the nodes' own test samples; None if the nodes have none.
+        share: passes each evaluation on to all processes; if it is set, all of them keep the averaged model.
     """
 
     def __init__(
@@ -89,7 +94,7 @@ class Evaluator:
         estimator: StatisticsEstimator | None = None,
     ) -> None:
         self._training_schedule = schedule
-        self._serving = hub
+        self._hub = hub
         self.averaged_model: StateDict | None = None
         self.sites: SiteEvaluator | None = None
         self.counts_merge = False
@@ -102,22 +107,23 @@ class Evaluator:
         self._driver = driver
         self._modules = modules
         self._observe = observe
+        # One spare module, which is pointed at each model in turn.
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
         self._probe.release()
-        self._predictions = "predictions" in diagnostics and task.data.classes is not None
-        self._gradients = "gradients" in diagnostics
-        self._sharpness = "sharpness" in diagnostics
+        self._compares_predictions = "predictions" in diagnostics and task.data.classes is not None
+        self._compares_gradients = "gradients" in diagnostics
+        self._measures_sharpness = "sharpness" in diagnostics
         self._consensus_bound = build_consensus_bound(topology) if "edges" in diagnostics else None
         self._estimator = estimator
-        self._buffers: dict[str, Tensor] = {}  # of the averaged model
+        self._averaged_buffers: dict[str, Tensor] = {}
         self._node_buffers: dict[int, dict[str, Tensor]] = {}
-        self._liars: Collection[int] = ()
+        self._byzantine_nodes: Collection[int] = ()
         self._matching = build_matching(task) if is_matched(task) else None
 
-    def leave_out(self, liars: Collection[int]) -> None:
-        """Measure without Byzantine nodes. Node 0 records even if it lies: its process writes the run's files."""
-        self._liars = liars
-        self._driver.measure_without(liars)
+    def leave_out(self, byzantine_nodes: Collection[int]) -> None:
+        """Leave Byzantine nodes out of all measurements. Node 0 records in any case: its process writes the files."""
+        self._byzantine_nodes = byzantine_nodes
+        self._driver.measure_without(byzantine_nodes)
 
     def __call__(
         self,
@@ -133,12 +139,14 @@ class Evaluator:
         """Evaluate the hosted models `(d,)` after `round` rounds and `seconds` of training.
 
         Args:
-            shares: vector and weight of each hosted node in the averaged model; its own model by default.
+            losses: training loss of each hosted node that has one.
+            shares: each hosted node's summand of the averaged model, and its weight; by default the node's model.
             notes: metrics of consensus control.
             free: progress of all nodes in an asynchronous run.
-            tokens: tokens at the end of the run.
+            tokens: locations of the tokens at the end of the run.
         """
-        buffers = self._node_buffers = self._collect_buffers(models, round)
+        self._node_buffers = self._collect_buffers(models, round)
+        buffers = self._node_buffers
         unmatched = models
         moved = None
         if (matching := self._matching) is not None:
@@ -148,17 +156,21 @@ class Evaluator:
             buffers = {node: matching.permute(buffers[node], orders.get(node, {})) for node in buffers}
         vectors = {node: vector for node, (vector, _) in shares.items()} if shares else models
         weights = {node: weight for node, (_, weight) in shares.items()} if shares else None
-        average, cost = self._average(vectors, weights, self._is_last(round, seconds, free))
+        is_last = self._is_last(round, seconds, free)
+        average, cost = self._average(vectors, weights, is_last)
         if cost is not None and cost.is_counted:
             seconds = seconds + cost.seconds
             self._merge_bytes = cost.bytes
         average = average.to(next(iter(models.values())).dtype)
-        self._buffers = average_buffers(self._driver, buffers, self._serving)
-        self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
+        self._averaged_buffers = average_buffers(self._driver, buffers, self._hub)
+        if self._estimator:
+            self._averaged_buffers |= self._estimator.estimate_for_average(average, round)
+
         began = perf_counter()
-        average_score = self._score_average(average) if self._predictions or self._is_recorder(models) else None
+        needs_score = self._compares_predictions or self._is_recorder(models)
+        average_score = self._score_average(average) if needs_score else None
         scores = {node: self.sites.score(self._build_averaged_module(average), node) for node in models if self.sites}
-        own = {
+        hosted_rows = {
             node: self._evaluate_node(
                 node,
                 unmatched[node],
@@ -169,31 +181,38 @@ class Evaluator:
             )
             for node, x in models.items()
         }
-        gradients = {node: self._gradient(node, average) for node in models} if self._gradients else {}
+        gradients = {node: self._compute_gradient(node, average) for node in models} if self._compares_gradients else {}
         patience_s = TIMEOUT_FACTOR * (perf_counter() - began)
-        nodes = self._driver.gather(own, patience_s)
+        rows = self._driver.gather(hosted_rows, patience_s)
         living = self._driver.living_nodes
+
         # From here on all nodes go on together, so that further means need no longer timeout than in a round.
-        further: dict[str, object] = {**self._compare_gradients(gradients, patience_s)}
-        further |= self._bound_consensus_distance(models, patience_s)
-        further |= {"moved_units": moved, "merge": cost if self.records_merge else None}
+        fields: dict[str, object] = {**self._compare_gradients(gradients, patience_s)}
+        fields |= self._bound_consensus_distance(models, patience_s)
+        fields |= {"moved_units": moved, "merge": cost if self.records_merge else None}
         if self.sites is not None:
-            further |= self.sites.gather(scores, round if self._is_last(round, seconds, free) else None)
-        if self._sharpness:
+            fields |= self.sites.gather(scores, round if is_last else None)
+        if self._measures_sharpness:
             module = self._build_averaged_module(average)
-            further |= measure_sharpness(self._task, self._driver, module, average, models, TIMEOUT_FACTOR)
+            fields |= measure_sharpness(self._task, self._driver, module, average, models, TIMEOUT_FACTOR)
+
         recorder = None
         while recorder != self._driver.living_nodes[0]:  # repeat if the recorder failed meanwhile
             recorder = self._driver.living_nodes[0]
             if self._is_recorder(models):
                 average_score = average_score or self._score_average(average)
                 control = {"control": to_control_statistics(notes)} if notes else {}
-                row = self._evaluation(round, average, average_score, nodes, living)
-                self._observe(row.model_copy(update=further | control | {"free_run": free, "tokens": tokens}))
+                evaluation = self._summarize(round, average, average_score, rows, living)
+                self._observe(evaluation.model_copy(update=fields | control | {"free_run": free, "tokens": tokens}))
             # Here all nodes learn whether the recorder has failed.
-            self.share(patience_s) if self.share else self._driver.gather({node: [0.0] for node in models}, patience_s)
-        is_own_mean = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(nodes)
-        if is_own_mean and (self.share or self._is_recorder(models)) and self._is_last(round, seconds, free):
+            if self.share:
+                self.share(patience_s)
+            else:
+                self._driver.gather({node: [0.0] for node in models}, patience_s)
+
+        # In all other cases, the plain mean of the hosted models gives the averaged model again.
+        must_keep = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(rows)
+        if is_last and must_keep and (self.share or self._is_recorder(models)):
             self.averaged_model = keep_state_dict(self._build_averaged_module(average))
         self._probe.release()
 
@@ -205,7 +224,7 @@ class Evaluator:
         if is_last and (self.counts_merge or self.records_merge):
             model, seconds, nbytes = self.merge(self._driver, vectors, weights, self._task.layout)
             has_clock = self._driver.time_all_reduce is not None or not isinstance(self._driver, Simulator)
-            cost = MergeCost(seconds=seconds * has_clock, bytes=nbytes, is_counted=self.counts_merge)
+            cost = MergeCost(seconds=seconds if has_clock else 0.0, bytes=nbytes, is_counted=self.counts_merge)
             if self.counts_merge:
                 return model, cost
             del model
@@ -215,7 +234,7 @@ class Evaluator:
         """Return the buffers of the hosted nodes' models, by node and name."""
         buffers = {node: dict(module.named_buffers()) for node, module in self._modules.items()}
         if self._estimator is not None:
-            for node in models.keys() - {self._serving}:
+            for node in models.keys() - {self._hub}:
                 buffers[node] |= self._estimator.estimate_for_node(node, models[node], round)
         return buffers
 
@@ -229,12 +248,12 @@ class Evaluator:
 
     def load_hub_buffers(self, modules: Mapping[int, nn.Module]) -> None:
         """Load the running statistics of the last evaluation into the hub's module, if it is among `modules`."""
-        if self._serving is not None and self._serving in modules:
-            load_buffers(modules[self._serving], self._buffers)
+        if self._hub is not None and self._hub in modules:
+            load_buffers(modules[self._hub], self._averaged_buffers)
 
     def _is_recorder(self, models: Mapping[int, Tensor]) -> bool:
         """Whether this process hosts the node that records evaluations."""
-        return (0 if self._liars else self._driver.living_nodes[0]) in models
+        return (0 if self._byzantine_nodes else self._driver.living_nodes[0]) in models
 
     def _score_average(self, average: Tensor) -> Score:
         return score(self._build_averaged_module(average), self._data, self._task.metric, self._task.pass_size)
@@ -242,15 +261,25 @@ class Evaluator:
     def _evaluate_node(
         self, node: int, x: Tensor, distance2: float, average_score: Score | None, seconds: float, loss: Tensor | None
     ) -> list[float]:
-        own = score_node(self._build_node_module(x, node), self._task, node, self._data, self._predictions)
+        """Return a node's row of numbers for `_summarize`; `distance2` is its squared distance from the average."""
+        result = score_node(self._build_node_module(x, node), self._task, node, self._data, self._compares_predictions)
         disagreement = torch.nan
-        if self._predictions and average_score is not None:
-            disagreement = (own.predictions != average_score.predictions).cpu().double().mean().item()
+        if self._compares_predictions and average_score is not None:
+            disagreement = (result.predictions != average_score.predictions).cpu().double().mean().item()
         training_loss = read_loss(loss) if loss is not None else torch.nan
         sent = self._driver.bytes_sent[node] + self._merge_bytes
-        return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
+        return [
+            result.loss,
+            result.accuracy,
+            distance2,
+            training_loss,
+            seconds,
+            float(sent),
+            disagreement,
+            result.metric,
+        ]
 
-    def _gradient(self, node: int, average: Tensor) -> Tensor:
+    def _compute_gradient(self, node: int, average: Tensor) -> Tensor:
         module = self._build_averaged_module(average)
         sample = draw_fixed_sample(self._task, node)
         return compute_gradient(module, self._data.loss, *sample, self._task.pass_size)
@@ -259,17 +288,20 @@ class Evaluator:
         """Compute heterogeneity and diversity from each hosted node's gradient `(d,)` at the averaged model."""
         if not gradients:
             return {}
-        own = dict.fromkeys(gradients, 0.0)
-        mean2 = 0.0
+        distances2 = dict.fromkeys(gradients, 0.0)  # ||g_i - g||^2
+        mean2 = 0.0  # ||g||^2
         for piece in split_large(next(iter(gradients.values()))):
             mean = self._driver.mean({node: g[piece] for node, g in gradients.items()})
-            own = {node: own[node] + squared_norm(g[piece], mean) for node, g in gradients.items()}
+            distances2 = {node: distances2[node] + squared_norm(g[piece], mean) for node, g in gradients.items()}
             mean2 += squared_norm(mean)
-        distances2 = self._driver.gather({node: [distance2] for node, distance2 in own.items()}, patience_s)
+        rows = self._driver.gather({node: [distance2] for node, distance2 in distances2.items()}, patience_s)
         living = self._driver.living_nodes
-        heterogeneity = sum(distances2[node][0] for node in living) / len(living)
-        found = gradient_diversity(heterogeneity, mean2)
-        return {"heterogeneity": to_finite(heterogeneity), "gradient_diversity": found and to_finite(found)}
+        heterogeneity = sum(rows[node][0] for node in living) / len(living)
+        diversity = gradient_diversity(heterogeneity, mean2)
+        return {
+            "heterogeneity": to_finite(heterogeneity),
+            "gradient_diversity": None if diversity is None else to_finite(diversity),
+        }
 
     def _bound_consensus_distance(self, models: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Bound the consensus distance; if other processes host neighbors, every model is sent to all nodes."""
@@ -289,52 +321,54 @@ class Evaluator:
         return {"consensus_bound": to_finite(bound.compute_bound([total for (total,) in totals]))}
 
     def _fetch_model(self, other: int, models: Mapping[int, Tensor]) -> Tensor:
-        """Fetch another node's model `(d,)`: n times the mean of this model and zeros."""
+        """Fetch the model `(d,)` of node `other`, as n times a mean to which all other nodes contribute zeros."""
         masked = {node: x if node == other else torch.zeros_like(x) for node, x in models.items()}
         return self._driver.mean(masked) * len(self._task.shards)
 
-    def _evaluation(
-        self, round: int, average: Tensor, average_score: Score, nodes: list[list[float]], living: tuple[int, ...]
+    def _summarize(
+        self, round: int, average: Tensor, average_score: Score, rows: list[list[float]], living: tuple[int, ...]
     ) -> Evaluation:
-        rows = [nodes[node] for node in living]
+        """Build the evaluation from the rows that `_evaluate_node` gave for the living nodes."""
+        living_rows = [rows[node] for node in living]
         test_losses, accuracies, distances2, losses, seconds, sent, disagreements, metrics = (
-            list(column) for column in zip(*rows, strict=True)
+            list(column) for column in zip(*living_rows, strict=True)
         )
 
-        def of_all(values: list[T]) -> list[T | None]:
-            found = dict(zip(living, values, strict=True))
-            return [found.get(node) for node in range(len(nodes))]
+        def pad(values: list[T]) -> list[T | None]:
+            """Spread the living nodes' values over all nodes, with None for the others."""
+            by_node = dict(zip(living, values, strict=True))
+            return [by_node.get(node) for node in range(len(rows))]
 
-        classes = self._data.classes is not None
+        has_classes = self._data.classes is not None
         return Evaluation(
             round=round,
             seconds=max(seconds),
             loss=to_finite(self._data.loss_scale * average_losses(losses)),
             test_loss=to_finite(average_score.loss),
-            accuracy=average_score.accuracy if classes else None,
-            node_accuracy=of_all(accuracies) if classes else None,
-            node_test_loss=of_all([to_finite(value) for value in test_losses]),
+            accuracy=average_score.accuracy if has_classes else None,
+            node_accuracy=pad(accuracies) if has_classes else None,
+            node_test_loss=pad([to_finite(value) for value in test_losses]),
             consensus_distance=to_finite((sum(distances2) / len(distances2)) ** 0.5),
             distance_to_optimum=self._distance_to_optimum(average),
-            bytes_sent=of_all([int(count) for count in sent]),
-            accuracy_spread=summarize_accuracies(accuracies) if classes else None,
+            bytes_sent=pad([int(count) for count in sent]),
+            accuracy_spread=summarize_accuracies(accuracies) if has_classes else None,
             disagreement=to_finite(sum(disagreements) / len(disagreements)),
             metric=to_finite(average_score.metric),
-            node_metric=None if self._task.metric is None else of_all([to_finite(value) for value in metrics]),
+            node_metric=None if self._task.metric is None else pad([to_finite(value) for value in metrics]),
         )
 
     def _build_node_module(self, x: Tensor, node: int) -> nn.Module:
         """Return a module with the parameters `x: (d,)` and a node's buffers."""
-        if node == self._serving:
+        if node == self._hub:
             return self._build_averaged_module(x)
         module = self._probe.module_at(self._task.deploy(x))
         load_buffers(module, self._node_buffers[node])
         return module
 
     def _build_averaged_module(self, average: Tensor) -> nn.Module:
-        """Return the averaged model: parameters `(d,)`, mean buffers, and the first node's counts and the like."""
+        """Return a module with parameters `average: (d,)` and the mean buffers; counters are the first node's."""
         module = self._probe.module_at(self._task.deploy(average))
-        load_buffers(module, dict(self._modules[self._driver.hosted_nodes[0]].named_buffers()) | self._buffers)
+        load_buffers(module, dict(self._modules[self._driver.hosted_nodes[0]].named_buffers()) | self._averaged_buffers)
         return module
 
     def _distance_to_optimum(self, average: Tensor) -> float | None:
@@ -345,13 +379,17 @@ class Evaluator:
 
 
 def score_node(module: nn.Module, task: Task, node: int, data: Data, compares: bool) -> Score:
-    """Score a node's model on its own test inputs; with `compares`, the predictions are those for the common ones."""
+    """Score a node's model on the test samples as that node sees them: its site's, or with its feature shift.
+
+    Args:
+        compares: whether predictions are compared between models, and so must be made without the feature shift.
+    """
     if data.sites:
         return score(module, data.select_site(node), task.metric, task.pass_size)
     if (shifted := task.test_inputs(node)) is None:
         return score(module, data, task.metric, task.pass_size)
-    found = score(module, replace(data, test_inputs=shifted.to(task.device)), task.metric, task.pass_size)
-    return found._replace(predictions=score(module, data, None, task.pass_size).predictions) if compares else found
+    result = score(module, replace(data, test_inputs=shifted.to(task.device)), task.metric, task.pass_size)
+    return result._replace(predictions=score(module, data, None, task.pass_size).predictions) if compares else result
 
 
 def to_control_statistics(notes: Mapping[str, float]) -> ControlStatistics:

@@ -31,13 +31,21 @@ MAX_SAMPLES = 256
 
 @dataclass(frozen=True)
 class GradientNoise:
-    """Noise ratio M from so many `samples`; None if their mean gradient is lost in the noise."""
+    """Estimate of the noise of gradients.
+
+    Args:
+        samples: number of samples that the estimate is based on.
+        ratio: the noise ratio M; None if the mean gradient is too small to be told from the noise.
+    """
 
     samples: int
     ratio: float | None
 
     def critical_nodes(self, batch_size: float) -> float | None:
-        """Return the number of nodes, or steps of delay, at which the speed-up saturates; at least 1."""
+        """Return the number of nodes, or steps of delay, at which the speed-up saturates; None if M is unknown.
+
+        The result is at least 1.
+        """
         return None if self.ratio is None else max(self.ratio / batch_size, 1.0)
 
 
@@ -45,8 +53,8 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
     """Estimate the noise at the common initial model, on samples that are distributed to nodes as in training."""
     module = task.build_module()
     sizes = [len(shard) for shard in task.shards]
-    is_all = sum(sizes) <= MAX_SAMPLES and len({*sizes}) == 1
-    if is_all:
+    uses_all_samples = sum(sizes) <= MAX_SAMPLES and len({*sizes}) == 1
+    if uses_all_samples:
         chosen = [(node, index) for node, count in enumerate(sizes) for index in range(count)]
     else:
         random = build_generator(task.seed, -1, "noise")
@@ -58,16 +66,18 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
     mean_weights = {node: float(weights(draw_fixed_sample(task, node)[1]).mean()) for node in dict(chosen)}
     for node, index in chosen:
         inputs, targets = task.load_samples(node, torch.tensor([index]))
+        # The loss of a single sample is divided by the sample's weight, which this factor puts back.
         factor = float(weights(targets)) / (mean_weights[node] or 1.0)
         gradient = compute_gradient(module, task.data.loss, inputs, targets).mul_(factor)
         total += gradient.cpu()
         squares += squared_norm(gradient)
-    return GradientNoise(
-        len(chosen), _ratio(squares / len(chosen), squared_norm(total / len(chosen)), len(chosen), is_all)
-    )
+    count = len(chosen)
+    ratio = _compute_ratio(squares / count, squared_norm(total / count), count, uses_all_samples)
+    return GradientNoise(count, ratio)
 
 
-def _ratio(mean_square: float, square_of_mean: float, count: int, is_all: bool) -> float | None:
-    """Compute M; if the samples are drawn, subtract what their noise adds to the square of their mean."""
-    of_mean = square_of_mean if is_all else (count * square_of_mean - mean_square) / (count - 1)
-    return mean_square / of_mean - 1 if of_mean > mean_square / count / 4 else None
+def _compute_ratio(mean_square: float, square_of_mean: float, count: int, uses_all_samples: bool) -> float | None:
+    """Compute M from the mean of ||g||^2 and the squared norm of the mean g over `count` samples."""
+    # If the samples are drawn at random, their noise inflates the square of their mean; that part is subtracted.
+    signal = square_of_mean if uses_all_samples else (count * square_of_mean - mean_square) / (count - 1)
+    return mean_square / signal - 1 if signal > mean_square / count / 4 else None

@@ -1,4 +1,7 @@
-"""Evaluation of runs without an averaged model: the means of the nodes' own scores take the place of its scores."""
+"""Evaluate runs that have no averaged model, for example because the nodes' models differ in shape.
+
+Where `evaluation.py` reports a score of the averaged model, this module reports the mean of the nodes' own scores.
+"""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -20,13 +23,14 @@ from decentral.runtime.drivers.driver import Driver
 
 
 class NodeEvaluator:
-    """Evaluator of each node's own model; the nodes' models may differ.
+    """Evaluates each node's own model; all processes call their evaluators together.
 
     Args:
-        objectives: those of the hosted nodes.
-        diagnostics: with `predictions`, the disagreement with the vote of all nodes is measured.
-        sites: evaluator of nodes that have test samples of their own, if they do.
-        share: gives all processes what node 0 has observed.
+        objectives: the objective of each hosted node, which holds the node's module.
+        observe: receives each evaluation, in the process that hosts node 0.
+        diagnostics: with `predictions`, the nodes' disagreement with their majority vote is measured.
+        sites: evaluator of the nodes' own test samples; None if the nodes have none.
+        share: passes each evaluation on from node 0 to all processes.
     """
 
     def __init__(
@@ -52,20 +56,27 @@ class NodeEvaluator:
         """Evaluate the hosted models `(d_i,)` after `round` rounds and `seconds` of training."""
         began = perf_counter()
         scores = {node: self._score(node, x) for node, x in models.items()}
-        own = {}
-        for node, found in scores.items():
+        hosted_rows = {}
+        for node, score in scores.items():
             loss = self._data.loss_scale * losses[node].item() if node in losses else math.nan
-            own[node] = [found.loss, found.accuracy, found.metric, loss, seconds, float(self._driver.bytes_sent[node])]
-        # A node with a small model waits for the one with the largest.
+            sent = float(self._driver.bytes_sent[node])
+            hosted_rows[node] = [score.loss, score.accuracy, score.metric, loss, seconds, sent]
+        # A node with a small model has to wait for the node with the largest model.
         ratio = self._task.parameter_count / max(len(x) for x in models.values())
         patience_s = TIMEOUT_FACTOR * ratio * (perf_counter() - began)
-        rows = self._driver.gather(own, patience_s)
+        rows = self._driver.gather(hosted_rows, patience_s)
         disagreement = self._measure_disagreement(scores) if self._votes else None
-        further = self._sites.gather(scores, round if round == self._sites.rounds else None) if self._sites else {}
+        site_fields: dict[str, object] = {}
+        if self._sites:
+            is_last = round == self._sites.rounds
+            site_fields = self._sites.gather(scores, round if is_last else None)
         if 0 in models:
-            self._observe(self._summarize(round, rows, disagreement).model_copy(update=further))
-        # So that recording is no training time.
-        self._share(patience_s) if self._share else self._driver.gather({node: [0.0] for node in models}, patience_s)
+            self._observe(self._summarize(round, rows, disagreement).model_copy(update=site_fields))
+        # All nodes wait for node 0 here, so that its recording does not count as training time.
+        if self._share:
+            self._share(patience_s)
+        else:
+            self._driver.gather({node: [0.0] for node in models}, patience_s)
 
     def _score(self, node: int, x: Tensor) -> Score:
         module = self._objectives[node].deploy(x)
@@ -73,8 +84,8 @@ class NodeEvaluator:
         return score_node(module, task, node, replace(self._data, loss=task.data.loss), self._votes)
 
     def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:
-        """Return the share of test predictions that are not the most frequent one for their sample."""
-        rows = self._driver.gather({node: found.predictions.cpu().double().tolist() for node, found in scores.items()})
+        """Return the fraction of the nodes' test predictions that differ from the majority vote on their sample."""
+        rows = self._driver.gather({node: score.predictions.cpu().double().tolist() for node, score in scores.items()})
         predictions = torch.tensor(rows)
         return (predictions != predictions.mode(0).values).double().mean().item()
 

@@ -1,4 +1,8 @@
-"""What may be claimed of a private method's runs: epsilon and delta, or the reasons why they do not hold."""
+"""State the differential privacy of a private method's runs: epsilon and delta, or the reasons why they do not hold.
+
+A release is one noisy sum of gradients, and epsilon follows from the releases of a run. Each round is entered in a
+ledger in the run folder before it begins, so that rounds which are repeated after resuming are counted again.
+"""
 
 import math
 import warnings
@@ -25,12 +29,12 @@ INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so what the run has spe
 
 
 def is_private(prepared: PreparedRun) -> bool:
-    """Whether the method is one of differential privacy."""
+    """Whether the run's method is differentially private."""
     return get_private_method(prepared.algorithm) is not None
 
 
 def predict_privacy(prepared: PreparedRun) -> Privacy | None:
-    """State the privacy of runs that are neither tuned nor resumed; None if the method is not private."""
+    """Predict the privacy of runs that are neither tuned nor resumed; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
     runs = [method.count_releases(prepared.experiment.rounds)] * len(prepared.experiment.seeds)
@@ -43,7 +47,9 @@ def account_privacy(
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    reasons = [*_list_reasons(method, prepared), *([TUNED] if is_tuned else [])]
+    reasons = list(_list_reasons(method, prepared))
+    if is_tuned:
+        reasons.append(TUNED)
     spent = []
     for run in runs:
         entries = read_ledger(folder / run.folder)
@@ -52,13 +58,13 @@ def account_privacy(
         if not begun.issuperset(range(end)):
             reasons.append(INCOMPLETE)
         reasons += [reason for entry in entries for reason in entry.voided_by]
-        # When a run diverges depends on its samples, so it is charged for the rounds that it did not reach.
+        # The round in which a run diverges depends on its samples, so the rounds after that are charged too.
         spent.append(_count_whole_run(method, entries, end, prepared.experiment.rounds))
     return _build_statement(method, spent, reasons)
 
 
 def keep_ledger(prepared: PreparedRun, folder: Path) -> PreparedRun:
-    """Return the run, with each round entered into the folder's ledger before it begins, if the method is private."""
+    """Return the run, which now enters each round in the ledger of `folder` beforehand if its method is private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return prepared
     reasons = list(_list_reasons(method, prepared))
@@ -78,13 +84,17 @@ def keep_ledger(prepared: PreparedRun, folder: Path) -> PreparedRun:
 
 
 def _count_whole_run(method: PrivateMethod, entries: Iterable[LedgerEntry], start: int, end: int) -> Counter[Release]:
-    """Count the releases of a ledger, and those of the rounds from `start` to before `end`."""
+    """Count the releases in a ledger's `entries`, plus the releases of the rounds in `range(start, end)`."""
     coming = method.count_releases(end) - method.count_releases(start)
     return Counter(Release(entry.rate, entry.noise) for entry in entries) + coming
 
 
 def _warn_of_excess(method: PrivateMethod, releases: Counter[Release]) -> None:
-    if method.epsilon is not None and (spent := method.account(releases)) > method.epsilon:
+    """Warn if the releases cost more than the method's target epsilon, as they can after resuming."""
+    if method.epsilon is None:
+        return
+    spent = method.account(releases)
+    if spent > method.epsilon:
         text = f"with its earlier rounds this run will spend epsilon {round_up(spent, 3):g}, not {method.epsilon:g}"
         warnings.warn(text, Notice, stacklevel=2)
 
@@ -106,14 +116,15 @@ def _build_statement(method: PrivateMethod, runs: Sequence[Counter[Release]], re
 
 
 def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]:
-    """List what in an experiment voids the guarantee, each with its remedy."""
+    """Yield each reason why the experiment voids the privacy guarantee, together with its remedy."""
     if method.clip is None:
         yield "gradients are not clipped (give algorithm.clip)"
     if math.isinf(method.account(method.count_releases(prepared.experiment.rounds))):
         yield "no noise is added (give algorithm.epsilon in place of noise)"
     elif method.randomness == "seed":
         yield "the noise follows from the recorded seed, so it can be subtracted (set algorithm.randomness: secret)"
-    if method.delta * (samples := sum(method.samples)) >= 1:
+    samples = sum(method.samples)
+    if method.delta * samples >= 1:
         yield f"delta {method.delta:g} would allow publishing one of the {samples:,} samples (lower algorithm.delta)"
     if "gradients" in prepared.diagnostics:
         yield EXACT_GRADIENTS
@@ -127,7 +138,10 @@ def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]
 
 
 def _list_preprocessing(section: config.Data) -> Iterator[str]:
-    """List how one training sample changes the inputs of the others; a source that is not known here counts as such."""
+    """Yield a reason if preprocessing lets one training sample change the inputs of other samples.
+
+    A built-in data source without the setting `standardize_by` is assumed to do so.
+    """
     if isinstance(section, config.OwnCode | config.Quadratics):
         return
     if (source := getattr(section, "standardize_by", None)) is None:

@@ -9,7 +9,7 @@ The averaged model of gossip descends on the loss plus tr(H Xi) / 2, to second o
 al. 2023, arXiv:2306.02913). Over the probes, the s_j of a node are a row of a Hadamard matrix times one random sign.
 The terms of two nodes with different rows then cancel, so that tr(H Xi) is exact for up to `PROBES` nodes.
 
-All signs are the same in every round and for every method, so that these are compared on the same probes.
+A probe is one vector z. All signs are fixed by the seed, so rounds and methods are compared on the same probes.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -34,9 +34,9 @@ from decentral.runtime.drivers.driver import Driver
 from decentral.seeding import build_generator
 
 PROBES = 16
-"""Products with its Hessian that a node computes for each of the two traces; a power of 2."""
+"""Number of Hessian-vector products that a node computes for each of the two traces; a power of 2."""
 MEMORY_FACTOR = 4
-"""How many times the memory of a gradient is allowed for such a product, on the same samples."""
+"""Memory allowed for a Hessian-vector product, as a multiple of the memory for a gradient on the same samples."""
 
 _KERNEL_LOCK = Lock()  # torch's choice of kernels holds for the whole process, and nodes may be threads
 
@@ -44,37 +44,40 @@ _KERNEL_LOCK = Lock()  # torch's choice of kernels holds for the whole process, 
 def measure_sharpness(
     task: Task, driver: Driver, module: nn.Module, average: Tensor, models: Mapping[int, Tensor], patience: float
 ) -> dict[str, float | None]:
-    """Estimate tr H and tr(H Xi), by their names in an evaluation; all processes call this together.
+    """Estimate tr H and tr(H Xi), and return them as fields of an evaluation; all processes call this together.
 
     Args:
         module: the averaged model, whose parameters are `average: (d,)`.
-        models: `(d,)` of each hosted node.
-        patience: how many times longer than here the products may take on another node.
+        models: the model `(d,)` of each hosted node.
+        patience: how long to wait for other nodes, as a multiple of the time that this process has needed.
 
     Raises:
         ConfigError: the model or the loss has no second derivative.
     """
-    before = driver.living_nodes
+    living_before = driver.living_nodes
     signs = {node: _draw_node_signs(task.seed, node) for node in models}
     deviations = [
-        driver.mean({node: (x - average).mul_(signs[node][probe]) for node, x in models.items()}) * sqrt(len(before))
+        driver.mean({node: (x - average).mul_(signs[node][probe]) for node, x in models.items()})
+        * sqrt(len(living_before))
         for probe in range(PROBES)
     ]
     began = perf_counter()
-    own = {node: _estimate_traces(task, node, module, deviations) for node in models}
-    rows = driver.gather(own, patience * (perf_counter() - began))
+    traces = {node: _estimate_traces(task, node, module, deviations) for node in models}
+    rows = driver.gather(traces, patience * (perf_counter() - began))
     living = driver.living_nodes
     trace, weighted = (sum(rows[node][column] for node in living) / len(living) for column in range(2))
     # If a node has failed meanwhile, the probes are of different sets of nodes.
-    return {"hessian_trace": to_finite(trace), "consensus_sharpness": to_finite(weighted) if living == before else None}
+    sharpness = to_finite(weighted) if living == living_before else None
+    return {"hessian_trace": to_finite(trace), "consensus_sharpness": sharpness}
 
 
 def _estimate_traces(task: Task, node: int, module: nn.Module, deviations: list[Tensor]) -> list[float]:
-    """Estimate tr H_i and tr(H_i Xi) of one node; `deviations` are the z `(d,)` of the second."""
+    """Estimate tr H_i and tr(H_i Xi) of one node; `deviations` are the probes `(d,)` for tr(H_i Xi)."""
     size = task.pass_size
-    if size <= min(task.batch_sizes):  # no small model
+    if size <= min(task.batch_sizes):  # only a small model takes more than a batch in one pass
         size = max(size // MEMORY_FACTOR, 1)
-    trace = weighted = 0.0
+    trace = 0.0
+    weighted = 0.0
     for inputs, targets, share in split_batch(task.data.loss, *draw_fixed_sample(task, node), size):
         directions = chain(_draw_directions(task.seed, node, deviations[0]), deviations)
         curvatures = compute_curvatures(module, task.data.loss, inputs, targets, directions)
@@ -112,20 +115,20 @@ def compute_curvatures(
 
 @contextmanager
 def _allow_second_derivatives(module: nn.Module, device: torch.device) -> Iterator[None]:
-    """Use evaluation mode, and neither fused attention nor cuDNN's recurrent layers, which have no such derivatives."""
+    """Use evaluation mode, and turn off fused attention and cuDNN, whose kernels can lack second derivatives."""
     without_cudnn = torch.backends.cudnn.flags(enabled=False) if device.type == "cuda" else nullcontext()
     with _KERNEL_LOCK, sdpa_kernel(SDPBackend.MATH), without_cudnn, use_evaluation_mode(module):
         yield
 
 
 def _draw_node_signs(seed: int, node: int) -> list[int]:
-    """Return a node's s_j in each probe."""
+    """Return a node's sign s_j for each probe: its row of a Hadamard matrix, times one random sign."""
     flip = int(build_generator(seed, node, "sharpness sign").integers(2))
     return [(-1) ** (flip + (node & probe).bit_count()) for probe in range(PROBES)]
 
 
 def _draw_directions(seed: int, node: int, like: Tensor) -> Iterator[Tensor]:
-    """Yield a node's vectors of independent signs `(d,)`."""
+    """Yield a node's probes for tr H_i: vectors of independent signs, with the length, type and device of `like`."""
     generator = build_generator(seed, node, "sharpness directions")
     for _ in range(PROBES):
         yield torch.from_numpy(2 * generator.integers(2, size=len(like), dtype="int8") - 1).to(like)

@@ -1,4 +1,8 @@
-"""Evaluation of sites: each scores on its own test samples, at the end also a model that it has trained alone."""
+"""Evaluate sites, which are nodes with test samples of their own.
+
+Each site scores the run's model on its test samples. At the end of a run with baselines, each site also trains and
+scores a model alone, which shows what the site has gained by training together with the others.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -26,7 +30,7 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 
 
 class SiteEvaluator:
-    """Evaluator of the sites that a driver hosts; only scores leave them."""
+    """Evaluates the sites that a driver hosts. Only scores are sent to other processes, never samples."""
 
     def __init__(self, prepared: PreparedRun, driver: Driver) -> None:
         self._prepared = prepared
@@ -34,7 +38,7 @@ class SiteEvaluator:
         self._driver = driver
         algorithm = prepared.algorithm
         self.rounds = prepared.experiment.rounds
-        # The exact scores of a model that is trained without noise are no part of a private method's account.
+        # A private method's epsilon would not cover the exact scores of a model that is trained without noise.
         is_compared = algorithm.communicates and not algorithm.is_private
         self._trains_alone = is_compared and bool(prepared.experiment.baselines)
 
@@ -48,14 +52,14 @@ class SiteEvaluator:
 
         Args:
             together: score of the run's model at each hosted node.
-            rounds: those of the run if it ends here, for which each node then trains alone; else None.
+            rounds: at the last evaluation, the number of rounds for which each node trains alone; else None.
         """
         began = perf_counter()
-        own = {}
-        for node, found in together.items():
+        hosted_rows = {}  # three numbers for the run's model, then three for the model trained alone
+        for node, result in together.items():
             alone = self._train_alone(node, rounds) if rounds and self._trains_alone else None
-            own[node] = [*_list_numbers(found), *_list_numbers(alone)]
-        rows = self._driver.gather(own, TIMEOUT_FACTOR * (perf_counter() - began))
+            hosted_rows[node] = [*_list_numbers(result), *_list_numbers(alone)]
+        rows = self._driver.gather(hosted_rows, TIMEOUT_FACTOR * (perf_counter() - began))
         living = self._driver.living_nodes
         sites = [
             SiteResult(
@@ -67,12 +71,13 @@ class SiteEvaluator:
             )
             for node, (site, shard, row) in enumerate(zip(self._task.data.sites, self._task.shards, rows, strict=True))
         ]
+        # The scores of the whole run are the sites' scores, weighted by their numbers of test samples.
         total = sum(sites[node].test_samples for node in living)
         means = [sum(rows[node][k] * sites[node].test_samples for node in living) / total for k in range(3)]
         return {"sites": sites, **dict(zip(Scores.model_fields, map(to_finite, means), strict=True))}
 
     def _train_alone(self, node: int, rounds: int) -> Score | None:
-        """Train a node by the method `alone`, on its own scale and in this process; return None if that diverges."""
+        """Train a node without communication, in this process, and score its model; None if the training diverges."""
         prepared = self._prepared
         task = _isolate(self._task.for_node(node), node)
         algorithm = skip_unused_parameters(Alone(local=prepared.optimizer_factory), task)
@@ -88,7 +93,7 @@ class SiteEvaluator:
 
 
 def _isolate(task: Task, node: int) -> Task:
-    """Return the task with a site's samples on their own scale, if all sites together have set that of a table."""
+    """Return the task with a site's table scaled by the site's own statistics, in place of those of all sites."""
     if task.data.encoding is None:
         return task
     shards = list(task.shards)
@@ -100,9 +105,9 @@ def _score_on(module: nn.Module, data: Data, task: Task) -> Score:
     return score(module, data.with_test_samples_on(task.device), task.metric, task.pass_size)
 
 
-def _list_numbers(found: Score | None) -> list[float]:
-    """Return the numbers of a score, in the order of the fields of `Scores`."""
-    return [nan] * 3 if found is None else [found.accuracy, found.loss, found.metric]
+def _list_numbers(result: Score | None) -> list[float]:
+    """Return the numbers of a score in the order of the fields of `Scores`; NaNs for None."""
+    return [nan] * 3 if result is None else [result.accuracy, result.loss, result.metric]
 
 
 def _to_scores(numbers: Sequence[float]) -> Scores | None:

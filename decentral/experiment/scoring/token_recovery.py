@@ -1,4 +1,8 @@
-"""End of a run that survives failures: restore missing tokens from their backups, and locate all tokens."""
+"""Restore and locate the tokens at the end of a run that survives failures.
+
+A token is a model that walks the graph. If a token was lost with its node, it is restored from a backup at another node
+before the last evaluation, which then records where each token is.
+"""
 
 import math
 from collections.abc import Mapping
@@ -18,7 +22,7 @@ from decentral.runtime.token_recovery import restore_lost_tokens
 
 
 def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[int, Peer]) -> FinalCallback | None:
-    """Build what the nodes of a run do together after its last round; None unless tokens may be missing."""
+    """Build the callback that all nodes run after the last round; None unless tokens are passed with `survive`."""
     method = cast(TokenMethod, algorithm)
 
     def conclude(states: Mapping[int, Any]) -> dict[str, Any]:
@@ -33,7 +37,7 @@ def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[in
 def _recover_and_locate(
     method: TokenMethod, driver: Driver, states: Mapping[int, Any], peers: Mapping[int, Peer]
 ) -> list[TokenLocation]:
-    """Restore missing tokens, and return where all of them are.
+    """Restore missing tokens, and return the locations of all tokens.
 
     Raises:
         LostNeighborError: a token was lost with all its backups.
@@ -42,17 +46,21 @@ def _recover_and_locate(
     while len(tokens) < method.tokens:  # repeat if a node with a token failed meanwhile
         restore_lost_tokens(method, driver, states, peers)
         rows = driver.gather({node: _describe_held_tokens(method, state) for node, state in states.items()})
-        tokens = [
-            TokenLocation(number=k, visit=int(visit), generation=int(generation), holder=node, digest=f"{int(crc):08x}")
-            for node, row in enumerate(rows)
-            for k, (visit, generation, crc) in enumerate(torch.tensor(row, dtype=torch.float64).view(-1, 3).tolist())
-            if not math.isnan(visit) and visit >= 0
-        ]
+        tokens = []
+        for node, row in enumerate(rows):
+            triples = torch.tensor(row, dtype=torch.float64).view(-1, 3).tolist()
+            tokens += [
+                TokenLocation(
+                    number=number, visit=int(visit), generation=int(generation), holder=node, digest=f"{int(crc):08x}"
+                )
+                for number, (visit, generation, crc) in enumerate(triples)
+                if not math.isnan(visit) and visit >= 0
+            ]
     return sorted(tokens, key=lambda token: token.number)
 
 
 def _describe_held_tokens(method: TokenMethod, state: Any) -> list[float]:
-    """Return three numbers for each token: its visit, generation and digest; -1 if it is elsewhere."""
+    """Return visit, generation and digest of each token in one flat list; all -1 if the node does not hold it."""
     row = [-1.0] * (3 * method.tokens)
     for number, token in state.held.items():
         tensors = token.vectors if token.counts is None else [*token.vectors, token.counts]
