@@ -1,4 +1,4 @@
-"""Baselines for the timing of gossip: torch's DDP in several settings, and decent-dp.
+"""The baselines that `bench step` times beside gossip: torch's DDP in several settings, and the package decent-dp.
 
 DDP's PowerSGD hook is left out: over gloo it issues collectives from the callbacks of others, whose order differs
 between ranks, and hangs or aborts (tried with torch 2.13).
@@ -28,7 +28,12 @@ StepAndFinish = tuple[Step, Callable[[], None]]
 
 
 def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: Any) -> StepAndFinish:
-    """Build an ordinary training loop with DistributedDataParallel, which receives the hook and the settings."""
+    """Build the step of an ordinary training loop with DistributedDataParallel.
+
+    Args:
+        hook: DDP communication hook to register, if any.
+        settings: keyword arguments of DistributedDataParallel.
+    """
     objective = _build_objective(prepared, node)
     local = prepared.optimizer_factory
     model = DistributedDataParallel(objective.module, **settings)
@@ -41,7 +46,7 @@ def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: An
 def build_ddp_method(
     prepared: PreparedRun, driver: Driver, averager: GradientAverager | None
 ) -> tuple[StepAndFinish, str | None]:
-    """Build the node of an experiment's `ddp`, with its options; return also what carries its gradients."""
+    """Build the step of the experiment's method `ddp`; return it with the name of the transport of its gradients."""
     (node,) = driver.hosted_nodes
     communication = prepared.build_ddp_communication()
     communication.averager = averager
@@ -53,7 +58,7 @@ def build_ddp_method(
 
 
 def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndFinish:
-    """Build a loop with decent-dp, whose hooks step and communicate by bucket, overlapped with the next step."""
+    """Build the step of a loop with decent-dp, which updates and sends each bucket in a hook, during the next step."""
     from decent_dp.ddp import DecentralizedDataParallel
     from loguru import logger
 
@@ -86,7 +91,7 @@ def _build_objective(prepared: PreparedRun, node: int) -> Objective:
 
 
 def do_nothing() -> None:
-    """Do nothing: no communication outlasts its step."""
+    """Do nothing; this is the `finish` function of a subject whose communication ends within each step."""
 
 
 PLAIN_DDP = "ddp as torch has it"

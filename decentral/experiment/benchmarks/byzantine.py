@@ -1,6 +1,7 @@
-"""Each aggregation rule against each attack on three graphs: `python -m decentral.experiment.benchmarks.byzantine`.
+"""Print a table of the accuracy of each aggregation rule under each attack, on three graphs.
 
-Data, model, seeds, rules and Byzantine nodes are those of the shipped experiment `byzantine`.
+Run it as `python -m decentral.experiment.benchmarks.byzantine`. Data, model, seeds, rules and Byzantine nodes come from
+the shipped experiment `byzantine`.
 """
 
 import warnings
@@ -28,7 +29,7 @@ GRAPHS: dict[str, tuple[dict[str, Any], int]] = {
     "dumbbell": ({"name": "two_cliques"}, 1),
     "ring with chords": ({"name": "small_world", "neighbors": 4, "rewire": 0.0}, 1),
 }
-"""Topology, and the largest number of Byzantine nodes among a node's neighbors."""
+"""For each graph, its topology section and the largest number of Byzantine nodes among a node's neighbors."""
 
 
 def build_table(experiment: Experiment, attacks: Sequence[str] = ATTACKS) -> Iterator[str]:
@@ -38,35 +39,40 @@ def build_table(experiment: Experiment, attacks: Sequence[str] = ATTACKS) -> Ite
     yield f"| graph | rule | {' | '.join(attacks)} |"
     yield "|---|---|" + "--:|" * len(attacks)
     for graph in GRAPHS:
-        for method in (each for each in resolve_methods(experiment) if not each.baseline):
+        for method in resolve_methods(experiment):
+            if method.baseline:
+                continue
             cells = [_measure_cell(experiment, _vary(method, graph, attack), tasks) for attack in attacks]
             name = method.label if method.algorithm.name == "robust" else method.algorithm.name
             yield f"| {graph} | {name} | {' | '.join(cells)} |"
 
 
 def _vary(method: ResolvedMethod, graph: str, attack: str) -> ResolvedMethod:
-    (topology, f) = GRAPHS[graph]
+    """Return the method with one of `GRAPHS` and one of `ATTACKS` in place of its own graph and attack."""
+    topology, byzantine_neighbors = GRAPHS[graph]
     options = method.algorithm.model_dump()
     options["attack"] = None if attack == "none" else {"name": attack, "nodes": options["attack"]["nodes"]}
-    options["check_agreement"] = graph != "dumbbell"  # which every rule refuses
-    if "f" in (rule := options.get("aggregation", options)):
-        rule["f"] = f
+    options["check_agreement"] = graph != "dumbbell"  # every rule's check would refuse the dumbbell
+    rule = options.get("aggregation", options)
+    if "f" in rule:
+        rule["f"] = byzantine_neighbors
     sections = validate_sections(algorithm=options, topology=topology)
     return replace(method, algorithm=sections.algorithm, topology=sections.topology)
 
 
 def _measure_cell(experiment: Experiment, method: ResolvedMethod, tasks: Sequence[Task]) -> str:
-    found = []
+    """Simulate the method on each seed's task, and return the text of its cell in the table."""
+    percentages = []
     for task in tasks:
         rows: list[Evaluation] = []
         try:
             simulate(prepare(experiment, method, task.seed, task), rows.append)
         except DivergedError:
             continue
-        found.append(100 * fmean(rows[-1].accuracies))
-    if len(found) < len(tasks):
-        return f"{len(tasks) - len(found)} diverged"
-    return f"{fmean(found):.0f} ± {(max(found) - min(found)) / 2:.0f}"
+        percentages.append(100 * fmean(rows[-1].accuracies))
+    if len(percentages) < len(tasks):
+        return f"{len(tasks) - len(percentages)} diverged"
+    return f"{fmean(percentages):.0f} ± {(max(percentages) - min(percentages)) / 2:.0f}"
 
 
 if __name__ == "__main__":

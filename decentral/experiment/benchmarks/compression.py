@@ -1,8 +1,9 @@
 """Time compressors against a copy of the same vector, interleaved in one run, on one CPU core or a GPU.
 
 On a CPU, times are CPU seconds of this thread: other processes matter only by the memory bandwidth that they use. On a
-GPU, CUDA events measure from the start of the first kernel to the end of the last, with the gaps in between. The vector
-is normally distributed, and so is the reference from which its difference is taken, at a tenth of the scale.
+GPU, CUDA events measure from the start of the first kernel to the end of the last, with the gaps in between. Each
+compressor encodes the difference between a vector and a reference. Both are normally distributed, and the reference
+has a tenth of the vector's scale.
 """
 
 import platform
@@ -42,6 +43,7 @@ SUBJECTS: dict[str, Mapping[str, Any]] = {
     "low-rank, rank 1": {"name": "low-rank"},
     "low-rank, rank 4": {"name": "low-rank", "rank": 4},
 }
+# Every other registered compressor is timed with its default options.
 SUBJECTS |= {name: {"name": name} for name in COMPRESSORS.keys() - {options["name"] for options in SUBJECTS.values()}}
 
 
@@ -52,14 +54,20 @@ class PassTiming:
     median_ms: float
     min_ms: float
     max_ms: float
-    gb_s: float  # bytes of the vector by the median
-    over_copy: float  # the median over that of a copy
+    gb_s: float  # gigabytes of the vector per second, at the median time
+    over_copy: float  # the median time divided by the time of a copy
 
     @classmethod
     def from_seconds(cls, seconds: Sequence[float], copy_s: float, vector_bytes: int) -> "PassTiming":
-        middle = median(seconds)
-        ends = 1e3 * min(seconds), 1e3 * max(seconds)
-        return cls(1e3 * middle, *ends, vector_bytes / middle / 1e9, middle / copy_s)
+        """Summarize repeated timings of a pass; `copy_s` is the time to copy the same vector."""
+        median_s = median(seconds)
+        return cls(
+            median_ms=1e3 * median_s,
+            min_ms=1e3 * min(seconds),
+            max_ms=1e3 * max(seconds),
+            gb_s=vector_bytes / median_s / 1e9,
+            over_copy=median_s / copy_s,
+        )
 
 
 @dataclass(frozen=True)
@@ -68,7 +76,7 @@ class _Subject:
 
     compressor: Compressor
     x: Tensor
-    start: Tensor
+    start: Tensor  # the reference is reset to this before each encoding
     reference: Tensor
     message: Tensor
 
@@ -88,6 +96,7 @@ class _Subject:
 
 
 def _time_action(action: Callable[[], object], device: torch.device) -> float:
+    """Return the seconds that an action takes: this thread's CPU time, or on a GPU the time between CUDA events."""
     if device.type == "cpu":
         before = thread_time()
         action()
@@ -129,7 +138,7 @@ def bench_compress(
     for name in names or list_subjects(device):
         compressor = build_compressor(SUBJECTS[name], space)
         subjects[name] = _Subject(compressor, x, start, reference, compressor.allocate_message(device))
-        subjects[name].time_encode(0)
+        subjects[name].time_encode(0)  # warm-up
         subjects[name].time_add(0)
     copies: list[float] = []
     encodings: dict[str, list[float]] = {name: [] for name in subjects}
@@ -165,7 +174,8 @@ def square_layout(parameters: int) -> Layout:
     """Lay out a vector as the largest square matrix that fits and a rest, for compressors that work on matrices."""
     side = isqrt(parameters)
     rest = parameters - side * side
-    return (Block("matrix", (side, side), 0), *([Block("rest", (rest,), side * side)] if rest else []))
+    matrix = Block("matrix", (side, side), 0)
+    return (matrix, Block("rest", (rest,), side * side)) if rest else (matrix,)
 
 
 def read_processor_name() -> str:

@@ -1,4 +1,8 @@
-"""Time, processor and memory of each method with a large model, beside a plain loop and DDP, on the same ranks."""
+"""`decentral bench large`: the wall time, processor time and memory that each method needs with a large model.
+
+The same ranks train a `SleepingModel` in a plain loop without communication, and then with each of the experiment's
+methods: `ddp` by torch's DistributedDataParallel, and all others by `wrap`.
+"""
 
 import gc
 from collections.abc import Callable, Iterator
@@ -15,7 +19,7 @@ from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.benchmarks.large_model import SleepingModel, StepCost, time_copy_s, time_steps
+from decentral.experiment.benchmarks.large_model import Reading, SleepingModel, StepCost, time_copy_s, time_steps
 from decentral.experiment.benchmarks.own_loop import to_arguments
 from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
 from decentral.experiment.run import experiment_digest
@@ -30,11 +34,12 @@ _PLAIN_STEPS = 8
 
 @dataclass(frozen=True)
 class LargeLoop:
-    """The loop that all methods run.
+    """Settings of the training loop that all methods run.
 
     Args:
-        step_s: for which a gradient sleeps.
-        steps: of each method; the second half is measured.
+        parameters: approximate number of parameters of the model.
+        step_s: seconds for which a forward and a backward pass sleep together.
+        steps: number of steps of each method; only the second half is measured.
     """
 
     parameters: int
@@ -52,7 +57,7 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
     """Measure the experiment's methods on this rank; return a document with the means of all ranks.
 
     Args:
-        report: called with the name of each method.
+        report: called with the name of each method before it runs.
 
     Raises:
         ConfigError: the number of ranks is odd, or `wrap` refuses a method.
@@ -69,13 +74,15 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
     with closing(build_driver(world, None, experiment_digest(experiment), next(epochs))) as driver:
 
         def average(numbers: list[float]) -> list[float]:
+            """Return the mean of each number over all ranks."""
             means: list[float] = np.mean(driver.gather({world.rank: numbers}, world.transport.timeout_s), 0).tolist()
             return means
 
         def time_copy() -> None:
-            """Let one rank do it, lest they share the memory's bandwidth."""
-            average([0.0])
-            copies_s.append(world.size * average([time_copy_s(loop.parameters) if world.rank == 0 else 0.0])[0])
+            """Time a copy on rank 0 while the others wait, so that the ranks do not share the memory's bandwidth."""
+            average([0.0])  # a barrier
+            seconds = time_copy_s(loop.parameters) if world.rank == 0 else 0.0
+            copies_s.append(world.size * average([seconds])[0])
 
         copies_s: list[float] = []
         rows = {}
@@ -87,7 +94,7 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
             before = reset_peak()
             cost = subject(model)
             *means, lag, more_bytes = average([*cost.mean, cost.lag, read_peak_bytes() - before])
-            rows[name] = StepCost(type(cost.mean)(*means), lag), more_bytes
+            rows[name] = StepCost(Reading(*means), lag), more_bytes
             del model
             gc.collect()
         time_copy()
@@ -100,7 +107,13 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
 def describe_cost(
     name: str, cost: StepCost, more_bytes: float, plain: StepCost, parameters: int, copy_s: float
 ) -> dict[str, Any]:
-    """Return the row of a method; what only free-running streams have is None for others."""
+    """Return a method's row of the document. The fields about passes are None unless the method uses streams.
+
+    Args:
+        more_bytes: the peak of resident memory above its level before the method ran.
+        plain: the cost of the plain loop.
+        copy_s: processor seconds to copy one parameter; processor time is reported in copies of the model.
+    """
     mean = cost.mean
     copies = (mean.processor_s - plain.mean.processor_s) / parameters / copy_s
     own_copies = (mean.own_thread_s - plain.mean.own_thread_s) / parameters / copy_s
@@ -125,7 +138,7 @@ def _run_plain(model: SleepingModel) -> StepCost:
 def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingModel) -> StepCost:
     with ddp_group(world, next(epochs)) as averager:
         parallel = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        if averager is not None:  # over the transport that the other methods have, which beats gloo's sockets
+        if averager is not None:  # use the other methods' transport, which is faster than gloo's sockets
             parallel.register_comm_hook(None, averager.build_hook())
         cost = time_steps(model, parallel, model.build_optimizer(), range(steps))
         # Were DDP the group's last owner, it would join gloo's threads with Python's lock held, which they may need.

@@ -1,7 +1,7 @@
-"""A model of any size whose gradient is a sleep, as if a GPU computed it, and what a method costs in its loop.
+"""The model and the timed loop of `bench large`. The model sleeps instead of computing, as if a GPU did the work.
 
-The gradients never change, and those of odd ranks are opposite to those of even ones. So the mean of all models stays
-0, and a model's distance from there counts the steps that it has not averaged yet: its lag.
+The gradients never change, and the gradients of odd ranks are opposite to those of even ranks. So the mean of all
+models stays 0, and a model's distance from 0 counts the steps that it has not averaged yet. This count is its lag.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,7 +21,7 @@ _COPIED_NUMBERS = 1 << 26  # far more than any cache holds
 
 
 class _Sleep(torch.autograd.Function):
-    """Takes a layer's time, a third of it forward. The weight's hooks are called, and its `grad` stays as it is."""
+    """Sleeps for a layer's time, a third of it forward. The weight's hooks run, but its `grad` does not change."""
 
     @staticmethod
     def forward(context: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:  # noqa: ARG004
@@ -36,14 +36,15 @@ class _Sleep(torch.autograd.Function):
 
 
 class SleepingModel(nn.Module):
-    """Equal matrices of zeros, with their gradients.
+    """A model of `LAYERS` equal matrices, which start at zero and have constant gradients.
 
     Args:
-        parameters: in all, about.
-        step_s: of a forward and a backward pass.
+        parameters: approximate number of parameters in total.
+        step_s: seconds for which a forward and a backward pass sleep together.
+        rank: decides the gradient; ranks 2k and 2k + 1 get opposite gradients.
 
     Attributes:
-        optimizer_s: processor time of its optimizer's steps so far.
+        optimizer_s: processor time that the steps of the model's optimizer have taken so far.
     """
 
     def __init__(self, parameters: int, step_s: float, rank: int) -> None:
@@ -51,7 +52,8 @@ class SleepingModel(nn.Module):
         shape = WIDTH, max(parameters // LAYERS // WIDTH, 1)
         self.optimizer_s = 0.0
         self._layer_s = step_s / LAYERS
-        self._direction = torch.randn(shape, generator=torch.Generator().manual_seed(rank // 2)) * (1 - 2 * (rank % 2))
+        sign = -1 if rank % 2 else 1
+        self._direction = torch.randn(shape, generator=torch.Generator().manual_seed(rank // 2)) * sign
         self.layers = nn.ModuleList(nn.ParameterList([torch.zeros(shape)]) for _ in range(LAYERS))
         for weight in self.parameters():
             weight.grad = self._direction.clone()
@@ -62,7 +64,7 @@ class SleepingModel(nn.Module):
         return signal
 
     def build_optimizer(self) -> Optimizer:
-        """Return plain SGD, whose time is counted."""
+        """Return a plain SGD optimizer that adds the processor time of its steps to `optimizer_s`."""
 
         def count(sign: int, *_: object) -> None:
             self.optimizer_s += sign * thread_time()
@@ -73,25 +75,25 @@ class SleepingModel(nn.Module):
         return optimizer
 
     def measure_lag(self) -> float:
-        """Return the mean distance from 0 in steps, by a sample of the rows."""
+        """Return the model's distance from 0 in SGD steps, estimated from every 256th row of each matrix."""
         direction = self._direction[::256]
-        ways = [float((weight.detach()[::256] * direction).sum()) for weight in self.parameters()]
-        return float(np.mean(ways)) / float(direction.square().sum()) / -LEARNING_RATE
+        projections = [float((weight.detach()[::256] * direction).sum()) for weight in self.parameters()]
+        return float(np.mean(projections)) / float(direction.square().sum()) / -LEARNING_RATE
 
 
 class Reading(NamedTuple):
     """A rank's counters after a step. Processor times leave out the optimizer's, which varies with the machine."""
 
-    step: float  # of the job
+    step: float  # the number of the job's step
     wall_s: float
     processor_s: float
-    own_thread_s: float
+    own_thread_s: float  # processor time of the training thread alone
     bytes_sent: float
-    passes: float
+    passes: float  # how often streams have averaged the whole model
 
 
 class StepCost(NamedTuple):
-    """What the counters gain in a step of the job, and the mean lag."""
+    """The mean increase of each counter per step of the job, and the mean lag."""
 
     mean: Reading
     lag: float
@@ -104,7 +106,7 @@ def time_steps(
     steps: Iterable[int],
     read_traffic: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0),
 ) -> StepCost:
-    """Run a loop, and return the costs of its second half.
+    """Run a training loop over `steps`, and return the cost per step in its second half.
 
     Args:
         forward: the model, or what wraps it.
@@ -116,15 +118,18 @@ def time_steps(
         forward(torch.zeros(())).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         lags.append(model.measure_lag())
-        processor_s = process_time() - model.optimizer_s, thread_time() - model.optimizer_s
-        readings.append(Reading(step, monotonic(), *processor_s, *read_traffic()))
+        processor_s = process_time() - model.optimizer_s
+        own_thread_s = thread_time() - model.optimizer_s
+        readings.append(Reading(step, monotonic(), processor_s, own_thread_s, *read_traffic()))
     middle = (len(readings) - 1) // 2
     gains = np.subtract(readings[-1], readings[middle])
-    return StepCost(Reading(*(gains / max(gains[0], 1)).tolist()), float(np.mean(lags[middle:])))
+    measured_steps = max(gains[0], 1)
+    mean = Reading(*(gains / measured_steps).tolist())
+    return StepCost(mean, float(np.mean(lags[middle:])))
 
 
 def time_copy_s(parameters: int) -> float:
-    """Return the processor seconds in which memcpy copies one float32 of a model, or of as much as fits no cache."""
+    """Return the processor seconds per float32 to copy a model's parameters, or at most `_COPIED_NUMBERS` of them."""
     size = min(parameters, _COPIED_NUMBERS)
     source, target = np.ones((2, size), np.float32)
     times_s = []

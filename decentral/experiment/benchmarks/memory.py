@@ -1,7 +1,8 @@
-"""Peak memory of a rank in a plain loop, with DDP, in wrapped loops and in `decentral train`, on the same ranks.
+"""`decentral bench memory`: a rank's peak memory in a plain loop, with DDP, in wrapped loops and in `decentral train`.
 
-Each subject takes the experiment's rounds with a model and an optimizer of its own. Its peak is the highest resident
-memory of the process meanwhile, above that before. Wrapped loops end with `zero_grad` and their average.
+Each of these subjects trains for the experiment's rounds on the same ranks, with a new model and optimizer. A subject's
+peak is the highest resident memory of the process during its run, minus the resident memory before. Wrapped loops end
+with `zero_grad` and with averaging their models.
 """
 
 from collections.abc import Callable
@@ -38,11 +39,11 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     """Measure all subjects on this rank, and return a document with the largest peaks of all ranks.
 
     Args:
-        folder: gets the run of `decentral train`.
-        report: called with the name of each subject.
+        folder: run folder for the subject `decentral train`.
+        report: called with the name of each subject before it runs.
 
     Raises:
-        ConfigError: the nodes have different models, or these are not on the CPU.
+        ConfigError: the nodes have different models, or the model is not on the CPU.
         MissingEnvironmentError: the system is not Linux.
     """
     world = replace(world, on_linked=None)
@@ -60,18 +61,17 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
         **{f"own loop, {run.label}": partial(_train_wrapped, run, world, epochs) for run in gossip},
         f"decentral train, {main.label}": partial(run_main_method, world, experiment, recording),
     }
-    _train(main, world.rank)  # which loads code
+    _train(main, world.rank)  # a warm-up, so that loading code counts for no subject
     with closing(build_driver(world, None, experiment_digest(experiment), next(epochs))) as driver:
         peaks = {}
         for name, run in subjects.items():
             report(name)
             rows = driver.gather({world.rank: [_measure_peak(run)]}, world.transport.connect_timeout_s)
             peaks[name] = int(max(peak for (peak,) in rows))
-    # The loops have copies that share frozen parameters with the experiment's model.
-    frozen = sum(each.nbytes for each in main.task.initial_model.parameters() if not each.requires_grad)
-    peaks = {
-        name: peak + frozen * (main.task.shares_frozen and "decentral" not in name) for name, peak in peaks.items()
-    }
+    frozen = sum(weight.nbytes for weight in main.task.initial_model.parameters() if not weight.requires_grad)
+    if main.task.shares_frozen:
+        # The loops' models share their frozen parameters with the experiment's model, so their peaks lack these bytes.
+        peaks = {name: peak if "decentral" in name else peak + frozen for name, peak in peaks.items()}
     return {
         "nodes": world.size,
         "parameter_bytes": main.meta_vector().nbytes + frozen,
@@ -87,6 +87,7 @@ def _measure_peak(run: Callable[[], object]) -> int:
 
 
 def _train(prepared: PreparedRun, node: int, parts: tuple[Any, Any] | None = None) -> None:
+    """Run an ordinary loop for the experiment's rounds; `parts` are its model and optimizer, by default new ones."""
     step = build_step(prepared, node, *(parts or build_model_and_optimizer(prepared)))
     for round in range(prepared.experiment.rounds):
         step(round)

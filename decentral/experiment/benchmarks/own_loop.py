@@ -1,4 +1,4 @@
-"""An ordinary PyTorch loop for the timing of steps: as it is, and after `decentral.wrap`."""
+"""An ordinary PyTorch training loop, with or without `decentral.wrap`, for the benchmarks of steps and memory."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -15,7 +15,7 @@ UNWRAPPED = "own loop, not wrapped"
 
 
 def select_wrapped(prepared: Sequence[PreparedRun]) -> dict[str, PreparedRun]:
-    """Return the methods to time in a wrapped loop, by row: the first of each algorithm that gossips in rounds."""
+    """Return the runs to time in a wrapped loop, by subject name: the first of each algorithm with gossip rounds."""
     first: dict[str, PreparedRun] = {}
     for run in prepared:
         is_gossip = run.experiment_topology is not None and not run.is_asynchronous
@@ -34,7 +34,7 @@ def build_own_loop(prepared: PreparedRun, node: int, session: Session | None = N
 
 
 def build_model_and_optimizer(prepared: PreparedRun, session: Session | None = None) -> tuple[nn.Module, Optimizer]:
-    """Build those of such a loop."""
+    """Build a new model and optimizer for the run's task; with a session, wrap them with the run's method."""
     model = prepared.task.build_module()
     factory = prepared.optimizer_factory
     optimizer = factory.constructor(model.parameters(), **factory.options)
@@ -62,5 +62,5 @@ def build_step(prepared: PreparedRun, node: int, model: nn.Module, optimizer: Op
 
 
 def to_arguments(section: Section) -> dict[str, Any]:
-    """Return a section as the mapping that `wrap` takes."""
+    """Convert a config section to the mapping that `wrap` takes: its name and the options that were set."""
     return section.model_dump(include={"name"}) | section.model_dump(exclude_unset=True)

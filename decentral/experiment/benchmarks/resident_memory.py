@@ -1,4 +1,4 @@
-"""The peak of this process's resident memory, as Linux tells it."""
+"""Read and reset the peak of this process's resident memory, through Linux's `/proc`."""
 
 import gc
 import re
@@ -12,7 +12,7 @@ RESET = Path("/proc/self/clear_refs")
 
 
 def reset_peak() -> int:
-    """Free what is not in use, begin a new peak, and return the resident bytes.
+    """Free unused memory, reset the peak, and return the bytes that are resident now.
 
     Raises:
         MissingEnvironmentError: the system is not Linux.
@@ -21,12 +21,12 @@ def reset_peak() -> int:
         raise MissingEnvironmentError(f"this benchmark reads the peak of memory in {STATUS}, which only Linux has")
     gc.collect()
     return_freed_memory()
-    RESET.write_text("5")
+    RESET.write_text("5")  # the kernel's code for resetting the peak
     return _read_bytes("VmRSS")
 
 
 def read_peak_bytes() -> int:
-    """Return the most resident bytes since `reset_peak`."""
+    """Return the peak of resident memory since `reset_peak`, in bytes."""
     return _read_bytes("VmHWM")
 
 

@@ -1,4 +1,4 @@
-"""Processor time of a simulation of ten rounds, next to that of `import torch`."""
+"""`decentral bench startup`: the processor time of a tiny simulation, compared with the time of `import torch`."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ EXPERIMENT = "{nodes: 4, rounds: 10, data: digits, model: linear, algorithm: dsg
 
 
 def bench_startup(repetitions: int) -> dict[str, Any]:
-    """Start both programs in turn, once before they are timed, and return their times in seconds.
+    """Run `import torch` and the simulation in turn, after one warm-up each, and return their processor seconds.
 
     Raises:
         MissingEnvironmentError: a program failed.
@@ -28,11 +28,12 @@ def bench_startup(repetitions: int) -> dict[str, Any]:
         for repetition in range(repetitions + 1):
             seconds["import torch"].append(_run(["-c", "import torch"]))
             seconds["decentral simulate"].append(_run([*simulation, f"{folder}/{repetition}"]))
+    timed = {name: values[1:] for name, values in seconds.items()}  # without the warm-up
     rows = [
-        {"name": name, "median_s": median(found[1:]), "min_s": min(found[1:]), "max_s": max(found[1:])}
-        for name, found in seconds.items()
+        {"name": name, "median_s": median(values), "min_s": min(values), "max_s": max(values)}
+        for name, values in timed.items()
     ]
-    ratios = [both / alone for alone, both in list(zip(*seconds.values(), strict=True))[1:]]
+    ratios = [simulation_s / import_s for import_s, simulation_s in zip(*timed.values(), strict=True)]
     return {"repetitions": repetitions, "programs": rows, "ratio": median(ratios)}
 
 

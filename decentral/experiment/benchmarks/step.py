@@ -1,6 +1,6 @@
-"""Time one step of several subjects on the same ranks: bare computation, gossip, DDP, decent-dp, `wrap`.
+"""`decentral bench step`: time one step of bare computation, gossip, DDP, decent-dp and `wrap` on the same ranks.
 
-In each repetition every subject takes a few steps, in a rotated order, and all ranks begin together. The time of a step
+In each repetition every subject has a turn of a few steps, in rotated order, and all ranks begin together. Step time
 is the slowest rank's and includes the wait for the last communication. A drift of the machine thus affects all subjects
 alike, and communication that overlaps with the next step counts as hidden. The first steps of a turn are not timed: TCP
 starts slowly on connections that were idle during the turns of others, which does not happen in training.
@@ -42,10 +42,12 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.transport.gpu.devices import synchronize
 from decentral.topology.topology import Topology
 
-WARMUP = 1
+WARMUP = 1  # repetitions that are not counted
 UNTIMED_STEPS = 2  # at the start of each turn
-STEPS = 4
-LINK_TRIAL_BYTES, LINK_TRIAL_ROUNDS = 4 << 20, 7  # to measure the links' rate
+STEPS = 4  # timed in each turn, by default
+# Size and number of the messages that measure the rate of a network lab's links.
+LINK_TRIAL_BYTES = 4 << 20
+LINK_TRIAL_ROUNDS = 7
 
 
 @dataclass(frozen=True)
@@ -56,13 +58,13 @@ class Timing:
     median_ms: float
     min_ms: float
     max_ms: float
-    efficiency: float  # the bare step's median over this one's; the bare step of a wrapped loop is UNWRAPPED
-    over_bare: float  # median step over the bare step's
-    over_ddp: float | None  # median step over DDP's
-    overhead_ms: float  # median minus that of the bare step
+    efficiency: float  # the bare step's median divided by the subject's; a wrapped loop's bare step is UNWRAPPED
+    over_bare: float  # the subject's median divided by the bare step's
+    over_ddp: float | None  # the subject's median divided by DDP's
+    overhead_ms: float  # the subject's median minus the bare step's
     bytes_per_step: float | None  # sent by the busiest node, with headers; None if unknown
     predicted_ms: float | None = None  # by the cost model; None if it does not cover the subject or the network
-    predicted_over_measured: float | None = None  # predicted_ms over the median
+    predicted_over_measured: float | None = None  # predicted_ms divided by median_ms
 
 
 def bench_step(
@@ -77,16 +79,17 @@ def bench_step(
     """Time all methods of an experiment on this rank. Return a document: machine, set-up and a `Timing` per subject.
 
     Args:
-        repetitions: turns of each subject.
+        repetitions: number of turns of each subject.
         steps: timed steps per turn.
         with_baselines: whether to time the installed BASELINES too.
         only: names of the subjects to time beside their bare steps; all if empty.
         report: called between turns with a line on the progress.
 
     Raises:
-        ConfigError: nodes have different models, or `only` has a name of no subject.
+        ConfigError: nodes have different models, or a name in `only` is not the name of a subject.
     """
-    world = replace(world, on_linked=None)  # links of the first driver, which only synchronizes, would be described
+    # Otherwise the log would describe the links of the first driver, which only synchronizes the ranks.
+    world = replace(world, on_linked=None)
     data = load_own_site(experiment, world)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world), data)
     if prepared[0].task.groups:
@@ -97,9 +100,9 @@ def bench_step(
     with ExitStack() as stack:
         ring = None if read_network() is None else Topology.static("ring", nx.cycle_graph(world.size), "metropolis")
         driver = stack.enter_context(closing(build_driver(world, ring, experiment_digest(experiment), 0)))
-        driver.gather({world.rank: [0.0]})
+        driver.gather({world.rank: [0.0]})  # a barrier
         machine = probe_machine(world.size, experiment.threads, prepared[0].meta_vector().nbytes, alone=False)
-        carried = None if ring is None else _measure_ring_rate(driver, world.rank, ring)
+        carried_bytes_s = None if ring is None else _measure_ring_rate(driver, world.rank, ring)
         subjects = build_subjects(stack, world, prepared, experiment_digest(experiment), names)
         measured = _time_interleaved(subjects, world, driver, repetitions, steps, prepared[0].task.device, report)
         unnamed = (*BARE_STEPS, *select_wrapped(prepared))  # a wrapped loop has the links of its method
@@ -107,9 +110,11 @@ def bench_step(
     sent = {name: subject.bytes_per_step for name, subject in subjects.items()}
     timed = [method for method in prepared if method.label in subjects]
     ddp = next((method.label for method in timed if method.is_ddp), None)
-    setting = _setting(world, prepared[0], machine, 1e-3 * median(measured[BARE]), carried)
+    setting = _build_setting(world, prepared[0], machine, 1e-3 * median(measured[BARE]), carried_bytes_s)
     predictions = {} if setting is None else {method.label: predict_step(method, setting) for method in timed}
     predicted_ms = {label: 1e3 * cost.step_s for label, cost in predictions.items()}
+    timings = compute_timings(measured, ddp, sent, predicted_ms, select_wrapped(prepared))
+    lab = read_network()
     return {
         "nodes": experiment.nodes,
         "parameters": prepared[0].task.parameter_count,
@@ -119,20 +124,19 @@ def bench_step(
         "transport": experiment.transport.name,
         "transports": transports,
         "versions": collect_versions(),
-        "network": None if (lab := read_network()) is None else lab.model_dump(),
+        "network": None if lab is None else lab.model_dump(),
         "machine": asdict(machine),
-        "carried_bytes_s": carried,
+        "carried_bytes_s": carried_bytes_s,
         "predictions": {label: asdict(prediction) for label, prediction in predictions.items()},
-        "subjects": [
-            vars(timing) for timing in compute_timings(measured, ddp, sent, predicted_ms, select_wrapped(prepared))
-        ],
+        "subjects": [vars(timing) for timing in timings],
     }
 
 
 def _name_transport(subject: Subject, driver: Driver) -> str | None:
-    """Name what carried a subject's messages; all ranks call this together."""
-    own = subject.driver.transports if subject.driver else {subject.transport} if subject.transport else ()
-    return gather_transports(driver, own)
+    """Name what carried_bytes_s a subject's messages; all ranks call this together."""
+    if subject.driver:
+        return gather_transports(driver, subject.driver.transports)
+    return gather_transports(driver, {subject.transport} if subject.transport else ())
 
 
 def _time_interleaved(
@@ -144,23 +148,24 @@ def _time_interleaved(
     device: torch.device,
     report: Callable[[str], None],
 ) -> dict[str, list[float]]:
-    """Return the milliseconds per step of each subject, one number per turn: that of the slowest rank.
+    """Return the milliseconds per step of each subject, as the slowest rank measured them in each turn.
 
     Args:
         driver: driver that synchronizes the ranks and gathers their times.
     """
     times: dict[str, list[float]] = {name: [] for name in subjects}
+    order = list(subjects.items())
     for repetition in range(WARMUP + repetitions):
         offset = repetition % len(subjects)
         # Each repetition begins with another subject, so that none always follows the same one.
-        for name, subject in [*subjects.items()][offset:] + [*subjects.items()][:offset]:
+        for name, subject in order[offset:] + order[:offset]:
             stage = "warming up" if repetition < WARMUP else f"repeat {repetition - WARMUP + 1} of {repetitions}"
             report(f"{stage}: {name}")
             first = repetition * (UNTIMED_STEPS + steps)
             for step in range(first, first + UNTIMED_STEPS):
                 subject.step(step)
             subject.finish()
-            driver.gather({world.rank: [0.0]})
+            driver.gather({world.rank: [0.0]})  # a barrier
             began = perf_counter()
             for step in range(first + UNTIMED_STEPS, first + UNTIMED_STEPS + steps):
                 subject.step(step)
@@ -188,14 +193,14 @@ def _measure_ring_rate(driver: RankDriver, node: int, ring: Topology) -> float:
     return len(ring.neighbors(node)) * LINK_TRIAL_BYTES / median(seconds[1:])
 
 
-def _setting(
-    world: World, prepared: PreparedRun, machine: Machine, compute_s: float, carried: float | None
+def _build_setting(
+    world: World, prepared: PreparedRun, machine: Machine, compute_s: float, carried_bytes_s: float | None
 ) -> Setting | None:
-    """Return the input of the prediction; None if the network between the hosts is unknown, or has unequal links."""
+    """Return the cost model's input; None if the network between the hosts is unknown or has unequal links."""
     lab = read_network()
     if (lab is None and not world.one_machine) or (lab is not None and lab.matrices):
         return None
-    link = None if lab is None else Link(lab.rate_bit_s, lab.latency_s or 0.0, carried)
+    link = None if lab is None else Link(lab.rate_bit_s, lab.latency_s or 0.0, carried_bytes_s)
     shares_memory = world.transport.name in ("auto", "shared-memory")
     return Setting(world.size, prepared.meta_vector().nbytes, compute_s, machine, link, shares_memory)
 
@@ -210,7 +215,10 @@ def compute_timings(
     """Compute medians and ratios from the milliseconds of each subject, one of which is BARE.
 
     Args:
-        wrapped: subjects that are compared with UNWRAPPED instead.
+        ddp: name of the subject that `over_ddp` refers to, if any.
+        sent: bytes per step, by subject.
+        predicted_ms: the cost model's predictions, by subject.
+        wrapped: subjects that are compared with UNWRAPPED instead of BARE.
     """
     predictions = predicted_ms or {}
     medians = {name: median(values) for name, values in measured.items()}

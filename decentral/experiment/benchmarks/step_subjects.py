@@ -1,4 +1,8 @@
-"""The subjects of `bench step`: step functions of bare computation, gossip, DDP, decent-dp and wrapped loops."""
+"""Build the subjects that `bench step` times: step functions of the experiment's methods, baselines and wrapped loops.
+
+A bare step computes without communicating, and is the reference for the other subjects: `UNWRAPPED` for wrapped loops,
+and `BARE` for all the rest.
+"""
 
 import warnings
 from collections.abc import Callable, Collection, Sequence
@@ -26,6 +30,7 @@ from decentral.runtime.launch.world import World
 BARE = "bare computation"
 BARE_STEPS = BARE, UNWRAPPED
 NEVER = 2**31
+"""An interval between gossip rounds that no benchmark reaches."""
 
 
 @dataclass(frozen=True)
@@ -40,13 +45,23 @@ class Subject:
 
 
 def select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only: Collection[str]) -> list[str]:
-    """Return the names of the subjects to time."""
-    # The own loop and that of decent-dp have neither sparsity nor regularizers, and would win by doing less.
+    """Return the names of the subjects to time.
+
+    Args:
+        with_baselines: whether to include the installed `BASELINES`.
+        only: if not empty, just these subjects and their bare steps are timed.
+
+    Raises:
+        ConfigError: a name in `only` is not the name of a subject.
+    """
+    # The ordinary loop and decent-dp's loop have neither sparsity nor regularizers, and would win by doing less.
     is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
     has_decent_dp = is_plain and find_spec("decent_dp") is not None
     baselines = [name for name in BASELINES if with_baselines and (has_decent_dp or not name.startswith("decent-dp"))]
     wrapped = select_wrapped(prepared) if is_plain else {}
-    names = [BARE, *(method.label for method in prepared), *baselines, *([UNWRAPPED] if wrapped else []), *wrapped]
+    names = [BARE, *(method.label for method in prepared), *baselines]
+    if wrapped:
+        names += [UNWRAPPED, *wrapped]
     if unknown := [name for name in only if name not in names]:
         raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
     bare_steps = BARE_STEPS if wrapped.keys() & {*only} else (BARE,)
@@ -56,31 +71,34 @@ def select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only:
 def build_subjects(
     stack: ExitStack, world: World, prepared: Sequence[PreparedRun], run: int, names: Collection[str]
 ) -> dict[str, Subject]:
-    """Build the named subjects of the run with this digest; `stack` closes their links."""
-    subjects = {BARE: _gossip(stack, world, _remove_communication(prepared[0]), 1, run)}
+    """Build the subjects in `names`; `run` is the experiment's digest, and `stack` closes the subjects' links."""
+    subjects = {BARE: _build_method_subject(stack, world, _remove_communication(prepared[0]), 1, run)}
     for epoch, method in enumerate(prepared, start=2):
         if not method.is_ddp and method.label in names:
-            subjects[method.label] = _gossip(stack, world, method, epoch, run)
-    own = [method for method in prepared if method.is_ddp and method.label in names]
+            subjects[method.label] = _build_method_subject(stack, world, method, epoch, run)
+    ddp_methods = [method for method in prepared if method.is_ddp and method.label in names]
     baselines = [name for name in BASELINES if name in names]
-    averager = stack.enter_context(ddp_group(world, 1)) if own or baselines else None
-    if own and averager is None and PLAIN_DDP in baselines:
-        baselines.remove(PLAIN_DDP)  # the experiment's own is the same
-    for method in own:
+    averager = stack.enter_context(ddp_group(world, 1)) if ddp_methods or baselines else None
+    if ddp_methods and averager is None and PLAIN_DDP in baselines:
+        baselines.remove(PLAIN_DDP)  # the experiment's `ddp` would be the same subject
+    for method in ddp_methods:
         step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), averager)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend() if baselines else None
     for name in baselines:
         step, finish = BASELINES[name](prepared[0], world.rank)
         nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
-        known = nbytes if name.startswith("ddp") and "fp16" not in name else None
-        subjects[name] = Subject(step, finish, known, torch_backend)
-    return subjects | (_own_loops(stack, world, prepared, names) if UNWRAPPED in names else {})
+        bytes_per_step = nbytes if name.startswith("ddp") and "fp16" not in name else None
+        subjects[name] = Subject(step, finish, bytes_per_step, torch_backend)
+    if UNWRAPPED in names:
+        subjects |= _build_own_loops(stack, world, prepared, names)
+    return subjects
 
 
-def _own_loops(
+def _build_own_loops(
     stack: ExitStack, world: World, prepared: Sequence[PreparedRun], names: Collection[str]
 ) -> dict[str, Subject]:
+    """Build the ordinary loop and the wrapped loops in `names`; a method that `wrap` refuses is left out."""
     subjects = {UNWRAPPED: Subject(build_own_loop(prepared[0], world.rank), bytes_per_step=0)}
     session = stack.enter_context(closing(Session(world, count(2 + len(prepared)))))
     for name, method in select_wrapped(prepared).items():
@@ -101,7 +119,8 @@ def _remove_communication(prepared: PreparedRun) -> PreparedRun:
     return replace(prepared, algorithm=DSGD(local=prepared.optimizer_factory, every=NEVER), topology=None)
 
 
-def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
+def _build_method_subject(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
+    """Build the subject that steps this rank's node by the run's method, over links of its own."""
     report_first_size(prepared.task)
     node = world.rank
     objective = replace(prepared.task, batch_policy=None).build_objective(world.rank)
