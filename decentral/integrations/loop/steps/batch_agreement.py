@@ -1,4 +1,4 @@
-"""Agreement on a batch size between two steps of the user's own loop."""
+"""Implements `decentral.agree_on_batch_size`, which the user's loop calls between two steps."""
 
 from time import monotonic
 
@@ -12,7 +12,15 @@ MAX_SIZE = 2**20  # an all-reduce in float32 returns sizes up to this one exactl
 
 
 def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
-    """Return the largest size of this node and of all that it has a link to; see `decentral.agree_on_batch_size`."""
+    """Return the largest batch size that this node or a node linked to it proposes.
+
+    Args:
+        size: the batch size that this rank proposes.
+
+    Raises:
+        ConfigError: the size is out of range, the method does not support the agreement, or a round has already changed
+            or sent something.
+    """
     rounds = wrapped.rounds
     driver = wrapped.driver
     node = wrapped.world.rank
@@ -26,10 +34,10 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")
     size = int(rounds.ranks.max("decentral.agree_on_batch_size", size))
     neighbors = driver.linked_nodes
-    row = Row(node, dict.fromkeys(neighbors, 0.0), neighbors)
-    step = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
+    row = Row(node, dict.fromkeys(neighbors, 0.0), neighbors)  # only names the neighbors; nothing is mixed
+    agreement = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
     began = monotonic()
     with rounds.wait_since(began):
-        largest = int(driver.communicate(step, rounds.round))
+        largest = int(driver.communicate(agreement, rounds.round))
     rounds.waited_s += monotonic() - began
     return int(rounds.ranks.max("decentral.agree_on_batch_size", largest))

@@ -12,48 +12,58 @@ from decentral.interface.double_precision import copy_to_host, squared_norm
 from decentral.runtime.launch.world import World
 
 NO_GRADIENT = "the first optimizer.step() found no gradient; call loss.backward() before it and zero_grad() after"
-_PIECE = 1 << 18  # numbers; a copy of a whole model in float64 would be the peak of the memory
+_PIECE = 1 << 18
+"""Numbers that `fingerprint` converts at a time. A float64 copy of a whole model would raise the peak memory."""
 
 
 class FirstGradientCheck:
-    """Warns if there is no first gradient, and if neighbors have the same, since they then train on the same samples.
+    """Warns if the first step has no gradient, or if two neighbors compute the same first gradient.
 
-    Node 0 and its neighbors compare their gradients through the store, without waiting for each other.
+    Equal gradients suggest that the nodes train on the same samples. Only node 0 compares its gradient with those of
+    its neighbors. The nodes publish fingerprints in the store, so no node waits for another.
+
+    Args:
+        epoch: number of the model among those that the job has wrapped.
+        neighbors: the neighbors of this node.
     """
 
     def __init__(self, world: World, epoch: int, neighbors: Sequence[int]) -> None:
         self._node = world.rank
         self._store = world.run_store(epoch, "first gradient")
         self._neighbors = [str(neighbor) for neighbor in neighbors]
-        self._own: str | None = None
-        self._is_compared = not world.speaks_for_job or not neighbors
+        self._fingerprint: str | None = None  # of this node's first gradient
+        self._is_done = not world.speaks_for_job or not neighbors  # whether nothing is left to compare
 
     def record(self, gradient: Iterable[Tensor]) -> None:
-        """Record the gradient of the node's own loss, in parts; only the first call has an effect."""
-        if self._own is not None:
+        """Publish the fingerprint of this node's gradient, given in parts. Only the first call has an effect."""
+        if self._fingerprint is not None:
             return
         total, norm = fingerprint(*gradient)
-        self._own = f"{total!r} {norm!r}"
-        self._store.set(str(self._node), self._own)
-        self._is_compared |= norm == 0 or not isfinite(norm)
+        self._fingerprint = f"{total!r} {norm!r}"
+        self._store.set(str(self._node), self._fingerprint)
+        if norm == 0 or not isfinite(norm):  # such gradients may be equal although the samples differ
+            self._is_done = True
         if norm == 0:
             warnings.warn(NO_GRADIENT, stacklevel=find_stack_level())
 
     def compare(self) -> None:
-        """Compare node 0's gradient with those of its neighbors as soon as all are recorded."""
-        if self._is_compared or not self._store.check(self._neighbors):
+        """Compare node 0's gradient with its neighbors' once all are published. Call this after each step."""
+        if self._is_done or not self._store.check(self._neighbors):
             return
-        self._is_compared = True
-        alike = [neighbor for neighbor in self._neighbors if self._store.get(neighbor).decode() == self._own]
-        if alike:
+        self._is_done = True
+        matches = [neighbor for neighbor in self._neighbors if self._store.get(neighbor).decode() == self._fingerprint]
+        if matches:
             warnings.warn(
-                f"nodes 0 and {alike[0]} computed the same first gradient, so they seem to train on the same samples; "
-                "give each node its own, such as by DistributedSampler(data, decentral.size(), decentral.rank())",
+                f"nodes 0 and {matches[0]} computed the same first gradient, so they seem to train on the same "
+                "samples; give each node its own, such as by "
+                "DistributedSampler(data, decentral.size(), decentral.rank())",
                 stacklevel=find_stack_level(),
             )
 
 
 def fingerprint(*vectors: Tensor) -> tuple[float, float]:
-    """Return the sum and the norm of a vector, or of its parts, which identify it in practice."""
+    """Return the sum and the norm of a vector, given whole or in parts. In practice, they identify the vector."""
     pieces = [piece for vector in vectors for piece in torch.split(vector, _PIECE)]
-    return sum(float(copy_to_host(piece).sum()) for piece in pieces), sqrt(sum(map(squared_norm, pieces)))
+    total = sum(float(copy_to_host(piece).sum()) for piece in pieces)
+    norm = sqrt(sum(map(squared_norm, pieces)))
+    return total, norm

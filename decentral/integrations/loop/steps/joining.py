@@ -1,4 +1,8 @@
-"""Lets ranks that have taken all of their steps answer those that have not, as torch's `Join` does for DDP."""
+"""Implements `decentral.finish_steps`, for ranks that take different numbers of steps, as torch's `Join` does for DDP.
+
+A rank has *joined* once it has taken its last step and called `finish_steps`. It then keeps taking part in the rounds
+of the other ranks, without a gradient, until all ranks have joined. The ranks coordinate through the job's store.
+"""
 
 from collections.abc import Sequence
 from time import monotonic, sleep
@@ -12,25 +16,26 @@ from decentral.runtime.launch.step_counts import StepCounts, choose_pause
 from decentral.runtime.transport.store.operations import raise_number, read_number
 
 _MANY = 1 << 60
-"""More rounds than any run has; the store keeps the largest number, and this minus a number makes it the smallest."""
+"""More rounds than any run has. `raise_number` keeps a maximum, so ranks publish `_MANY - rounds` to find a minimum."""
 
 
 def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
-    """Take part in the others' rounds with an unchanged step count of its own, until all ranks have joined.
+    """Take part in the rounds of the other ranks until all ranks have joined.
 
     In such a round, the node mixes its model and takes no local step. All ranks leave with the same number of rounds,
-    which does not depend on their pace: the largest that one of them had when it joined.
+    which does not depend on their pace: it is the largest number that any rank had when it joined. A model with an
+    asynchronous method has no rounds, and only ends its segment.
 
     Args:
-        models: in the order in which the loop steps them.
+        models: the wrapped models, in the order in which the loop steps them.
 
     Raises:
-        LostNeighborError: a rank failed, or none of the others began a round within `timeout_s`.
+        LostNeighborError: a rank failed, or no other rank began a round within `timeout_s`.
     """
     for model in models:
         model.optimizer.loop.check_outside("decentral.finish_steps")
         model.optimizer.loop.finish_left_loop()
-        model.rounds.start_segment()  # also a rank without any step serves the others
+        model.rounds.start_segment()  # so that a rank without any step serves the others too
         model.rounds.drain()
     models = [model for model in models if not model.rounds.is_asynchronous]
     if models and models[0].world.transport.survive:
@@ -43,9 +48,10 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
         meeting.enter()
     with counts.ask() as read_begun:
         while not all(meeting.is_over for meeting in meetings):
-            # In reverse: whoever has begun a round of a later model has begun that of the earlier ones before.
+            # In reverse, because a rank that has begun a round of a later model has already begun the same round of
+            # the earlier models.
             for meeting in reversed(meetings):
-                meeting.look(read_begun(meeting.number))
+                meeting.update_target(read_begun(meeting.number))
             due = next((meeting for meeting in meetings if meeting.is_due), None)
             if due is not None:
                 due.take_part()
@@ -56,7 +62,7 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
 
 
 def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCounts) -> None:
-    """Wait a little for the others; raise LostNeighborError if that is in vain."""
+    """Sleep briefly. Raise LostNeighborError if the timeout has passed, or a rank is gone before all have joined."""
     world = model.world
     since = max(meeting.active_at for meeting in meetings)
     waited_s = monotonic() - since
@@ -68,14 +74,19 @@ def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCount
     try:
         counts.check_others(model.run_number, "decentral.finish_steps")
     except LostNeighborError:
-        if not all(meeting.has_all() for meeting in meetings):  # otherwise it has joined, and ended since
+        if not all(meeting.have_all_joined() for meeting in meetings):  # a rank may end after it has joined
             raise
     with model.rounds.wait_since(since):
         sleep(choose_pause(waited_s))
 
 
 class _Meeting:
-    """One model's part in a call of `finish_steps`."""
+    """The state of one wrapped model during a call of `finish_steps`.
+
+    Attributes:
+        number: number of the model among those that the job has wrapped.
+        active_at: `monotonic()` at this rank's last round within the call, or at the start of the call.
+    """
 
     def __init__(self, model: WrappedModel) -> None:
         self._model = model
@@ -84,53 +95,58 @@ class _Meeting:
         model.join_count += 1
         self._store = model.world.run_store(model.run_number, f"join/{model.join_count}")
         self.number = model.run_number
-        self._is_complete = False
-        self._target = 0
-        self._own = 0
+        self._is_complete = False  # whether all ranks had joined at the last `update_target`
+        self._target = 0  # number of rounds that this rank has to reach
+        self._rounds_at_entry = 0
         self.active_at = monotonic()
 
     def enter(self) -> None:
         """Publish this node's number of rounds, and then that it has joined."""
         self._rounds.abandon_round()
-        self._own = self._rounds.round
-        raise_number(self._store, "rounds", self._own)
-        raise_number(self._store, "fewer than", _MANY - self._own)
+        self._rounds_at_entry = self._rounds.round
+        raise_number(self._store, "rounds", self._rounds_at_entry)
+        raise_number(self._store, "fewer than", _MANY - self._rounds_at_entry)
         self._store.add("ranks", 1)
 
-    def look(self, begun: int) -> None:
-        """Look whether all ranks have joined, and up to which round this one has to go on.
+    def update_target(self, begun: int) -> None:
+        """Read whether all ranks have joined, and up to which round this rank has to go on.
 
         Args:
-            begun: number of rounds that others have begun, read before: whoever has left this call begins further ones.
+            begun: the largest number of rounds that a rank has begun. Read it before this call: once all have joined, a
+                rank may leave `finish_steps` and begin further rounds, which must not count.
         """
-        self._is_complete = self.has_all()
-        joined = read_number(self._store, "rounds")
-        self._target = joined if self._is_complete else max(begun, joined)
+        self._is_complete = self.have_all_joined()
+        joined_rounds = read_number(self._store, "rounds")
+        self._target = joined_rounds if self._is_complete else max(begun, joined_rounds)
 
-    def has_all(self) -> bool:
+    def have_all_joined(self) -> bool:
         """Return whether all ranks have joined."""
         return self._store.add("ranks", 0) == self._size
 
     @property
     def is_due(self) -> bool:
-        """Whether another rank has more rounds, or has begun the next one."""
+        """Whether this rank owes a round, because another rank has more rounds or has begun the next round."""
         return self._rounds.round < self._target
 
     @property
     def is_over(self) -> bool:
-        """Whether all ranks have joined, and this one has as many rounds as they."""
+        """Whether all ranks have joined, and this rank has caught up with their rounds."""
         return self._is_complete and not self.is_due
 
     def leave(self) -> None:
-        """Give all ranks one model again, if the method has one: those that took part did not clip gradients."""
-        least = _MANY - read_number(self._store, "fewer than")
-        if not self._rounds.has_one_model or least == self._target:
+        """If all nodes must have the same model, copy it from a node that has taken every step itself.
+
+        The models may differ by now, because a rank that had joined did not run the script's clipping of gradients.
+        """
+        fewest_rounds = _MANY - read_number(self._store, "fewer than")
+        if not self._rounds.has_one_model or fewest_rounds == self._target:
             return
-        if self._own == self._target:
+        if self._rounds_at_entry == self._target:
             self._store.compare_set("source", "", str(self._model.world.rank))
         self._model.copy_from(int(self._store.get("source")))
 
     def take_part(self) -> None:
+        """Run one round without a gradient, and keep the schedulers at the job's step."""
         self._model.optimizer.loop.follow_others()
         self._rounds.begin()
         self._rounds.finish_without_gradient()
@@ -139,7 +155,10 @@ class _Meeting:
 
 
 class Joined:
-    """What `decentral.finish_steps` returns; as a context around a training loop, it joins again at its end."""
+    """The result of `decentral.finish_steps`, which can be used as a context around a training loop.
+
+    The context yields the first model's module, and joins again at its end unless the block has raised an error.
+    """
 
     def __init__(self, models: Sequence[WrappedModel], counts: StepCounts) -> None:
         self._models = models

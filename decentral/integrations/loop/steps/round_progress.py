@@ -1,4 +1,9 @@
-"""What all kinds of rounds in a user's loop have in common: their number, waits, suspension and end."""
+"""`RoundProgress`, the interface through which a wrapped model and its optimizer run rounds, and its hooks.
+
+A round is one step of the method: it begins at a forward pass and ends in `optimizer.step()`. An asynchronous method
+runs its rounds in segments, between which no message is in flight. `RoundRunner` implements the interface for
+decentralized methods, and `PlainRounds` for DDP and for training without messages.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
@@ -18,57 +23,57 @@ from decentral.runtime.token_recovery import complete_state
 
 
 class RoundObserver:
-    """Is told of the course of a model's rounds; this one does nothing."""
+    """Hooks that are called in the course of a model's rounds, to follow loads of weights. The defaults do nothing."""
 
     def before_loop(self) -> None:
-        """Act when all ranks begin a loop of `optimizer.steps`."""
+        """Called when all ranks begin a loop of `optimizer.steps`."""
 
     def after_return(self) -> None:
-        """Act when the node has come back with a neighbor's model."""
+        """Called when the node has come back to the job, or has restarted from the nodes' newest checkpoint."""
 
     def before_round(self) -> None:
-        """Act before a round begins, or begins again."""
+        """Called before a round begins, also if the round was withdrawn and begins again."""
 
     def before_gradient(self) -> None:
-        """Act when a round has begun, and awaits the loop's gradient."""
+        """Called when a round has begun and awaits the loop's gradient."""
 
     def before_step(self) -> bool:
-        """Act before the round is given a gradient; return True if it must leave the gradient out."""
+        """Called before the round is given a gradient. Return True if the round must leave the gradient out."""
         return False
 
     def after_round(self) -> None:
-        """Act when a round has ended."""
+        """Called when a round has ended."""
 
     def has_loaded_weights(self) -> bool:
         """Return whether the model has weights that were loaded since the last round."""
         return False
 
     def has_written_weights(self) -> bool:
-        """Return whether the model has other weights than after the last round, however they came there."""
+        """Return whether the model's weights have changed since the last round, by a load or in any other way."""
         return False
 
     def before_mixing_loaded_weights(self) -> None:
-        """Act before an asynchronous method mixes, outside of a step, weights that were just loaded."""
+        """Called before an asynchronous method mixes newly loaded weights outside of a step."""
 
 
 class GradientHooks:
-    """Is told of the loop's passes, to average their gradients over the ranks of a node; these do nothing."""
+    """Hooks that average the gradients over the ranks of a node. The defaults do nothing; see `NodeGradients`."""
 
     def see_forward(self, *, may_be_last: bool) -> None:
-        """Prepare for a backward pass, which may be the last one before the step."""
+        """Prepare for a backward pass; `may_be_last` says whether the step may follow without a further pass."""
 
     def finish(self, *, is_skipped: bool = False) -> None:
-        """Complete the average, before a step or at the end of a pass that has none."""
+        """Complete the average of the gradients before a step; `is_skipped` if the loop has left the step out."""
 
     def end_step(self) -> None:
-        """Forget the passes of that step."""
+        """Forget the forward and backward passes of the step that has just ended."""
 
     def close(self) -> None:
         """Remove all hooks from the parameters."""
 
 
 def _forward(name: str) -> Any:
-    """Return a property that stands for an attribute of the node."""
+    """Return a property that reads and writes the attribute `name` of `self.node`."""
     return property(attrgetter(f"node.{name}"), lambda self, value: setattr(self.node, name, value))
 
 
@@ -77,19 +82,20 @@ class RoundProgress(ABC):
 
     Attributes:
         round: number of rounds completed.
-        origin: the round in which the algorithm last started anew; it counts its rounds from there.
-        step_count: number of steps that this process has begun, whatever state it has loaded.
-        answer_total: number of gradients that the loop has given.
+        origin: the round in which the algorithm last started anew; the algorithm counts its rounds from there.
+        step_count: number of steps that this process has begun. Loading a checkpoint does not change it.
+        answer_total: number of gradients that the loop has given by `optimizer.step()`.
         is_in_loop: True within a loop of `optimizer.steps`.
         has_just_returned: True from the node's return to the job until it begins a round with the others.
-        shared: see `Node`.
-        state: the algorithm's.
+        shared: the objects whose states a node that comes back takes from a neighbor, by name.
+        state: the algorithm's `State`.
         is_suspended: True while the model holds the average of all nodes and must not be trained.
-        waits_since: `monotonic()` when the node began to communicate, if it does so now.
+        waits_since: `monotonic()` when the node began to communicate; None while it does not communicate.
         waited_s: seconds spent in communication so far, as far as computation did not hide it.
-        ranks: of the node, which all make the same calls of this class.
-        gradients: averages theirs, unless FSDP does.
-        log: times the steps, if `decentral compare` started this rank.
+        ranks: the processes of this node, which all make the same calls of this class.
+        observer: is told of the beginning and the end of each round.
+        gradients: averages the gradients over the node's ranks, unless FSDP does that.
+        log: times the steps if `decentral compare` started this rank; otherwise None.
     """
 
     state: State = _forward("state")
@@ -104,15 +110,20 @@ class RoundProgress(ABC):
     has_one_model = False  # whether all nodes have the same model after each round
     accumulates = False  # whether a step may only add up gradients for a later one
     needs_one_start = False  # whether all nodes must start from the same model
-    needs_equal_models = is_asynchronous = works_on_request = False  # see `Algorithm`
+    needs_equal_models = False  # the `Algorithm`'s trait of this name
+    is_asynchronous = False  # whether each node steps at its own pace
+    works_on_request = False  # whether a node computes only when a token or a job reaches it
 
     def __init__(self, node: Node, model: FlatModel, local: UserOptimizer) -> None:
         self.node = node
         self.shared = node.shared
         self._model = model
         self._local = local
-        self.step_count = self.answer_total = 0
-        self.is_suspended = self.is_in_loop = self.has_just_returned = False
+        self.step_count = 0
+        self.answer_total = 0
+        self.is_suspended = False
+        self.is_in_loop = False
+        self.has_just_returned = False
         self.observer = RoundObserver()
         self._is_committed = False
         self.ranks = node.ranks
@@ -133,16 +144,16 @@ class RoundProgress(ABC):
     @property
     @abstractmethod
     def committed(self) -> int:
-        """Number of rounds that neighbors take part in, or will: those completed, and one with messages under way."""
+        """Number of rounds that the neighbors must take part in: completed rounds, and a round that communicates."""
 
     @property
     def keeps_gradients(self) -> bool:
-        """True if the parameters' gradients await a later step."""
+        """True if the parameters' gradients are being accumulated for a later step, and must not be zeroed."""
         return False
 
     @property
     def has_failed(self) -> bool:
-        """True if no further round can begin."""
+        """True after `end`, when no further round can begin."""
         return self._end_reason is not None
 
     @property
@@ -160,20 +171,21 @@ class RoundProgress(ABC):
         """
 
     def begin_once(self) -> bool:
-        """Begin a round, if none is under way; return False if it has ended without a gradient."""
+        """Begin one round, if none is under way; return False if the round has ended without asking for a gradient."""
         return True
 
     def prepare(self) -> bool:
-        """See `Node.prepare`."""
+        """Rejoin the job if the others went on without this node; return whether the node has just come back."""
         return False
 
     def admit_until(self, round: int) -> None:
-        """Take no neighbor back for this round or a later one."""
+        """Readmit lost neighbors only for rounds before `round`; `NO_END` removes the limit."""
         self.node.last_round = round
-        self.node.needs_handover = round != NO_END  # only its neighbors know how they have moved this limit
+        # The limit moves while a node is away, and the node can learn the new limit only from a neighbor's state.
+        self.node.needs_handover = round != NO_END
 
     def start_segment(self) -> None:
-        """Start a segment of an asynchronous method, unless one is under way."""
+        """Start a segment if the method is asynchronous and no segment is under way."""
         if self.is_asynchronous and not self.node.is_in_segment:
             self.node.start_segment()
 
@@ -183,14 +195,17 @@ class RoundProgress(ABC):
             self.finish_without_gradient()
 
     def pause(self) -> None:  # noqa: B027  only asynchronous methods have segments
-        """End a round of a segment that goes on, without other ranks. Weights that were just loaded stay."""
+        """End the round under way, but not its segment, so that this rank can save alone. Newly loaded weights stay."""
 
     def drain(self) -> None:  # noqa: B027  only asynchronous methods have segments
-        """End a segment that is under way; all ranks call it together. Weights that were just loaded stay."""
+        """End the segment under way, if any; all ranks call this together. Newly loaded weights stay."""
 
     @abstractmethod
     def begin_late(self, action: str = "step") -> None:
-        """Begin a round after its loss was computed; `action` names the user's current action, for the message.
+        """Begin a round although its loss has been computed already, because no forward pass has begun the round.
+
+        Args:
+            action: what the script is doing now, for the error message.
 
         Raises:
             ConfigError: the algorithm changes the model before its gradient, or as for `begin`.
@@ -201,53 +216,53 @@ class RoundProgress(ABC):
 
     @property
     def can_withdraw(self) -> bool:
-        """True if a round that has begun can be begun again, as if it had not."""
+        """True if the round under way has neither changed nor sent anything, so that `withdraw` can undo it."""
         return False
 
     def restart(self, keep: Collection[str] | None = None) -> None:  # noqa: B027  plain loops have no such state
-        """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
+        """Initialize the algorithm's state anew from the present model, except for the fields named in `keep`."""
 
     def renew_own_model(self) -> None:  # noqa: B027
-        """Set the parts of the state that start as copies of the model to the present model."""
+        """Set those tensors of the algorithm's state that start as copies of the model to the present model."""
 
     @abstractmethod
     def withdraw(self) -> bool:
-        """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
+        """Undo the beginning of the round under way, if any; return False if the round has changed or sent anything.
 
-        The next forward pass in training, or the next step, begins the round again.
+        The next forward pass in training, or the next step, begins a withdrawn round again.
         """
 
     @abstractmethod
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
-        """Use the parameters' `grad`, and run the round to its end.
+        """Give the round the parameters' `grad`, and run the round to its end or to its request for another minibatch.
 
         Args:
-            loss: of the minibatch, `()`, if a closure returned it.
-            closure: evaluates the loss again, if the user gave one.
-            skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
+            loss: `()`, the loss of the minibatch, if a closure returned it.
+            closure: evaluates the loss again; None if the user gave no closure.
+            skip: True if the node communicates but ignores its gradient, as after an overflow under GradScaler.
         """
 
     def skip_gradient(self) -> None:
-        """Answer the round's next request for a gradient with none, since the loop has skipped its minibatch."""
+        """Answer the round's next request without a gradient, because the loop has skipped its minibatch."""
         self.begin()
         self.answer_gradient(None, None, skip=True)
 
     @abstractmethod
     def finish_without_gradient(self) -> None:
-        """Run the begun round to its end as one in which this node communicates, but has no gradient of its own."""
+        """Run the round under way to its end. This node communicates in it, but contributes no gradient."""
 
     def averaging_weight(self) -> tuple[Tensor, float | None]:
-        """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
+        """Return this node's summand `(d,)` of the averaged model, and its weight, or None for equal weights."""
         weighted = self.node.algorithm.weighted_model(complete_state(self.node), self.node.peer)
         if weighted is None:
             return self._model.x, None
         summand, weight = weighted
-        if self.observer.has_loaded_weights():  # which the method's own models, such as tokens, do not have yet
+        if self.observer.has_loaded_weights():  # the method's own models, such as tokens, lack these weights so far
             summand = self._model.x * weight
         return summand, weight
 
     def end(self, why: str) -> None:
-        """Refuse all further rounds, for the reason `why`."""
+        """Give up the round under way and refuse all further rounds; later errors quote `why` as the reason."""
         self.node.withdraw()
         self.gradients.close()
         self.gradients = GradientHooks()
@@ -264,7 +279,7 @@ class RoundProgress(ABC):
             raise ConfigError(f"no further step can be taken: {self._end_reason}")
 
     def log_round(self) -> None:
-        """Record the end of a round; raise SystemExit if the measurement ends with it."""
+        """Record a round that has ended for `decentral compare`; raise SystemExit if the measurement is complete."""
         if self.log is not None and not self.is_running:
             self.log.end_step(self.waited_s, self.node.driver.bytes_sent[self.node.peer.node], self.state.x.device)
 
@@ -288,7 +303,7 @@ class RoundProgress(ABC):
 
     @contextmanager
     def wait_since(self, since: float) -> Iterator[None]:
-        """Count as waiting for other nodes within the context, so that a long wait is reported."""
+        """Mark this node as waiting since the `monotonic()` time `since`, so that a long wait is reported."""
         self.waits_since = since
         try:
             yield

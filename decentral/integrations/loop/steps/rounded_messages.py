@@ -1,11 +1,11 @@
-"""Gossip of a model whose parameters have 16 bits, in messages of 16 bits.
+"""Lets nodes gossip in messages of 16 bits if their parameters have 16 bits. `RoundRunner` installs the hook.
 
-With R the rounding to the parameters' dtype, a node sends R(x_i) of its float32 vector, and takes
-R(x_j) + (x_i - R(x_i)) for a neighbor's vector. Mixing is then, in float32,
+The method works on a float32 vector x_i. With R the rounding to the parameters' dtype, node i sends R(x_i), and uses
+R(x_j) + (x_i - R(x_i)) in place of the vector of neighbor j. Mixing is then, in float32,
 
     x_i+ = x_i + sum_j w_ij (R(x_j) - R(x_i))
 
-Each remainder stays at its node, so the mean of all vectors is kept. Any other tensor is sent as it is.
+Each remainder x_i - R(x_i) stays at its node, so the mean of all vectors is kept. Other tensors are sent unchanged.
 """
 
 from collections.abc import Mapping
@@ -20,20 +20,20 @@ from decentral.runtime.node import Perform
 
 
 class RoundedMessages:
-    """An effect hook of a `Node` that rounds the model in whatever is sent to all neighbors.
+    """An effect hook of a `Node` that rounds the model in every payload that goes to all neighbors alike.
 
     Args:
         x: `(d,)`, the model in float32.
-        dtype: of its parameters.
+        dtype: the dtype of the model's parameters, in which the model is sent.
     """
 
     def __init__(self, x: Tensor, dtype: torch.dtype) -> None:
         self._x = x
         self._dtype = dtype
-        self._posted: dict[Ticket, tuple[Payload, Payload]] = {}  # the algorithm's payload, and what was sent
+        self._posted: dict[Ticket, tuple[Payload, Payload]] = {}  # the exact payload and the rounded payload
 
     def answer(self, perform: Perform, effect: Effect[Any]) -> object:
-        """Answer one effect with the help of `perform`."""
+        """Perform an effect by `perform` and return its answer; round the model if the effect sends it."""
         match effect:
             case Mix() if effect.x is self._x:
                 self._mix(perform, effect)
@@ -51,16 +51,19 @@ class RoundedMessages:
         return perform(effect)
 
     def _mix(self, perform: Perform, effect: Mix) -> None:
+        """Exchange the rounded model, and mix in place by the formula in the module's docstring."""
         x = self._x
         row = effect.row
         sent = self._x.to(self._dtype)
         received = perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
-        if (scale := sum_weights(list(row.weights.values()))) != 1:
+        scale = sum_weights(list(row.weights.values()))
+        if scale != 1:
             x.mul_(scale)
         senders = sorted(received)
         add_differences_(x, [row.weights[j] for j in senders], [received[j][0] for j in senders], sent)
 
     def _broadcasts_model(self, messages: ExchangeMessages) -> bool:
+        """Return whether all receivers get the same payload, and that payload contains the model."""
         is_broadcast = all(payload is messages.like for payload in messages.to.values())
         return is_broadcast and any(tensor is self._x for tensor in messages.like)
 
@@ -69,7 +72,12 @@ class RoundedMessages:
         return ExchangeMessages.broadcast(payload, tuple(messages.to), messages.sources)
 
     def _widen(self, received: Mapping[int, Payload], given: Payload, sent: Payload) -> dict[int, Payload]:
-        """Return the received payloads with this node's remainder added to each model."""
+        """Return the received payloads, with this node's rounding remainder added to each neighbor's model.
+
+        Args:
+            given: this node's payload as the algorithm gave it.
+            sent: the same payload with the model rounded.
+        """
         return {
             sender: tuple(
                 theirs if exact is rounded else (exact - rounded).add_(theirs)

@@ -1,8 +1,9 @@
-"""Connects a `Node` with the user's loop, which answers the algorithm's `Gradient`.
+"""Runs the rounds of a `Node` from within the user's loop, which computes the gradients that the algorithm requests.
 
-A round begins with the first forward pass in training after the last step, so that whatever the algorithm does before
-its gradient is done by then: combine-then-adapt mixes, adapt-while-communicate posts. It ends in `optimizer.step()`.
-Between rounds, the model is the state's x and no message is under way: evaluate, save and load the model there.
+A round begins with the first forward pass in training after the last step. So whatever the algorithm does before its
+gradient is done before that pass: combine-then-adapt mixes, and adapt-while-communicate posts its messages. The round
+ends in `optimizer.step()`. Between rounds, the model is the state's x and no message of a synchronous method is under
+way, so that is the place to evaluate, save and load the model.
 """
 
 import logging
@@ -33,10 +34,17 @@ from decentral.runtime.statistics import measure_distances
 
 T = TypeVar("T")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
+"""Consecutive rounds without a request for a gradient, after which a method is taken to be in an endless loop."""
 
 
 class RoundRunner(RoundProgress):
-    """The rounds of a node whose requests the user's loop answers."""
+    """Runs the rounds of a decentralized method, and answers its requests with the gradients of the user's loop.
+
+    Args:
+        local: the user's optimizer, as the algorithm's local optimizer.
+        counts: tells other ranks how many rounds this rank has begun, when they ask.
+        explain_loss: turns the error of a lost neighbor into an error that says why the neighbor is gone.
+    """
 
     def __init__(
         self,
@@ -52,7 +60,7 @@ class RoundRunner(RoundProgress):
         self._explain_loss = explain_loss
         algorithm = node.algorithm
         driver = node.driver
-        number = node.peer.node
+        node_number = node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
         if model.dtype != model.x.dtype and not algorithm.stepping_method.amplifies_rounding:
             node.register_effect_hook(RoundedMessages(model.x, model.dtype).answer)
@@ -63,18 +71,20 @@ class RoundRunner(RoundProgress):
                 counts.publish()
 
         node.register_wait_hook(publish_if_asked)
-        local.gather = lambda numbers: driver.gather({number: numbers})
+        local.gather = lambda numbers: driver.gather({node_number: numbers})
         self.is_asynchronous = algorithm.is_asynchronous
         self.works_on_request = algorithm.works_on_request
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
-        self._gradients: list[Tensor] = []  # by Gradient effect of a step
-        self._answer_count = 0
+        self._gradients: list[Tensor] = []  # a reused buffer for each `Gradient` request of a round
+        self._answer_count = 0  # gradients given in the round under way
         self._reads_gradient = algorithm.reads_gradient
         self.sends_gradients = algorithm.reads_gradient
-        self._before: list[object] = []  # what `observe_state` returned when the step began
-        self._has_any_rank_acted: bool | None = None  # before this round's gradient; None if all ranks act alike
-        self._left_version = -1  # of x after the last round; the method's writes raise it, and the user's do not
+        self._state_at_begin: list[object] = []  # what `observe_state` returned when the round began
+        # Whether a rank of the node has changed or sent anything before this round's gradient; None if all act alike.
+        self._has_any_rank_acted: bool | None = None
+        # torch's version counter of x after the last round. The method's writes raise it, and the user's do not.
+        self._version_after_round = -1
 
     @property
     def algorithm(self) -> Algorithm:
@@ -82,7 +92,9 @@ class RoundRunner(RoundProgress):
 
     @property
     def committed(self) -> int:
-        return self.node.round + (self.is_running and (self.node.effect_count > 0 or self._is_committed))
+        completed = self.node.round
+        involves_others = self.is_running and (self.node.effect_count > 0 or self._is_committed)
+        return completed + 1 if involves_others else completed
 
     def begin(self) -> None:
         if self.is_suspended or not self.is_running:
@@ -103,6 +115,7 @@ class RoundRunner(RoundProgress):
         return self._prepare_node()
 
     def _prepare_node(self) -> bool:
+        """Let the node rejoin the job if it was left out; return whether it has just come back."""
         if not self.node.survives or not self._run(self.node.prepare):
             return False
         self._model.point_together_at(self._model.x)
@@ -127,15 +140,20 @@ class RoundRunner(RoundProgress):
 
     @contextmanager
     def _keep_loaded_weights(self) -> Iterator[None]:
-        """Undo what the method does within the context to weights that were loaded or written since the last round."""
+        """If the script has loaded or written weights since the last round, restore them at the end of the context."""
         observer = self.observer
         model = self._model
-        is_at_stake = self.node.is_in_segment or model.held_vector is not model.x
-        has_loaded = is_at_stake and observer.has_loaded_weights()
-        is_as_left = self.node.is_in_segment and not self.works_on_request and model.x._version == self._left_version
-        has_written = not has_loaded and is_as_left and observer.has_written_weights()
+        may_overwrite = self.node.is_in_segment or model.held_vector is not model.x
+        has_loaded = may_overwrite and observer.has_loaded_weights()
+        # A change of the weights is the script's only if the method has not written x since the last round.
+        can_detect_writes = (
+            self.node.is_in_segment and not self.works_on_request and model.x._version == self._version_after_round
+        )
+        has_written = not has_loaded and can_detect_writes and observer.has_written_weights()
         if self.node.is_in_segment:
-            has_loaded, has_written = map(any, self.ranks.agree("the end of a segment", has_loaded, has_written))
+            loaded_by_rank, written_by_rank = self.ranks.agree("the end of a segment", has_loaded, has_written)
+            has_loaded = any(loaded_by_rank)
+            has_written = any(written_by_rank)
         if not (has_loaded or has_written):
             yield
             return
@@ -144,12 +162,12 @@ class RoundRunner(RoundProgress):
             if has_loaded:
                 observer.before_mixing_loaded_weights()
             self.algorithm.follow_jump(self.state)
-        self.observer = RoundObserver()  # the new start is left to the next step, if there is one
+        self.observer = RoundObserver()  # restarting the algorithm is left to the next step, if there is one
         try:
             yield
         finally:
             self.observer = observer
-            self.node.driver.finish_exchanges()  # of a round that has begun, and may be sending x
+            self.node.driver.finish_exchanges()  # a round that has begun may still be sending x
             self._model.write_weights(loaded_weights)
 
     def _end_segment(self) -> None:
@@ -168,9 +186,9 @@ class RoundRunner(RoundProgress):
             return
         self._prepare()
         x = self._model.x
-        before = x._version
+        version_before = x._version
         self._start()
-        if self.node.request is None or self.node.request.at is not x or x._version != before:
+        if self.node.request is None or self.node.request.at is not x or x._version != version_before:
             self.end("an earlier step failed")
             raise ConfigError(
                 f"{type(self.algorithm).__name__} moves the model before its gradient, but no forward pass of the "
@@ -179,7 +197,7 @@ class RoundRunner(RoundProgress):
             )
 
     def _prepare(self) -> None:
-        """Check that a round can begin, and bring the vector up to date."""
+        """Check that a round can begin, read the parameters into x, and let the node and the observer prepare."""
         self._check_and_read()
         if self.works_on_request and not self.is_in_loop:
             raise ConfigError(
@@ -192,6 +210,7 @@ class RoundRunner(RoundProgress):
         self.observer.before_round()
 
     def _check_and_read(self) -> None:
+        """Check that a round can begin and that the model is as it was wrapped; read the parameters into x."""
         self.check_can_begin()
         self._model.check_unchanged()
         self._model.read_parameters()
@@ -204,11 +223,11 @@ class RoundRunner(RoundProgress):
 
     @property
     def _is_untouched(self) -> bool:
-        """Whether the round that has begun has neither changed nor sent anything at this rank."""
+        """Whether the round under way has neither changed nor sent anything at this rank."""
         has_moved = self.node.request is None or self.node.request.at is not self._model.x
         return (
             not (has_moved or self.node.effect_count or self._answer_count)
-            and observe_state(self.state) == self._before
+            and observe_state(self.state) == self._state_at_begin
         )
 
     def withdraw(self) -> bool:
@@ -225,14 +244,15 @@ class RoundRunner(RoundProgress):
     def renew_own_model(self) -> None:
         x = self._model.x
         self.node.driver.finish_exchanges()
+        # A tensor depends on the model if `init` gives it other values for -x than for x.
         self._model.x = x.neg()
         try:
-            others = list_tensors(self._create_state())
+            of_negated_model = list_tensors(self._create_state())
         finally:
             self._model.x = x
         fresh = list_tensors(self._create_state())
         for name, tensor in list_tensors(self.state).items():
-            if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
+            if name in fresh and not is_bitwise_equal(fresh[name], of_negated_model[name]):
                 tensor.copy_(fresh[name])
         self.algorithm.follow_jump(self.state)
 
@@ -242,6 +262,7 @@ class RoundRunner(RoundProgress):
         return self.algorithm.init(self._model.x, self.node.peer)
 
     def _start(self) -> None:
+        """Run rounds until a round requests a gradient."""
         for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
             self._start_once()
             if self.is_running:
@@ -251,10 +272,12 @@ class RoundRunner(RoundProgress):
         )
 
     def _start_once(self) -> None:
-        self._before = observe_state(self.state)
+        """Begin one round, and run it up to its first request or to its end."""
+        self._state_at_begin = observe_state(self.state)
         self._answer_count = 0
-        self.step_count += self.works_on_request
-        self.has_just_returned = False  # the others count on it from the beginning of its first round
+        if self.works_on_request:  # such a round counts as a step even if it requests no gradient
+            self.step_count += 1
+        self.has_just_returned = False  # the others count on this node from the beginning of its first round
         self._advance(self.node.begin)
         if self.is_asynchronous and self.ranks.size > 1:  # what a rank does first may depend on what has reached it
             self._has_any_rank_acted = self.ranks.any("a step", not self._is_untouched)
@@ -263,9 +286,10 @@ class RoundRunner(RoundProgress):
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         skip = self.ranks.any("a step", self.observer.before_step() or skip)
-        self.step_count += not self.works_on_request
+        if not self.works_on_request:
+            self.step_count += 1
         assert self.is_running
-        self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
+        self._model.read_parameters()  # the forward pass may have changed the parameters, as `max_norm` does
         gradient = self._next_gradient()
         if self._reads_gradient and skip:
             gradient.zero_()
@@ -283,7 +307,7 @@ class RoundRunner(RoundProgress):
         self.log_round()
 
     def _repeat_gradient(self, closure: Closure | None, skip: bool) -> LossAndGradient:
-        """Return the gradient of the last minibatch at the point that the model has now."""
+        """Return the loss and the gradient of the last minibatch at the model's present weights, by the closure."""
         gradient = torch.zeros_like(self._model.x)
         if skip:
             return LossAndGradient(gradient.new_zeros(()), gradient)
@@ -294,7 +318,8 @@ class RoundRunner(RoundProgress):
                 f"{type(self.algorithm).__name__} needs a second gradient of each minibatch, at other weights; compute "
                 "loss and gradients in a function, and call optimizer.step(closure)"
             )
-        return LossAndGradient(repeat_closure(closure, self._model, gradient, self.gradients.finish), gradient)
+        loss = repeat_closure(closure, self._model, gradient, self.gradients.finish)
+        return LossAndGradient(loss, gradient)
 
     def finish_without_gradient(self) -> None:
         while self.is_running:
@@ -310,33 +335,39 @@ class RoundRunner(RoundProgress):
         self._model.point_at(self._model.x)
 
     def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:
-        """Let the node proceed to its next request or the end of its step, and give the model the vector for that."""
+        """Run the node to its next request or to the end of its round, by calling `proceed`.
+
+        The parameters then hold the point at which the gradient is requested, or x if the round has ended.
+        """
         request = self._run(proceed)
         if request is not None and not isinstance(request, Gradient | RepeatedGradient):
             self.end("an earlier step failed")
-            refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
-        self._run(partial(self._model.point_together_at, self._model.x if request is None else request.at))
+            refuse_samples(self.algorithm, type(request).__name__)  # the trial in `wrap` did not reach this round
+        weights = self._model.x if request is None else request.at
+        self._run(partial(self._model.point_together_at, weights))
         if request is None:
             self.observer.after_round()
-            self._left_version = self._model.x._version
+            self._version_after_round = self._model.x._version
 
     def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
-        """Let the node act; an error ends all rounds, unless it is of one of the `passing` classes."""
+        """Call `action` without autograd. An error ends all rounds, unless its class is among `passing`."""
         try:
             with torch.no_grad():
                 return action()
         except passing:
             raise
         except BaseException as error:
-            self._model.point_at(self._model.x)  # the node had the vector last
+            self._model.point_at(self._model.x)  # x is newer than the parameters, which `end` would read into x
             self.end(f"round {self.round} failed ({type(error).__name__})")
             if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
                 raise self._explain_loss(error) from error
             raise
 
     def _next_gradient(self) -> Tensor:
+        """Return the buffer `(d,)` for the round's next gradient, and count the gradient as given."""
         if self._answer_count == len(self._gradients):
-            x = self._model.x  # an unread gradient only stands for the parameters' `grad`, and needs no memory
+            x = self._model.x
+            # If the algorithm never reads the gradient, a placeholder without memory stands for the parameters' `grad`.
             self._gradients.append(torch.empty_like(x) if self._reads_gradient else x.new_zeros(()).expand_as(x))
         self._answer_count += 1
         return self._gradients[self._answer_count - 1]

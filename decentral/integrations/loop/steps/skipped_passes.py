@@ -1,4 +1,8 @@
-"""Passes of `optimizer.steps` that end without `optimizer.step()`, as after a bad minibatch."""
+"""Handles passes of `optimizer.steps` that end without `optimizer.step()`, as after a bad minibatch.
+
+A pass is one run of the loop's body. The neighbors still wait for this node's round, so `StepLoop` has the round
+finished without a gradient.
+"""
 
 import warnings
 from collections.abc import Callable, Mapping
@@ -9,7 +13,7 @@ from decentral.runtime.launch.world import World
 
 
 class SkippedPasses:
-    """Takes the steps of such passes for one wrapped optimizer.
+    """Takes the step that a pass of `optimizer.steps` has left out, for one wrapped optimizer.
 
     Args:
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
@@ -21,15 +25,19 @@ class SkippedPasses:
         self._world = world
         self._rounds = rounds
         self._list_rounds = list_rounds
-        self._answers_before: dict[int, int] = {}  # by model, its gradients before this loop
+        self._answers_before: dict[int, int] = {}  # each model's `answer_total` before this loop, by its number
         self._has_warned = False
 
     def begin_loop(self) -> None:
-        """Note which optimizers have been stepped how often."""
+        """Note how often each wrapped optimizer has been stepped so far. Call this when a loop begins."""
         self._answers_before = {number: other.answer_total for number, other in self._list_rounds().items()}
 
     def take_step(self) -> None:
-        """Take the step of a skipped pass, without a gradient of this node."""
+        """Take the step of a skipped pass, without a gradient of this node; warn the first time.
+
+        Raises:
+            ConfigError: the loop also steps a second wrapped optimizer, for whose step the other ranks would wait.
+        """
         for number, other in self._list_rounds().items():
             is_stepped_too = other is not self._rounds and other.answer_total > self._answers_before.get(number, 0)
             if is_stepped_too and not other.is_asynchronous and self._world.size > 1:

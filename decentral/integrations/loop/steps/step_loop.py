@@ -1,9 +1,10 @@
-"""`optimizer.steps`: a loop that has a pass for each gradient that this node owes, until the job's budget is spent.
+"""Implements `optimizer.steps`: a loop that runs until the whole job has spent a budget of steps or seconds.
 
-The calls of a script follow each other on the job's steps: two of `steps(100)` are steps 0 to 99 and 100 to 199. What
-is done already, after a load or a return, is skipped, so a script can always run from its top.
+The loop has one pass (one run of its body) for each gradient that this node has to compute. A script's loops follow
+each other on the job's steps: two calls of `steps(100)` are steps 0 to 99 and 100 to 199. Steps that are done already,
+after a load or after the node has come back, are skipped, so a script can always run from its top.
 
-The ranks of a node must have the same passes. So they go by the largest of their clocks and counts.
+The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
 """
 
 import logging
@@ -36,15 +37,15 @@ from decentral.runtime.step_total import StepTotal
 
 
 class StepLoop:
-    """The loops of one wrapped optimizer.
+    """Runs the loops of `optimizer.steps` for one wrapped optimizer, and keeps the job's step between them.
 
     Args:
-        run_index: number of its model in the job.
-        list_rounds: returns the rounds of all wrapped optimizers of this rank, by that number.
-        take_last_model: loads it into a node that has come too late for the run, and returns whether it has.
+        run_index: number of the optimizer's model among those that the job has wrapped.
+        list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
+        take_last_model: loads the job's last model if this node has come back too late; returns whether it did.
 
     Attributes:
-        is_over: whether the job has ended all loops without this node, which has its last model.
+        is_over: whether the job has ended all loops without this node, and the node has taken the job's last model.
     """
 
     def __init__(
@@ -66,24 +67,24 @@ class StepLoop:
         self._rounds = rounds
         self._run_index = run_index
         self._budget = Budget()
-        self._calls = 0
+        self._calls = 0  # loops that this process has begun; `_budget.call` is larger if the job is ahead
         self._began = monotonic()
-        self._step_count = 0  # the rounds' at the end of the last call
-        self._finished_steps = 0  # the job's at that time, for an asynchronous method
-        self._total: StepTotal | None = None
+        self._step_count = 0  # `rounds.step_count` at the end of the last loop
+        self._finished_steps = 0  # the job's step at the end of the last loop, for an asynchronous method
+        self._total: StepTotal | None = None  # counts the job's steps within a loop of an asynchronous method
         self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
-        self._has_left_loop = False  # the last one, before its end
-        self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
-        self._end: LoopEnd | None = None  # of the last loop, until the ranks have agreed on its step
+        self._has_left_loop = False  # whether the script has left the last loop early
+        self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
+        self._end: LoopEnd | None = None  # the end of the last loop, until the ranks have agreed on its step
         self._has_warned = False
-        self._is_skipping = not world.returns  # until the first loop that is not done already
+        self._is_skipping = not world.returns  # True until the first loop that still has steps to take
         self._max_in_node = partial(world.ranks.max, "optimizer.steps")
-        self._spent_s = 0.0  # of the latest call, as the node's ranks have last agreed
+        self._spent_s = 0.0  # seconds spent in the latest loop, as the node's ranks have last agreed
         rounds.shared["steps"] = self
 
     @property
     def job_step(self) -> int:
-        """The job's number of steps: the round, or the steps of the mean node of an asynchronous method."""
+        """The job's step: the number of rounds, or for an asynchronous method the mean number of steps of a node."""
         if not self._rounds.is_asynchronous:
             return self._rounds.round
         if not self._rounds.is_in_loop:
@@ -97,7 +98,7 @@ class StepLoop:
         self._finished_steps = step - (self._rounds.step_count - self._step_count)
 
     def skip_to(self, step: int) -> None:
-        """Let the job begin at a step, also without a loaded state; the calls before it are skipped silently."""
+        """Let the job begin at `step`, even without a loaded state. Earlier loops are skipped without a warning."""
         self._has_warned = True
         if self._world.returns or step == self.job_step:
             return
@@ -109,12 +110,12 @@ class StepLoop:
             self._rounds.restart()
 
     def agree_on_start(self, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
-        """Take the newest state that any node has loaded; all ranks call it before their first loop."""
+        """Take the newest checkpoint that any node has loaded. All ranks call this before their first loop."""
         self.job_step = self.newest_state.agree(self.job_step, scheduler, optimizers)
 
     @property
     def progress(self) -> float:
-        """The spent part of the latest call's budget, from 0 to 1."""
+        """The fraction of the latest loop's budget that is spent, from 0 to 1."""
         budget = self._budget
         if budget.seconds is not None:
             spent_s = self._spent_s if self._world.ranks.size > 1 else monotonic() - self._began
@@ -123,11 +124,11 @@ class StepLoop:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job has passed the place where this script is, so that the others do not wait for it there."""
+        """Whether the job is further along in the script than this node, so that no node waits for it here."""
         return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
 
     def check_outside(self, action: str) -> None:
-        """Raise ConfigError within a loop whose passes differ from rank to rank."""
+        """Raise ConfigError if `action`, a call of all ranks, is made in a loop whose passes differ by rank."""
         if self._rounds.is_in_loop and self._rounds.has_own_pace:
             raise ConfigError(
                 f"found {action} within `optimizer.steps`, whose passes differ from rank to rank with this method; "
@@ -144,17 +145,17 @@ class StepLoop:
         self._end = None
         self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
         self._finished_steps = step
-        self._step_count = self._rounds.step_count  # the round of the pass that was left is no step of the job
+        self._step_count = self._rounds.step_count  # the pass that was left does not count as a step of the job
         if moves_schedulers:
-            self._follow()
+            self._update_schedulers()
 
     def follow_others(self) -> None:
-        """Bring the schedulers of a loop that this rank has left to the step in which it joins the others."""
+        """If this rank has left its last loop early, bring the schedulers to the job's step; for `finish_steps`."""
         if self._has_left_loop:
-            self._follow()
+            self._update_schedulers()
 
     def check_arguments(self, steps: object, seconds: object, scheduler: object) -> None:
-        """Raise ConfigError unless the arguments of `steps` are one budget, and a scheduler or None."""
+        """Raise ConfigError unless exactly one valid budget is given, and `scheduler` is a scheduler or None."""
         is_count = isinstance(steps, Integral) and int(steps) >= 0 and seconds is None
         is_time = steps is None and isinstance(seconds, Real) and isfinite(seconds) and float(seconds) > 0
         if not (is_count or is_time):
@@ -168,7 +169,7 @@ class StepLoop:
     def iterate(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
     ) -> Iterator[int]:
-        """Yield the job's step whenever this node owes a gradient; see `GossipOptimizer.steps`."""
+        """Yield the job's step whenever this node has to compute a gradient; see `GossipOptimizer.steps`."""
         rounds = self._rounds
         if self.is_over:
             return
@@ -186,7 +187,7 @@ class StepLoop:
         try:
             while self._has_step():
                 if rounds.begin_once():
-                    yield from self._pass()
+                    yield from self._run_pass()
                 else:
                     self._count_step()
         except GeneratorExit:  # by a `break`, or an exception of the script
@@ -202,11 +203,14 @@ class StepLoop:
     def _open(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
     ) -> None:
+        """Begin a loop: create its budget unless a neighbor has supplied it, and find the schedulers."""
         rounds = self._rounds
         step = self.job_step
         if self._calls > self._budget.call:
-            start = self._budget.end + rounds.step_count - self._step_count if steps is not None else step
-            self._budget = Budget(self._calls, start, start + (1 if steps is None else steps), step, seconds)
+            steps_between_loops = rounds.step_count - self._step_count
+            start = step if steps is None else self._budget.end + steps_between_loops
+            end = start + (1 if steps is None else steps)
+            self._budget = Budget(self._calls, start, end, first=step, seconds=seconds)
             self._began = monotonic()
             if steps and step >= self._budget.end and not self._has_warned and not rounds.has_just_returned:
                 self._warn(
@@ -215,7 +219,7 @@ class StepLoop:
                 )
         self._find_schedulers(scheduler, optimizers, step)
         self._skipped_passes.begin_loop()
-        began = self._began
+        began = self._began  # the kept states include this loop's own, whose load would set the clock back
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
             rounds.shared[name].load_state_dict(state)
         self._kept = {}
@@ -241,7 +245,7 @@ class StepLoop:
         """Prepare the next step; return False once the job has spent the budget, and nothing is in flight."""
         rounds = self._rounds
         while not rounds.is_running:
-            self._follow()
+            self._update_schedulers()
             is_timed = self._budget.seconds is not None and not rounds.is_asynchronous
             rounds.admit_until(self._budget.end if is_timed else NO_END)
             try:
@@ -255,38 +259,43 @@ class StepLoop:
                 if self._calls < self._budget.call:
                     self._keep_shared_state()
                     return False
-                self._follow()
+                self._update_schedulers()
             try:
-                return self._has_own_step() if rounds.is_asynchronous else self._has_round()
+                return self._has_asynchronous_step() if rounds.is_asynchronous else self._has_round()
             except ExcludedNodeError:  # the node comes back in `prepare`
-                self._budget.end += is_timed
+                if is_timed:
+                    self._budget.end += 1
         return True
 
     def _keep_shared_state(self) -> None:
+        """Copy the shared states, which `_open` restores when the script has reached the job's loop."""
         shared = self._rounds.shared
         self._kept = {name: deepcopy(holder.state_dict()) for name, holder in shared.items()}
 
     def _has_round(self) -> bool:
+        """Return whether the budget allows a further round of a synchronous method."""
         budget = self._budget
         round = self._rounds.round
         if budget.seconds is None:
             return round < budget.end
-        rows = [[self._agree_on_spent_s()]]
+        clocks = [[self._agree_on_spent_s()]]
         if round >= budget.end:
             # All nodes must end in one round: they compare clocks whenever about half of the time left has passed.
             # After a LostMeetingError, each node ends by its own clock.
             with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostMeetingError):
-                rows = self._driver.gather({self._world.rank: rows[0]})
-            spent_s = self._max_in_node(max(row[0] for row in rows if not isnan(row[0])))
-            made = round - budget.first
+                clocks = self._driver.gather({self._world.rank: clocks[0]})
+            spent_s = self._max_in_node(max(clock[0] for clock in clocks if not isnan(clock[0])))
+            rounds_done = round - budget.first
             if spent_s < budget.seconds:
-                budget.end = round + max(1, min(made, int(made * (budget.seconds / spent_s - 1) / 2)))
+                rounds_left = rounds_done * (budget.seconds / spent_s - 1)  # at the pace so far
+                budget.end = round + max(1, min(rounds_done, int(rounds_left / 2)))
         return round < budget.end
 
-    def _has_own_step(self) -> bool:
+    def _has_asynchronous_step(self) -> bool:
+        """Return whether the budget allows a further step of an asynchronous method; if not, end the loop."""
         budget = self._budget
         self._is_skipping = self._is_skipping and self._agree_on_skip()
-        if self._is_skipping:  # without a segment, in which messages and outer steps would move the model
+        if self._is_skipping:  # start no segment, since its messages and outer steps would move the model
             budget.first = max(budget.first, budget.end)
             self._rounds.drain()
             return False
@@ -296,18 +305,22 @@ class StepLoop:
             self._total = StepTotal(self._world, self._run_index, str(budget.call), budget.done, find_cohort)
         self._rounds.start_segment()
         self._agree_on_total(self._total)
-        if self.job_step < budget.end if budget.seconds is None else self._agree_on_spent_s() < budget.seconds:
+        if budget.seconds is None:
+            has_budget_left = self.job_step < budget.end
+        else:
+            has_budget_left = self._agree_on_spent_s() < budget.seconds
+        if has_budget_left:
             return True
         total = self._total
         self._total = None
         total.close(self._world.transport.patience_s)
         self._agree_on_total(total)
         if self._announce_end(self.job_step, has_spent_budget=True) or self._rounds.works_on_request:
-            self._rounds.drain()  # a hub always does: its other nodes cannot end while they await a job
+            self._rounds.drain()  # always with a hub, whose other nodes cannot end while they await a job
         return False
 
     def _announce_end(self, step: int, *, has_spent_budget: bool) -> bool:
-        """Tell the others of this rank's end of the loop; return whether all ranks end the segment now."""
+        """Tell the others that this rank ends the loop at `step`; return whether all ranks end the segment now."""
         self._end = LoopEnd(self._world, self._run_index, self._calls, step)
         return self._end.announce(has_spent_budget=has_spent_budget)
 
@@ -315,7 +328,7 @@ class StepLoop:
         """Return whether the loop is done already. The first rank to ask decides, since saved steps may differ."""
         budget = self._budget
         is_done = budget.seconds is None and budget.first >= budget.end
-        with suppress(RuntimeError):
+        with suppress(RuntimeError):  # the store is gone
             store = self._world.run_store(self._run_index, "skipped loops")
             is_done = store.compare_set(str(budget.call), "", str(is_done)) == b"True"
         return bool(self._max_in_node(int(is_done)))
@@ -327,26 +340,27 @@ class StepLoop:
     def _agree_on_total(self, total: StepTotal) -> None:
         self._budget.done = int(self._max_in_node(total.steps))
 
-    def _pass(self) -> Iterator[int]:
+    def _run_pass(self) -> Iterator[int]:
+        """Yield once, to run the loop's body; then take the step if the body has not called `optimizer.step()`."""
         rounds = self._rounds
-        answered = rounds.answer_total
-        round = rounds.round
-        yield self._follow(is_pass=True)
-        if rounds.answer_total == answered:
+        answers_before = rounds.answer_total
+        round_before = rounds.round
+        yield self._update_schedulers(is_pass=True)
+        if rounds.answer_total == answers_before:
             self._skipped_passes.take_step()
         else:
             self._schedulers.see_pass()
-        if rounds.round > round:
+        if rounds.round > round_before:
             self._count_step()
 
     def _count_step(self) -> None:
         if self._total is not None:
             self._total.add_step()
 
-    def _follow(self, *, is_pass: bool = False) -> int:
-        """Bring the schedulers to the job's step, and return that."""
+    def _update_schedulers(self, *, is_pass: bool = False) -> int:
+        """Bring the schedulers to the job's step, and return the step. `is_pass` keeps the step within the budget."""
         step = self.job_step
-        if is_pass and self._budget.seconds is None:  # other nodes may have spent the rest since the step began
+        if is_pass and self._budget.seconds is None:  # others may have spent the budget since this step began
             step = min(step, self._budget.end - 1)
         self._schedulers.follow(step)
         if self._rounds.is_asynchronous and self._driver.health is not None:
@@ -360,19 +374,20 @@ class StepLoop:
             return
         planned_end = self._budget.end
         self._close(is_complete=False)
-        self._budget.end = planned_end  # other ranks may reach it
+        self._budget.end = planned_end  # other ranks may still reach the planned end
         if self._announce_end(self.job_step, has_spent_budget=False):
             with suppress(ExcludedNodeError):  # the node comes back before its next step
                 self.finish_left_loop()
 
     def _close(self, *, is_complete: bool) -> None:
+        """Record where the loop has ended; `is_complete` is False after a `break` or an error."""
         rounds = self._rounds
         budget = self._budget
         step = self.job_step
         if self._total is not None:
             self._total.close(self._world.transport.patience_s)
         if is_complete:
-            self._follow()
+            self._update_schedulers()
         elif not rounds.has_failed:
             rounds.withdraw()
         if self._calls == budget.call and (budget.seconds is not None or not is_complete):
@@ -385,7 +400,7 @@ class StepLoop:
         rounds.admit_until(NO_END)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return where the job is, for a node that comes back."""
+        """Return the budget, the time spent and the schedulers' states, for a node that comes back."""
         done = self._budget.done if self._total is None else self._total.steps
         return {
             "budget": asdict(self._budget) | {"done": done},
@@ -394,7 +409,7 @@ class StepLoop:
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Go on from where a neighbor is, unless that is still in an earlier loop."""
+        """Go on from a neighbor's `state_dict`, unless the neighbor is still in an earlier loop."""
         budget = Budget(**state_dict["budget"])
         if self._calls == 0 and self._world.returns and budget.call == 0:
             line = f"node {self._world.rank} comes back in a loop that counts its own steps"
