@@ -1,8 +1,9 @@
-"""Sees to it that a job with `survive` leaves its model, although the rank that was to save it is gone.
+"""Makes sure that a job with `survive` leaves its model behind, even if the rank that was to save it is gone.
 
-Most scripts save on rank 0. If that is missing at the end, the first living node keeps the last model. If rank 0 is
-being started again, it gets the model, skips all loops, and so saves it as the script says. Otherwise the living node
-writes it to `FILE`, unless the script has saved there by `should_save`. A minority's model goes to a file of its own.
+Most scripts save on rank 0. If rank 0 is missing at the end, the first living node keeps the last model. If rank 0 is
+being restarted, it receives that model, skips all loops, and so reaches the script's own code for saving. Otherwise the
+living node writes the model to `FILE`, unless the script has saved it on that node by `decentral.should_save`. Nodes
+that are too few to stand for the job (a minority) write their model to `MINORITY_FILE`.
 """
 
 import logging
@@ -29,42 +30,57 @@ from decentral.runtime.transport.survival.state_offer import fetch_state, offer_
 FILE = Path("decentral-model.safetensors")
 MINORITY_FILE = Path("decentral-minority.safetensors")
 RETURN_S = 300.0
-"""Seconds that the two nodes wait for each other."""
-_OFFER = "last model"
+"""Seconds that a restarted node 0 and the node that keeps the last model wait for each other."""
+_OFFER = "last model"  # the store's key that tells node 0 where to fetch the model
 
 
 def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
-    """Return the last weights if this node may be the only one to keep them; all ranks call it when training ends."""
+    """Return a copy of the last weights if it may be up to this node to save them, and None otherwise.
+
+    All ranks call this when training ends. The weights are the last average if the node has kept it, and otherwise the
+    node's own model.
+    """
     world = average.world
     health = average.driver.health
     last = average.last
     if health is None or not health.survives:
         return None
     vector = None if last is None else last.vector
-    first = health.companions[0] if health.companions else None
-    is_first = first == world.rank and (world.rank > 0 or not health.stands_for_job)
-    if last is None and first is not None and first != world.rank and health.stands_for_job:
-        with suppress(RuntimeError):  # the first node may save after all others have ended
-            Roster(world.shared_store).name_saver(first * world.ranks.size)
-    are_in_charge, have_vectors = world.ranks.agree("its end", is_first or vector is not None, vector is not None)
-    return _copy_weights(average.model, vector if all(have_vectors) else None) if all(are_in_charge) else None
+    first_node = health.companions[0] if health.companions else None
+    is_substitute = first_node == world.rank and (world.rank > 0 or not health.stands_for_job)
+    if last is None and first_node is not None and first_node != world.rank and health.stands_for_job:
+        # Tell the supervisors, since the first node may save after all others have ended.
+        with suppress(RuntimeError):  # the store is gone
+            Roster(world.shared_store).name_saver(first_node * world.ranks.size)
+    has_vector = vector is not None
+    are_in_charge, have_vectors = world.ranks.agree("its end", is_substitute or has_vector, has_vector)
+    if not all(are_in_charge):
+        return None
+    return _copy_weights(average.model, vector if all(have_vectors) else None)
 
 
 def _copy_weights(model: FlatModel, vector: Tensor | None) -> dict[str, Tensor]:
-    """Return the module's whole tensors in main memory; `vector: (d,)` replaces the trained parameters."""
+    """Return copies of the tensors in the module's state dict, unsharded and in main memory.
+
+    Args:
+        vector: `(d,)`, values to use in place of the trained parameters; None for the present values.
+    """
     with torch.no_grad(), nullcontext() if vector is None else model.use_vector(vector.to(model.x.device)):
-        tensors = {name: each for name, each in model.module.state_dict().items() if isinstance(each, Tensor)}
-        return {
-            name: getattr(each, "full_tensor", each.detach)().to("cpu", copy=True).contiguous()
-            for name, each in tensors.items()
-        }
+        tensors = {name: value for name, value in model.module.state_dict().items() if isinstance(value, Tensor)}
+        return {name: _gather_whole(tensor).to("cpu", copy=True).contiguous() for name, tensor in tensors.items()}
+
+
+def _gather_whole(tensor: Tensor) -> Tensor:
+    """Gather a sharded tensor from the node's ranks; only detach a plain tensor."""
+    whole: Tensor = getattr(tensor, "full_tensor", tensor.detach)()
+    return whole
 
 
 class LastModel:
     """Decides whether this rank saves the job's model, and writes the model itself if nobody else does.
 
     Attributes:
-        health: of the run that was wrapped last; None before the first.
+        health: the node's health in the run of the model that was wrapped last; None before the first `wrap`.
         weights: what `keep_last_model` has returned at the end of that run.
     """
 
@@ -73,10 +89,10 @@ class LastModel:
         self.weights: dict[str, Tensor] | None = None
         self._world = world
         self._script_has_asked = False  # a script that never calls `should_save` is taken to save on rank 0
-        self._saved_steps: int | None = None  # of this node, when `should_save` was last true
+        self._saved_steps: int | None = None  # this node's steps when `should_save` last returned True
 
     def should_save(self) -> bool:
-        """See `decentral.should_save`."""
+        """Return whether this rank is the one to save the job's model; see `decentral.should_save`."""
         self._script_has_asked = True
         world = self._world
         if self.health is None or not self.health.survives:
@@ -87,7 +103,7 @@ class LastModel:
         return is_saver
 
     def rescue(self) -> None:
-        """Write the kept weights to a file, unless the script has saved them or node 0 comes back and does."""
+        """Write the kept weights to a file, unless the script has saved them or node 0 comes back to save them."""
         world = self._world
         if self.health is None or self.weights is None or not world.ranks.is_first:
             return
@@ -103,6 +119,7 @@ class LastModel:
 
 
 def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> None:
+    """Write the weights to `file` atomically, and log a warning in which `what` describes them."""
     with replace_atomically(file) as temporary:
         save_file(weights, temporary)
     line = f"node {world.rank} has written {what} to {file.resolve()}"
@@ -110,7 +127,7 @@ def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> N
 
 
 def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
-    """Return whether node 0 has run its script to the end."""
+    """Offer the weights to node 0 if it is coming back; return whether node 0 has run its script to the end."""
     roster = Roster(world.shared_store)
     liveness = Liveness(world.store)
 
@@ -127,11 +144,11 @@ def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
 
 
 def take_last_model(world: World, model: FlatModel) -> bool:
-    """Load the last model into a node 0 that has come too late for the run; return whether another node has had it."""
+    """If this is node 0 and has come back after the run's end, load the last model; return whether it was loaded."""
     store = world.store
     if not (world.returns and world.rank == 0 and world.ranks.size == 1 and store.check(["over"])):
         return False
-    if not poll(lambda: store.check([_OFFER]), RETURN_S):  # if none comes, the supervisor ends this process
+    if not poll(lambda: store.check([_OFFER]), RETURN_S):  # without an offer, the supervisor ends this process
         return False
     try:
         last = fetch_state(world.port, store.get(_OFFER), 0, Handover({}, {}), world.notify)

@@ -1,7 +1,8 @@
-"""Tells whether `load_state_dict` has given a wrapped model other weights since the last round.
+"""Detects whether `load_state_dict` has given a wrapped model other weights since the last round.
 
-A few numbers of each parameter stand for the weights. Copying them after a round costs microseconds and makes no host
-wait for its GPU; they are read only if something was loaded.
+The weights are compared by a probe: a few numbers of each parameter. Copying the probe after a round costs microseconds
+and does not make the host wait for its GPU. The probe's checksum is computed only on demand, as after a load.
+`NewStart` and `LoadWithinRound` act on the result.
 """
 
 import warnings
@@ -18,11 +19,11 @@ from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 PROBED_NUMBERS = 32
-"""Of each parameter."""
+"""How many numbers of each parameter the probe holds, at most. They are evenly spaced."""
 
 
 class Load(Enum):
-    """What was loaded between two rounds."""
+    """What was loaded between two rounds. The members are in order from the smallest change to the largest."""
 
     NOTHING = "nothing, or weights that were put back afterwards, as after an evaluation of their moving average"
     SAME = "the weights that the algorithm's state belongs to; other ranks may have loaded other ones than theirs"
@@ -30,44 +31,45 @@ class Load(Enum):
 
 
 class LoadDetector:
-    """Follows the loads of one model from a round to the next.
+    """Records the loads into one model from one round to the next.
 
     Attributes:
-        has_news: True if something was loaded since the last `classify`.
-        has_state: True if the algorithm's state was loaded too.
-        saved_checksums: of the weights that this state belongs to; None if they are unknown.
+        has_news: whether a load has been noted that the owner has not handled yet; the owner may set it to False.
+        has_state: whether the algorithm's state was loaded since the last round.
+        saved_checksums: checksums of the weights that the loaded state belongs to; None if they are unknown.
     """
 
     def __init__(self, model: FlatModel) -> None:
         self._model = model
-        positions = [
-            block.start + index * size // min(size, PROBED_NUMBERS)
-            for block in model.layout
-            for size in [torch.Size(block.shape).numel()]
-            for index in range(min(size, PROBED_NUMBERS))
-        ]
+        positions: list[int] = []
+        for block in model.layout:
+            size = torch.Size(block.shape).numel()
+            count = min(size, PROBED_NUMBERS)
+            positions.extend(block.start + index * size // count for index in range(count))
         self._positions = torch.tensor(positions, dtype=torch.int64).to(model.x.device)
-        self._has_loaded = False  # whether `classify` has found a load of weights alone
+        self._has_loaded = False  # whether `classify` has found weights loaded without the algorithm's state
         self._has_warned = False
         self.reset()
 
     def reset(self) -> None:
-        """Begin anew after a round."""
-        self._follows_load = self._has_loaded
+        """Start to record the loads before the next round. Call this after each round."""
+        self._follows_load = self._has_loaded  # whether weights were also loaded before the last round
         self._has_loaded = False
         self.forget_loads()
 
     def forget_loads(self) -> None:
-        """Take the present weights for those that the algorithm's state belongs to."""
+        """Forget the recorded loads, and assume that the algorithm's state belongs to the present weights."""
         self._after_round = self._probe()
-        self._before_loads: list[int] = []  # checksums
-        self._loaded_modules: set[nn.Module | None] = set()  # by the latest load
+        self._before_loads: list[int] = []  # the weights' checksum before each load
+        self._loaded_modules: set[nn.Module | None] = set()  # the modules that the latest load has reached
         self.saved_checksums: Collection[int] | None = None
-        self.has_news = self.has_state = False
+        self.has_news = False
+        self.has_state = False
         self._has_outdated_state = False
 
     def see_load(self, module: nn.Module | None = None) -> None:
-        """Note that a module is about to be loaded; None if tensors are written without `load_state_dict`."""
+        """Note that `module` is about to be loaded; pass None if tensors are written without `load_state_dict`."""
+        # One load calls this once for each submodule, so a module that is seen again begins another load.
         if not self._loaded_modules or module in self._loaded_modules:
             self._before_loads.append(self._read_checksum())
             self._loaded_modules.clear()
@@ -75,38 +77,42 @@ class LoadDetector:
         self.has_news = True
 
     def see_state(self, checksums: Collection[int] | None) -> None:
-        """Note that the algorithm's state was loaded; it is that of weights with one of these checksums, or of any."""
+        """Note that the algorithm's state was loaded, for weights with one of `checksums`; None fits any weights."""
         self.saved_checksums = checksums
         self.has_news = True
         self.has_state = True
 
     def see_outdated_state(self) -> None:
-        """Note that the algorithm has worked on loaded weights, so that its state fits no weights that follow."""
+        """Note that the algorithm has worked on loaded weights, so that no later load can match its state."""
         self._has_outdated_state = True
 
     def has_loaded_weights(self) -> bool:
-        """Return whether the model has weights that were loaded since the last round, without the algorithm's state."""
+        """Return whether weights were loaded since the last round that the algorithm's state may not belong to."""
         if self.has_state:
             return not self._fits_saved_state()
         return self._has_outdated_state or (bool(self._before_loads) and self._compare() is not Load.NOTHING)
 
     def has_other_weights(self) -> bool:
-        """Return whether the probed numbers differ from those after the last round, also if nothing was loaded."""
+        """Return whether the probe has changed since the last round, by a load or in any other way."""
         return self._read_checksum() != self._compute_checksum(self._after_round)
 
     def list_checksums(self) -> list[int]:
-        """Return the checksums of the weights that the algorithm's state belongs to; none if others were loaded."""
+        """Return the checksums of the weights that the algorithm's state belongs to; empty after a load of others."""
         if self.classify() is Load.OTHER:
             return []
         checksums = [self._read_checksum()]
         if not self.has_state:
             checksums.append(self._compute_checksum(self._after_round))
-        if self._model.held_vector is not self._model.x:  # the average; messages have moved the own weights since
+        if self._model.held_vector is not self._model.x:  # the model holds the average, and messages have moved x
             checksums.append(self._compute_checksum(self._model.x.index_select(0, self._positions)))
         return checksums
 
     def classify(self) -> Load:
-        """Return what was loaded since the last round."""
+        """Return what was loaded since the last round.
+
+        If weights were loaded before the last round too, the load counts as a part of the script's step, and the result
+        is `Load.NOTHING`.
+        """
         if self.has_state:
             return Load.SAME if self._fits_saved_state() else Load.OTHER
         if self._has_outdated_state:
@@ -123,14 +129,16 @@ class LoadDetector:
         return Load.NOTHING if self._follows_load else load
 
     def classify_together(self, ranks: NodeRanks) -> Load:
-        """Return the largest change that `classify` finds at a rank of the node, each of which has probed its share."""
+        """Return the largest result of `classify` among the node's ranks, each of which probes only its share."""
         loads: list[Load] = [*Load]
-        return loads[int(ranks.max("the first step after a load", loads.index(self.classify())))]
+        largest_index = ranks.max("the first step after a load", loads.index(self.classify()))
+        return loads[int(largest_index)]
 
     def _fits_saved_state(self) -> bool:
         return self.saved_checksums is None or self._read_checksum() in self.saved_checksums
 
     def _compare(self) -> Load:
+        """Classify the recorded loads by comparing the checksums after the round, before each load, and now."""
         now = self._read_checksum()
         after_round = self._compute_checksum(self._after_round)
         if {now, *self._before_loads} == {after_round}:

@@ -1,7 +1,8 @@
-"""Keeps weights that are loaded while messages of the earlier ones are in flight, for methods without a memory.
+"""Keeps weights that the script loads while messages with the earlier weights are in flight.
 
-In `optimizer.steps`, a round begins before the body of the loop. A method that overlaps has then sent its model, and
-would add the differences of the earlier models to the loaded one. Methods with a memory have `NewStart` for this.
+In `optimizer.steps`, a round begins before the body of the loop. A method that overlaps communication has then sent its
+model already, and would add the differences between the earlier models to the loaded model. This module serves methods
+that carry only the model from round to round; `NewStart` serves the others.
 """
 
 from torch import Tensor
@@ -12,13 +13,13 @@ from decentral.integrations.loop.steps.round_progress import RoundObserver, Roun
 
 
 class LoadWithinRound(RoundObserver):
-    """Ends a round that has communicated before a load without its gradient, and with the loaded weights."""
+    """If weights are loaded after a round has communicated, drops the round's gradient and restores them afterwards."""
 
     def __init__(self, model: FlatModel, rounds: RoundProgress) -> None:
         self.loads = LoadDetector(model)
         self._model = model
         self._rounds = rounds
-        self._is_watching = False
+        self._is_watching = False  # whether the round under way has communicated before its gradient
         self._loaded_weights: Tensor | None = None  # (d,)
 
     def before_gradient(self) -> None:

@@ -1,14 +1,15 @@
-"""Makes weights that are loaded without the algorithm's state the start of the algorithm.
+"""Restarts the algorithm from weights that the script has loaded without the algorithm's state.
 
-A State holds anchors, public copies and earlier models, from which an algorithm would take the loading for a step. So
-before the first step every change of the weights counts, and later each `load_state_dict` that leaves other weights.
-Much of a State is valid only together with those of the neighbors, so ranks agree in their next step:
+A `State` holds anchors, public copies and earlier models, so the algorithm would mistake a load for a step. Such a
+State is called stale. Before the first step, any change of the weights makes the State stale; later, only a
+`load_state_dict` that leaves other weights does. Much of a State is valid only together with the neighbors' States, so
+the ranks vote in their next step:
 
-    all ranks take part    all States begin anew; from one model, if the algorithm needs that
-    only some do           these renew what their States hold of their own models, and keep the rest
+    all ranks vote    all States begin anew, and from one common model if the algorithm needs that
+    only some vote    these ranks renew the copies of their own models in their States, and keep the rest
 
-An asynchronous method first ends its segment if all ranks take part, so that no message of the earlier weights is left.
-Until that next step, loaded weights are what the node contributes to an average, and what it ends with.
+If all ranks vote, an asynchronous method first ends its segment, so that no message with the earlier weights is left.
+Until that next step, the loaded weights are what the node contributes to an average, and what it ends with.
 """
 
 import warnings
@@ -36,8 +37,9 @@ class NewStart(RoundObserver):
     """Restarts the algorithm of one wrapped model on this node when its weights were replaced.
 
     Args:
-        number: of the model among those that the job has wrapped.
-        compute_mean: returns the sum of all ranks' vectors `(d,)` divided by that of their weights.
+        number: number of the model among those that the job has wrapped.
+        compute_mean: takes this rank's vector `(d,)` and its weight in the mean, and returns the sum of all ranks'
+            vectors divided by the sum of their weights. All ranks call it together.
     """
 
     world: World
@@ -48,13 +50,13 @@ class NewStart(RoundObserver):
     compute_mean: Callable[[Tensor, float], Tensor]
     loads: LoadDetector = field(init=False)
     _ballots: AsynchronousBallots = field(init=False)
-    _is_first: bool = True  # the State has seen no step
+    _is_first: bool = True  # whether no step has been taken with this State
     _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
-    _load: Load = Load.NOTHING
-    _weights: Tensor | None = None  # (d,) those that were loaded; a round may mix x before its step
-    _is_stale: bool = False  # the State is not that of `_weights`
-    _loaded_fields: Collection[str] | None = None  # of a loaded State that lacks others
-    _after_round: Callable[[], None] | None = None
+    _load: Load = Load.NOTHING  # the load that the ranks have yet to agree on
+    _weights: Tensor | None = None  # (d,) a copy of the loaded weights, since a round may mix x before its step
+    _is_stale: bool = False  # whether the State belongs to other weights than `_weights`
+    _loaded_fields: Collection[str] | None = None  # the fields of a loaded State, if it lacks some fields
+    _after_round: Callable[[], None] | None = None  # a restart that has to wait for the end of the round
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
@@ -79,8 +81,8 @@ class NewStart(RoundObserver):
         """Note that the algorithm's state was loaded.
 
         Args:
-            checksums: of the weights that it belongs to; None if unknown.
-            loaded_fields: None if it has all fields.
+            checksums: checksums of the weights that the state belongs to; None if they are unknown.
+            loaded_fields: names of the fields that were loaded; None if all fields were.
         """
         self.loads.see_state(checksums)
         self._is_first = self.rounds.round == 0
@@ -99,10 +101,11 @@ class NewStart(RoundObserver):
         self.loads.reset()
 
     def before_loop(self) -> None:
-        if self.rounds.works_on_request and not self.rounds.is_running:  # no later place is common to all nodes
+        if self.rounds.works_on_request and not self.rounds.is_running:
+            # Agree now: within the loop, there is no point that all nodes are sure to reach.
             self.before_round()
             self.before_gradient()
-            self._settle()
+            self._agree_on_restart()
             self.loads.reset()
         elif self.rounds.is_asynchronous and self.loads.has_state and self._classify() is Load.SAME:
             self.loads.reset()  # messages move the weights even in a loop that has no step left
@@ -111,21 +114,22 @@ class NewStart(RoundObserver):
         return self.loads.classify_together(self.world.ranks)
 
     def before_round(self) -> None:
-        self._look()
+        self._detect_load()
         if self._loaded_fields is not None:
             self.rounds.restart(keep=self._loaded_fields)
             self._loaded_fields = None
-        if self._is_stale and (self._is_first or self.world.size == 1):  # no other node has anything of this State
+        if self._is_stale and (self._is_first or self.world.size == 1):  # no other node depends on this State
             self.rounds.restart()
             self._is_stale = False
         if self._is_first or self._load is Load.NOTHING:
             return
         if self.rounds.works_on_request:
             self._ignore_load_within_loop()
-        elif self.rounds.is_asynchronous:  # before the round sends anything of the loaded weights
-            self._settle()
+        elif self.rounds.is_asynchronous:  # agree before the round sends the loaded weights
+            self._agree_on_restart()
 
     def _ignore_load_within_loop(self) -> None:
+        """Forget a load within `optimizer.steps`, and warn that the next token or job replaces the weights."""
         if not self.rounds.is_in_loop:
             return
         if self._is_stale:
@@ -143,18 +147,18 @@ class NewStart(RoundObserver):
             self._fingerprint = fingerprint(self.model.x)
 
     def before_step(self) -> bool:
-        return not self.rounds.works_on_request and self._settle()
+        return not self.rounds.works_on_request and self._agree_on_restart()
 
-    def _settle(self) -> bool:
-        """Agree with the others on a new start, if one is due; return whether to leave the gradient out."""
-        self._look()
+    def _agree_on_restart(self) -> bool:
+        """Agree with the other ranks on a restart, if one may be due; return whether to leave the gradient out."""
+        self._detect_load()
         if not self._is_first and self._load is Load.NOTHING:
             return False
         has_loaded_weights = self._load is not Load.NOTHING and not self.loads.has_state
         self._is_first = False
         self._load = Load.NOTHING
         if self.rounds.is_asynchronous:
-            return self._settle_without_rounds(has_loaded_weights)
+            return self._agree_asynchronously(has_loaded_weights)
         is_changed = self._weights is not None
         weights = self.model.x.clone() if self._weights is None else self._weights
         vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
@@ -167,8 +171,8 @@ class NewStart(RoundObserver):
             return self._restart_together(votes, weights)
         return vote.is_stale and self._restart_alone(weights)
 
-    def _settle_without_rounds(self, has_loaded_weights: bool) -> bool:
-        """Do what `_settle` does, for an asynchronous method, whose nodes need no common start."""
+    def _agree_asynchronously(self, has_loaded_weights: bool) -> bool:
+        """Do the work of `_agree_on_restart` for an asynchronous method, whose nodes need no common start."""
         weights = self._weights
         is_stale = self._is_stale
         self._weights = None
@@ -178,12 +182,13 @@ class NewStart(RoundObserver):
         if weights is None:
             weights = self.model.held_vector.clone()
         self.loads.forget_loads()
-        restart = partial(self._restart_without_rounds, weights, is_stale)
-        return self._run_between_rounds(restart, not self.rounds.is_running or self.rounds.can_withdraw)
+        restart = partial(self._restart_asynchronous_method, weights, is_stale)
+        can_withdraw = not self.rounds.is_running or self.rounds.can_withdraw
+        return self._run_between_rounds(restart, can_withdraw)
 
-    def _restart_without_rounds(self, weights: Tensor, is_stale: bool) -> None:
+    def _restart_asynchronous_method(self, weights: Tensor, is_stale: bool) -> None:
         """Restart an asynchronous method on all nodes if all have loaded weights; otherwise renew this node's state."""
-        if is_stale:  # streams go on while this node waits, and must not take the load for progress
+        if is_stale:  # streams go on while this node waits, and must not mistake the load for progress
             self.model.write_weights(weights)
             self.rounds.renew_own_model()
         step = None if self.rounds.is_in_loop else self.rounds.step_count
@@ -210,19 +215,21 @@ class NewStart(RoundObserver):
             restart()
         self.loads.reset()
 
-    def _look(self) -> None:
-        """Find out whether the weights were replaced since the last look."""
+    def _detect_load(self) -> None:
+        """Find out whether the weights were replaced since the last call, and keep a copy of them if so."""
         if self._is_first:
-            self.model.check_unchanged()  # which copies in the values of `parameter.data = ...`
+            self.model.check_unchanged()  # also copies in the values assigned by `parameter.data = ...`
             self.model.read_parameters()
-            if self.world.ranks.any("a step", self.loads.has_news or fingerprint(self.model.x) != self._fingerprint):
+            is_changed = self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
+            if self.world.ranks.any("a step", is_changed):
                 self._weights = self.model.held_vector.clone()
                 self._is_stale = True
         elif self.loads.has_news:
             self._load = self._classify()
             self._is_stale = self._load is Load.OTHER
             if self._is_stale:
-                self.model.load_unrounded(None)  # a number of 16 bits that is as before has the remainder of before
+                # Otherwise a 16-bit number that the load left unchanged would keep its old float32 remainder.
+                self.model.load_unrounded(None)
             self._weights = self.model.held_vector.clone() if self._is_stale else None
             if self._is_stale and self.loads.saved_checksums and self.rounds.has_memory:
                 warnings.warn(
@@ -233,24 +240,29 @@ class NewStart(RoundObserver):
         self.loads.has_news = False
 
     def _restart_together(self, votes: list[Vote], weights: Tensor) -> bool:
-        """Restart on all nodes if one of them needs it; return whether the gradient must be left out."""
+        """Restart on all nodes if the votes require it; return whether the gradient must be left out."""
         changed = [vote for vote in votes if vote.is_changed]
-        differ = self.world.ranks.any("a step", len({vote.fingerprint for vote in votes}) > 1)
-        unites = bool(changed) and differ and self.rounds.needs_one_start
-        if not unites and not (self.rounds.has_memory and any(vote.is_stale for vote in votes)):
+        weights_differ = self.world.ranks.any("a step", len({vote.fingerprint for vote in votes}) > 1)
+        needs_common_weights = bool(changed) and weights_differ and self.rounds.needs_one_start
+        has_stale_memory = self.rounds.has_memory and any(vote.is_stale for vote in votes)
+        if not needs_common_weights and not has_stale_memory:
             return False
 
         def restart() -> None:
-            self.model.write_weights(self._unite(changed, weights) if unites else weights)
+            self.model.write_weights(
+                self._compute_common_weights(changed, weights) if needs_common_weights else weights
+            )
             self.rounds.restart()
 
         can_withdraw = all(vote.can_withdraw for vote in votes)
         return self._run_between_rounds(restart, can_withdraw) or not torch.equal(self.model.x, weights)
 
-    def _unite(self, changed: list[Vote], weights: Tensor) -> Tensor:
-        """Return the mean `(d,)` of the weights that ranks have loaded."""
+    def _compute_common_weights(self, changed: list[Vote], weights: Tensor) -> Tensor:
+        """Return the mean `(d,)` of the weights of the nodes in `changed`. All ranks call this together."""
         are_equal = len({vote.fingerprint for vote in changed}) == 1
-        sources = [vote.node for vote in changed[: 1 if are_equal else None]]  # a mean would round equal numbers
+        sources = [vote.node for vote in changed]
+        if are_equal:  # a mean of equal numbers could round them
+            sources = sources[:1]
         if self.world.speaks_for_job:
             start = f"those of node {sources[0]}" if are_equal else "the mean of the new ones"
             warnings.warn(
@@ -263,14 +275,14 @@ class NewStart(RoundObserver):
         return self.compute_mean(weights if is_source else torch.zeros_like(weights), float(is_source))
 
     def _restart_alone(self, weights: Tensor) -> bool:
-        """Go on from new weights beside nodes that know nothing of them; return whether to leave the gradient out."""
+        """Go on from weights that not all nodes know to be new; return whether to leave the gradient out."""
         if self.rounds.needs_equal_models:
             self.rounds.end("weights were loaded on some ranks only")
             raise ConfigError(
                 f"found weights that were loaded on node {self.world.rank} but not on all ranks, in the midst of a "
                 "method whose nodes cannot follow such a jump; load them on every rank, between the same two steps"
             )
-        if self.rounds.needs_one_start:  # its public copies are the neighbors' too, and will follow the model
+        if self.rounds.needs_one_start:  # the neighbors hold the public copies too, which will follow the model
             return False
 
         def renew() -> None:
@@ -284,7 +296,10 @@ class NewStart(RoundObserver):
         return self.rounds.can_withdraw or (self.rounds.works_on_request and not self.rounds.is_running)
 
     def _run_between_rounds(self, action: Callable[[], None], can_withdraw: bool) -> bool:
-        """Run an action before the round that has begun; or else after it, and return True."""
+        """Run `action` outside of a round; return True if it has to wait until the round under way has ended.
+
+        If `can_withdraw` is True, the round is withdrawn, the action runs now, and the round begins again.
+        """
         if not can_withdraw:
             self._after_round = action
             return True

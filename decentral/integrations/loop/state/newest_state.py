@@ -1,7 +1,8 @@
-"""Brings all nodes to the newest state that any of them has loaded, before their first loop of `optimizer.steps`.
+"""Brings all nodes to the newest checkpoint that any node has loaded, before their first loop of `optimizer.steps`.
 
-Each node tells its step. One whose checkpoint is lost or older then takes model, optimizer and schedulers from a
-neighbor, which may have had to do the same. What the algorithm holds of edges starts anew at all nodes.
+Each node publishes the step of its checkpoint. A node whose checkpoint is lost or older then takes the model, the
+optimizer and the schedulers from a neighbor, which may first have had to take them from its own neighbor. In that case
+the algorithm's state starts anew at all nodes, since it must agree between the two ends of each edge.
 """
 
 import json
@@ -30,23 +31,25 @@ from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
 
-GRACE_S, LOADED_BYTES_S = 5.0, 5e6
-"""While no node is known to have a checkpoint, nodes wait for each other only so long, and as long as reading one at
-this rate would take."""
+GRACE_S = 5.0
+"""Seconds that nodes wait for each other while no node is known to have a checkpoint, plus the time to read one."""
+LOADED_BYTES_S = 5e6
+"""Bytes per second at which a node is assumed to read its checkpoint, for the time that is added to `GRACE_S`."""
 _PLACE = "its first loop of optimizer.steps"
 _HAS_LOADS = "has loads"
 _VOTES = "votes"
 _RESULT = "result"
+_HAS_TRAINED = -1  # what a node votes in place of a step if it has trained before its first loop
 
 
 @dataclass(eq=False)
 class NewestState:
-    """The agreement of one wrapped model on this rank.
+    """This rank's part in the nodes' agreement on the newest checkpoint of one wrapped model.
 
     Args:
-        optimizer: the user's own.
-        graph: of the nodes' links; None if all may talk.
-        number: of the model among those that the job has wrapped.
+        optimizer: the optimizer that the user gave to `wrap`.
+        graph: the links between the nodes; None if any two nodes may communicate.
+        number: number of the model among those that the job has wrapped.
     """
 
     world: World
@@ -61,36 +64,47 @@ class NewestState:
     def __post_init__(self) -> None:
         self._store = self.world.run_store(self.number, "newest state")
         trains_alone = self.world.size == 1 or (self.rounds.is_plain and not self.rounds.has_one_model)
-        self._is_due = not (trains_alone or self.world.returns)
+        self._is_due = not (trains_alone or self.world.returns)  # whether `agree` still has work to do
 
     def announce_load(self) -> None:
-        """Let the nodes without a checkpoint wait for this one."""
+        """Tell the other nodes that this node loads a checkpoint, so that they wait for it beyond `GRACE_S`."""
         if self._is_due and not self.rounds.step_count:
             self._store.set(_HAS_LOADS, "1")
 
     def agree(self, step: int, scheduler: LRScheduler | None, optimizers: Sequence[Optimizer]) -> int:
-        """Return the job's step, whose state this node then has. Only the first call does anything.
+        """Bring this node to the newest checkpoint, and return its step. Only the first call has an effect.
 
         Args:
-            step: of the state that this node has.
-            scheduler: that the loop names; None to look for those of the optimizers.
+            step: the step of the state that this node has now.
+            scheduler: the scheduler given to `optimizer.steps`; None to look for the schedulers of `optimizers`.
 
         Raises:
+            ConfigError: the ranks of this node have loaded different steps, and no other node supplies a checkpoint.
             LostNeighborError: another node has failed, and the job does not survive that.
         """
         if not self._is_due:
             return step
         self._is_due = False
         ranks = self.world.ranks
-        are_alike = len({*ranks.agree(_PLACE, step)[0]}) == 1  # or the node has no whole checkpoint
-        own = -1 if self.rounds.step_count else step * are_alike
-        text = self._vote(own) if ranks.is_first else b"{}"
-        steps = {int(node): int(each) for node, each in json.loads(ranks.broadcast_bytes(_PLACE, text)).items()}
-        if own > 0 and self.world.rank not in steps and not self.driver.is_left_out:
-            line = f"node {self.world.rank} has loaded step {own} after the others had begun without a checkpoint"
+        steps_by_rank = ranks.agree(_PLACE, step)[0]
+        has_whole_checkpoint = len(set(steps_by_rank)) == 1
+        if self.rounds.step_count:
+            voted_step = _HAS_TRAINED
+        elif has_whole_checkpoint:
+            voted_step = step
+        else:
+            voted_step = 0
+        text = self._vote(voted_step) if ranks.is_first else b"{}"
+        votes = json.loads(ranks.broadcast_bytes(_PLACE, text))
+        steps = {int(node): int(node_step) for node, node_step in votes.items()}
+        if voted_step > 0 and self.world.rank not in steps and not self.driver.is_left_out:
+            line = (
+                f"node {self.world.rank} has loaded step {voted_step} after the others had begun without a checkpoint"
+            )
             log_event(logging.WARNING, "late_load", f"{line}; add a barrier after the load", node=self.world.rank)
-        if self.world.rank not in steps or min(steps.values()) in (-1, max(steps.values())):
-            if not are_alike:
+        # Nothing is passed on if this node's vote is missing, a node has trained already, or all have the same step.
+        if self.world.rank not in steps or min(steps.values()) in (_HAS_TRAINED, max(steps.values())):
+            if not has_whole_checkpoint:
                 raise ConfigError(f"the ranks of node {self.world.rank} have loaded different steps; load one on all")
             return step
         with self.rounds.wait_since(monotonic()):
@@ -98,7 +112,10 @@ class NewestState:
         return max(steps.values())
 
     def _vote(self, step: int) -> bytes:
-        """Return the steps by node, as JSON. A node that has trained already tells -1, and does not wait."""
+        """Publish this node's step, and return the steps of all nodes that have voted in time, by node, as JSON.
+
+        A node that votes `_HAS_TRAINED` does not wait, and gets no steps.
+        """
         store = self._store
         store.append(_VOTES, json.dumps([self.world.rank, step]) + "\n")  # type: ignore[attr-defined]
         if step < 0:
@@ -108,8 +125,8 @@ class NewestState:
 
         def is_decided() -> bool:
             votes = dict(map(json.loads, store.get(_VOTES).splitlines()))
-            is_fresh = monotonic() > grace_ends_s and not store.check([_HAS_LOADS])
-            if is_fresh or all(node in votes or self._is_dead(node) for node in starting):
+            is_fresh_start = monotonic() > grace_ends_s and not store.check([_HAS_LOADS])
+            if is_fresh_start or all(node in votes or self._is_dead(node) for node in starting):
                 store.compare_set(_RESULT, "", json.dumps(votes))
             return bool(store.check([_RESULT]))
 
@@ -117,21 +134,23 @@ class NewestState:
         return bytes(store.get(_RESULT))
 
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
-        """Take the newest state if this node lacks it, pass it on, and wait until all have it."""
+        """Take the newest state if this node lacks it, pass the state on, and wait until all nodes have it."""
         node = self.world.rank
         rounds = self.rounds
         sources = self._choose_sources(steps)
-        holders: dict[str, Stateful] = {name: each for name, each in rounds.shared.items() if name != "steps"}
+        holders: dict[str, Stateful] = {name: holder for name, holder in rounds.shared.items() if name != "steps"}
         holders |= {UNTRAINED: UntrainedTensors(self.model), OPTIMIZER: divide_optimizer(self.optimizer, self.model)}
-        holders |= {f"scheduler.{place}": scheduler for place, scheduler in enumerate(schedulers)}
+        holders |= {f"scheduler.{index}": scheduler for index, scheduler in enumerate(schedulers)}
         self.model.check_unchanged()
         self.model.read_parameters()
         has_state = node not in sources or self._take(sources[node], holders)
-        if has_state and steps[node] < (newest := max(steps.values())) and self.world.ranks.is_first:
-            found = f"a checkpoint of step {steps[node]}" if steps[node] else "no checkpoint"
-            line = f"node {node} has {found}, and starts at step {newest} with the model of node {sources[node]}"
+        newest = max(steps.values())
+        if has_state and steps[node] < newest and self.world.ranks.is_first:
+            checkpoint = f"a checkpoint of step {steps[node]}" if steps[node] else "no checkpoint"
+            line = f"node {node} has {checkpoint}, and starts at step {newest} with the model of node {sources[node]}"
             self.world.open_announcements().post(line, line)
         is_source = has_state and node in sources.values()
+        # Every node publishes an offer once it is done; the offer is empty if the node has nothing to pass on.
         with offer_state(self.world.port, self._hand_over(holders)) if is_source else nullcontext("") as offer:
             self._store.set(f"offer/{node}", offer)
             self._wait_until(lambda: all(self._has_offered(other) for other in sources))
@@ -140,24 +159,30 @@ class NewestState:
         rounds.observer.after_return()
 
     def _choose_sources(self, steps: Mapping[int, int]) -> dict[int, int]:
-        """Return for each node that is to take another's state the node from which it does."""
-        newest = sorted(node for node, step in steps.items() if step == max(steps.values()))
+        """Return the source of each node that has to take a state: the node before it on a shortest path.
+
+        Paths start at the nodes with the newest step, or only at the first of them if all nodes need the same model. A
+        node that no path reaches takes the state directly from that first node.
+        """
+        newest_nodes = sorted(node for node, step in steps.items() if step == max(steps.values()))
         rounds = self.rounds
         if rounds.needs_one_start or rounds.has_one_model or rounds.works_on_request:
-            newest = newest[:1]
+            newest_nodes = newest_nodes[:1]
         graph = nx.complete_graph(steps) if self.graph is None else self.graph.subgraph(steps)
-        paths = nx.multi_source_dijkstra_path(graph, newest, weight=lambda *_: 1)
-        return {node: paths[node][-2] if node in paths else newest[0] for node in steps if node not in newest}
+        paths = nx.multi_source_dijkstra_path(graph, newest_nodes, weight=lambda *_: 1)
+        receivers = [node for node in steps if node not in newest_nodes]
+        return {node: paths[node][-2] if node in paths else newest_nodes[0] for node in receivers}
 
     def _hand_over(self, holders: Mapping[str, Stateful]) -> Handover:
         return Handover.build(self.rounds.state, None, self.rounds.round, self.rounds.origin, 0.0, holders)
 
     def _take(self, source: int, holders: Mapping[str, Stateful]) -> bool:
-        """Return whether the state has come. Under `survive`, a node that gets none comes back later."""
+        """Fetch and load the state of node `source`; return False if that fails and this node will come back later."""
         world = self.world
         self._wait_until(lambda: self._has_offered(source))
         try:
-            if self._is_dead(source) or not (offer := self._store.get(f"offer/{source}")):
+            offer = b"" if self._is_dead(source) else self._store.get(f"offer/{source}")
+            if not offer:
                 raise BrokenLinkError("it has failed")
             state = fetch_state(world.port, offer, world.rank, self._hand_over(holders), world.notify)
         except (BrokenLinkError, OSError) as error:
@@ -171,13 +196,15 @@ class NewestState:
         return True
 
     def _has_offered(self, node: int) -> bool:
+        """Return whether a node has published its offer, or is dead and will publish none."""
         return bool(self._store.check([f"offer/{node}"])) or self._is_dead(node)
 
     def _is_dead(self, node: int) -> bool:
         return self.world.transport.survive and Liveness(self.world.store).is_dead(node)
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline_s = monotonic() + (timeout_s := self.world.transport.timeout_s)
+        timeout_s = self.world.transport.timeout_s
+        deadline_s = monotonic() + timeout_s
         while not poll(condition, LOOK_S):
             self.counts.check_others(self.number, _PLACE)
             if monotonic() > deadline_s:

@@ -1,18 +1,21 @@
-"""The algorithm's state of a wrapped model, as `decentral.state_dict` returns it and `load_state_dict` takes it.
+"""Saves and loads the algorithm's state of a wrapped model, for `decentral.state_dict` and `load_state_dict`.
 
-    version, node, nodes           numbers
-    round, origin                  the rounds completed, and the one in which the algorithm last started anew
-    method                         description of the algorithm and its topology (`method_description`)
-    layout                         checksum of the trained parameters' shapes
-    weights                        checksums of the weights that the state belongs to (`load_detection`), or None
-    algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
-                                   other than the model and the local optimizer, which have state dicts of their own
-    rank, ranks                    only for a node of several ranks: the index of this one, and their number
-    job_step                       only for asynchronous methods: the steps of the mean node
-    plan                           only for a planned topology: the text of its file
-    unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
+The saved dict has these keys:
 
-Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.
+    version            the version of this format
+    node, nodes        the number of this node, and how many nodes the job has
+    round, origin      the number of rounds completed, and the round in which the algorithm last started anew
+    method             description of the algorithm and its topology (`method_description`)
+    layout             checksum of the trained parameters' shapes
+    weights            checksums of the weights that the state belongs to (`load_detection`), or None
+    algorithm, tree    the State's fields, as tensors by name and their structure (`state_serialization`); without the
+                       model and the local optimizer, which have state dicts of their own
+    rank, ranks        only for a node of several ranks: the index of this rank, and how many ranks the node has
+    job_step           only for asynchronous methods: the mean number of steps of a node
+    plan               only for a planned topology: the text of the plan's file
+    unrounded          only for parameters of 16 bits: the float32 vector from which the parameters are rounded
+
+Version 1 lacks `origin`, `layout`, `weights` and `tree`, and its `algorithm` holds the State's fields themselves.
 """
 
 import warnings
@@ -33,7 +36,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.method_state import get_own_fields, pack_fields
 
 VERSION = 2
-_KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}
+_KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}  # the keys that every version has
 
 
 def is_saved_state(value: object) -> bool:
@@ -46,7 +49,7 @@ class StateSaver:
     """Saves and loads the state of one wrapped model's algorithm on this node.
 
     Args:
-        new_start: None if the algorithm does not care which weights it has.
+        new_start: restarts the algorithm after a load of other weights; None if the algorithm needs no restart.
     """
 
     world: World
@@ -79,9 +82,10 @@ class StateSaver:
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """Load what `save` returned on this node; fields of the State that it lacks get their initial values.
+        """Load a state that `save` returned on this node. Fields that are missing in it get their initial values.
 
-        Of a job with other nodes or another plan, only the step is taken, and the algorithm starts anew there.
+        If the state is from a job with another number of nodes or another plan, only its round is taken, and the
+        algorithm starts anew in that round.
 
         Raises:
             ConfigError: the state is of another node, method or model, or a round is under way.
@@ -92,28 +96,37 @@ class StateSaver:
             self._load_step(saved, change)
             return
         self.check(saved)
-        current = get_own_fields(self.rounds.state)
+        fields = get_own_fields(self.rounds.state)
         if saved["version"] == 1:
             packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
-            tensors = {name: self._widen(t, current.get(name.split(".")[0])) for name, t in packed["algorithm"].items()}
+            tensors = {
+                name: self._widen(tensor, fields.get(name.split(".")[0]))
+                for name, tensor in packed["algorithm"].items()
+            }
             saved = {**saved, **packed, "algorithm": tensors}
-        loaded = self.rounds.node.load_state_dict(saved)
+        loaded_fields = self.rounds.node.load_state_dict(saved)
         self.model.load_unrounded(saved.get("unrounded"))
         if self.new_start is not None:
-            self.new_start.see_state(saved.get("weights"), loaded if len(loaded) < len(current) else None)
+            is_partial = len(loaded_fields) < len(fields)
+            self.new_start.see_state(saved.get("weights"), loaded_fields if is_partial else None)
 
     def _describe_other_job(self, saved: Mapping[str, Any]) -> str:
-        """Say how a state of the same method differs in its nodes or its plan; empty if it does not."""
+        """Return how the job that saved a state differs from this job, such as "4 nodes" or "another plan".
+
+        The text is empty if nodes and plan are the same, and also if the state is from another method.
+        """
         difference = find_difference(saved["method"], self.plan.description, self.plan.options)
         if difference is not None and difference.key == "algorithm":
             return ""
-        if saved["nodes"] != self.world.size:  # options may follow from the graph, as a consensus step does
+        if saved["nodes"] != self.world.size:  # options that follow from the graph may differ too
             return f"{saved['nodes']} nodes"
         graph = self.plan.node_plan.topology
         has_plans = "plan" in saved and graph is not None and graph.plan is not None
-        return "another plan" if has_plans and difference is not None and difference.key == "topology" else ""
+        has_other_topology = difference is not None and difference.key == "topology"
+        return "another plan" if has_plans and has_other_topology else ""
 
     def _load_step(self, saved: Mapping[str, Any], change: str) -> None:
+        """Take only the round from another job's state, and restart the algorithm; `change` is for the notice."""
         self._check_layout(saved)
         self.model.load_unrounded(saved.get("unrounded"))
         self.rounds.round = int(saved["round"])
@@ -123,7 +136,10 @@ class StateSaver:
             warnings.warn(line, Notice, stacklevel=find_stack_level())
 
     def _widen(self, tensor: Tensor, field: object) -> Tensor:
-        """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""
+        """Convert a tensor of version 1, when algorithms worked in the parameters' dtype, to the dtype of x.
+
+        A tensor is kept if its dtype differs from the parameters', or equals that of the State's present `field`.
+        """
         is_kept = tensor.dtype != self.model.dtype or (isinstance(field, Tensor) and field.dtype == tensor.dtype)
         return tensor if is_kept else tensor.to(self.model.x.dtype)
 
@@ -131,6 +147,7 @@ class StateSaver:
         return crc32(repr([block.shape for block in self.model.layout]).encode())
 
     def _check_form(self, saved: Mapping[str, Any]) -> None:
+        """Raise ConfigError unless `saved` is a state from `decentral.state_dict`, in a known version."""
         if not is_saved_state(saved):
             content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
             raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")
@@ -140,7 +157,7 @@ class StateSaver:
             )
 
     def check(self, saved: Mapping[str, Any]) -> None:
-        """Raise ConfigError unless `load` would take the whole state; change nothing."""
+        """Raise ConfigError unless `load` would take the whole of `saved`. Nothing is loaded."""
         self._check_form(saved)
         ranks = self.world.ranks
         place = {"nodes": self.world.size, "node": self.world.rank, "ranks": ranks.size, "rank": ranks.index}
@@ -170,7 +187,11 @@ class StateSaver:
             )
 
     def _end_begun_round(self, action: str) -> None:
-        """Withdraw a round that a forward pass has begun; the next one begins it again."""
+        """Withdraw a round that a forward pass has begun, or raise ConfigError; the next pass begins the round again.
+
+        Args:
+            action: "saved" or "loaded", for the error message.
+        """
         if not self.rounds.withdraw():
             raise ConfigError(
                 f"the algorithm's state cannot be {action} within a round, in which {self.plan.description} has "

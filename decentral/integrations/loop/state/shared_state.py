@@ -1,4 +1,8 @@
-"""What a wrapped script that comes back takes from a neighbor besides the trained parameters."""
+"""The state that a node which comes back takes from a neighbor, besides the trained parameters.
+
+Each part is an object with `state_dict` and `load_state_dict`: the model's untrained tensors, the optimizer, and what
+the script shares itself, such as a scheduler.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,7 +21,7 @@ from decentral.runtime.shards import get_shard
 
 @dataclass(frozen=True)
 class UntrainedTensors:
-    """A model's buffers, and its parameters that nodes do not exchange."""
+    """Saves and loads a model's buffers, and those of its parameters that the nodes do not exchange."""
 
     model: FlatModel
 
@@ -30,17 +34,23 @@ class UntrainedTensors:
     @torch.no_grad()
     def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:
         for name, tensor in self.state_dict().items():
-            if name in state_dict and state_dict[name].shape == tensor.shape:  # not a cache that has grown
+            # A buffer of another shape, such as a cache that has grown, stays as it is.
+            if name in state_dict and state_dict[name].shape == tensor.shape:
                 tensor.copy_(state_dict[name])
 
 
 def divide_optimizer(optimizer: Optimizer, model: FlatModel) -> Stateful:
-    """Return what has this rank's part of an optimizer's state, in plain tensors."""
+    """Return an object that saves and loads this rank's part of the optimizer's state, in plain tensors."""
     return DividedOptimizer(optimizer, model.copies) if model.is_sharded or model.copies.size > 1 else optimizer
 
 
 def check_shareable(name: str, holder: Any, x: Tensor) -> None:
-    """Raise ConfigError now if an object's state could not be sent later to a node that comes back."""
+    """Raise ConfigError now if the state of `holder` could not be sent later to a node that comes back.
+
+    Args:
+        name: the name under which the state is shared.
+        x: `(d,)`, the node's model.
+    """
     if not isinstance(holder, Stateful):
         raise ConfigError(
             f"found a {type(holder).__name__} as the shared state `{name}`; required: an object with state_dict() and "
