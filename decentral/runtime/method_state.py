@@ -1,4 +1,9 @@
-"""The fields of a State other than model and local optimizer, as tensors by name and a tree (`state_serialization`)."""
+"""Saves, loads, copies and observes the fields that a method adds to its `State`.
+
+These are all fields but the model `x` and the local optimizer `local`. They are saved as tensors by name, and a tree
+that describes their structure (see `state_serialization`). `Node` uses this for checkpoints, and the integration with a
+user's training loop also to notice whether a step has changed the state.
+"""
 
 from collections.abc import Mapping
 from copy import deepcopy
@@ -20,24 +25,28 @@ def get_own_fields(state: State) -> dict[str, Any]:
 
 
 def save_fields(state: State) -> dict[str, Any]:
-    """Return copies of the fields' tensors in main memory as `algorithm`, and their structure as `tree`."""
+    """Return a copy of the method's fields for a checkpoint.
+
+    Returns:
+        A dict with "algorithm", copies of the fields' tensors in main memory by name, and "tree", their structure.
+    """
     return pack_fields(get_own_fields(state), state)
 
 
 def copy_fields(state: State) -> State:
-    """Return a State with copies of the fields, which shares the model and the local optimizer."""
+    """Return a deep copy of a State. Only the model and the local optimizer are shared with the original."""
     return deepcopy(state, {id(state.x): state.x, id(state.local): state.local})
 
 
 def pack_copied_fields(copy: State) -> dict[str, Any]:
-    """Return what `save_fields` would for a result of `copy_fields`, without a second copy of its tensors."""
+    """Pack a State from `copy_fields` in the format of `save_fields`, without copying its tensors a second time."""
     packed = _pack(get_own_fields(copy), copy)
     packed["algorithm"] = {name: tensor.cpu() for name, tensor in packed["algorithm"].items()}
     return packed
 
 
 def pack_fields(values: dict[str, Any], state: State) -> dict[str, Any]:
-    """Return what `save_fields` would, if a State had these values."""
+    """Pack copies of `values`, which are fields by name, in the format of `save_fields`; `state` gives the device."""
     packed = _pack(values, state)
     packed["algorithm"] = {name: tensor.to("cpu", copy=True) for name, tensor in packed["algorithm"].items()}
     return packed
@@ -49,10 +58,10 @@ def _pack(values: dict[str, Any], state: State) -> dict[str, Any]:
 
 
 def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
-    """Set the fields that `save_fields` has returned, and return their names.
+    """Restore a State's fields from a result of `save_fields`, and return the names of the restored fields.
 
     Raises:
-        ConfigError: the State lacks one of them.
+        ConfigError: a saved field does not exist in this State.
     """
     current = get_own_fields(state)
     tensors = {f"{_ROOT}.{name}": tensor.clone() for name, tensor in saved["algorithm"].items()}
@@ -69,17 +78,23 @@ def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
 
 
 def list_tensors(state: State) -> dict[str, Tensor]:
-    """Return the tensors of a state by name, without the model's, the local optimizer's and a responder's."""
-    steady = {name: value for name, value in get_own_fields(state).items() if not _is_volatile(value)}
-    return pack(steady, "state", state.x.device)[1]
+    """Return the tensors of a State by name, without the model, the local optimizer and volatile fields."""
+    stable_fields = {name: value for name, value in get_own_fields(state).items() if not _is_volatile(value)}
+    _, tensors = pack(stable_fields, _ROOT, state.x.device)
+    return tensors
 
 
 def _is_volatile(value: object) -> bool:
+    """Whether other threads change a field's value, as the responder of streams does."""
     return bool(getattr(value, "is_volatile", False))
 
 
 def observe_state(state: State) -> list[object]:
-    """Return the versions of the state's tensors, and its other values: they differ once the state has changed."""
+    """Return a cheap summary of a State; compare two summaries to see whether the State has changed in between.
+
+    A tensor is represented by its identity and its version counter, so no numbers are read. The local optimizer is left
+    out, and changes inside a volatile field are not seen.
+    """
     return [_observe(getattr(state, field.name)) for field in fields(state) if field.name != "local"]
 
 

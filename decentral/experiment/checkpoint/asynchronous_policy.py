@@ -1,11 +1,15 @@
-"""Checkpoints of asynchronous runs: written between segments, which are numbered alike at all nodes, and on signals."""
+"""Connects a checkpointer to an asynchronous run, which has no rounds between which it could save.
+
+Such a run is divided into segments, which have the same numbers on all nodes. Checkpoints are written between two
+segments, and a signal ends the current segment early.
+"""
 
 from decentral.experiment.checkpoint.checkpointers import Checkpointer
 from decentral.experiment.training.segments import SegmentPolicy, SnapshotFunction
 
 
 class SegmentCheckpointer(SegmentPolicy):
-    """Segment policy that writes a checkpoint at the end of a segment."""
+    """Segment policy that lets a checkpointer save at the end of a segment, if a checkpoint is due or requested."""
 
     def __init__(self, checkpointer: Checkpointer) -> None:
         self.every = checkpointer.policy.section.every

@@ -16,8 +16,12 @@ from decentral.topology.topology import Topology
 def link_checkpointers(
     policy: CheckpointPolicy | None, world: World, epoch: int, topology: Topology | None
 ) -> AbstractContextManager[TreeMessages | None]:
-    """Link the ranks of a run for agreeing on checkpoints; before its first model is sent, which fills slow lines."""
-    if policy is None or world.transport.survive:  # then the membership's links serve
+    """Connect the ranks of a run in a tree, over which they agree on checkpoints.
+
+    Call this before the run sends its first model, which fills slow links. The context yields None if the run has no
+    policy, or if it survives failures: then the ranks agree over the membership's links.
+    """
+    if policy is None or world.transport.survive:
         return nullcontext()
     return closing(world.connect_tree(epoch, "checkpoints", topology))
 
@@ -26,19 +30,24 @@ def link_checkpointers(
 def open_checkpointer(
     policy: CheckpointPolicy | None, driver: Driver, world: World | None, tree: TreeMessages | None
 ) -> Iterator[Checkpointer | None]:
-    """Open what the training loop calls between rounds or segments; None without a policy.
+    """Open the checkpointer that the training loop calls between rounds or segments; yield None without a policy.
+
+    While the context is open, SIGUSR1 and SIGTERM request checkpoints. A normal exit waits until the latest checkpoint
+    is complete.
 
     Args:
         policy: checkpoint policy; None for a run that is not checkpointed.
         world: all ranks; None in a simulator.
-        tree: from `link_checkpointers`.
+        tree: what `link_checkpointers` has yielded.
     """
     if policy is None:
         yield None
         return
     hosted = driver.hosted_nodes
     survives = world is not None and world.transport.survive
-    signals = Signals(policy.interval_s if survives or 0 in hosted else None)  # one clock is enough, unless it may fail
+    # Node 0's timer is enough for all nodes, unless the run may go on without node 0.
+    has_timer = survives or 0 in hosted
+    signals = Signals(policy.interval_s if has_timer else None)
     if world is None:
         checkpointer = Checkpointer(policy, signals, hosted)
     elif tree is None:

@@ -1,4 +1,7 @@
-"""Checkpoint policy of a run: every so many rounds or seconds, on SIGUSR1, and on SIGTERM before the run ends."""
+"""When a run writes checkpoints: every so many rounds or seconds, on SIGUSR1, and on SIGTERM before the run ends.
+
+`CheckpointPolicy` holds the settings, and `Signals` holds the pending request. The checkpointers read both.
+"""
 
 import signal
 from collections.abc import Mapping, Sequence
@@ -31,7 +34,8 @@ class CheckpointPolicy:
     """When a run is checkpointed, and where it resumes.
 
     Attributes:
-        manifest: manifest of every checkpoint, without its round and files.
+        section: the experiment's `checkpoint:` section.
+        manifest: the template of every checkpoint's manifest, whose round and files are yet to be filled in.
         rounds: total rounds of the run.
         command: command that resumes the run.
         interval_s: seconds of real time between checkpoints; None if rounds or only signals cause them.
@@ -50,14 +54,15 @@ class CheckpointPolicy:
 
     @property
     def snapshots(self) -> Mapping[int, Snapshot] | None:
+        """The hosted nodes' snapshots to resume from; None if the run starts from the beginning."""
         return self.restored.snapshots if self.restored else None
 
 
 class Signals:
-    """Latest request made by SIGTERM, SIGUSR1 or the clock, kept until the next boundary between rounds.
+    """Holds the request of SIGTERM, SIGUSR1 or a timer, until a checkpointer handles it between two rounds.
 
     Args:
-        interval_s: seconds between requests by the clock; None for none.
+        interval_s: seconds of real time between the timer's requests; None for no timer.
     """
 
     def __init__(self, interval_s: float | None = None) -> None:
@@ -67,6 +72,7 @@ class Signals:
 
     @property
     def request(self) -> CheckpointRequest:
+        """The pending request, or SAVE if the timer has run out. Setting it to NOTHING restarts the timer."""
         if self._request or self.interval_s is None or monotonic() - self._since_s < self.interval_s:
             return self._request
         return CheckpointRequest.SAVE
@@ -74,12 +80,13 @@ class Signals:
     @request.setter
     def request(self, request: CheckpointRequest) -> None:
         self._request = request
-        if not request:  # it was met, or given up
+        if not request:  # the request was fulfilled, or given up
             self._since_s = monotonic()
 
     def catch(self) -> AbstractContextManager[None]:
-        """Record the signals instead of ending the process. Python allows this in the main thread only."""
+        """Return a context in which the signals are recorded instead of ending the process; main thread only."""
         return handle_signals(_SIGNALS, self._remember)
 
     def _remember(self, number: int) -> None:
+        # STOP is greater than SAVE, so a later SIGUSR1 does not cancel a SIGTERM.
         self._request = max(self._request, _SIGNALS[signal.Signals(number)])

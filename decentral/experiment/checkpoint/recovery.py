@@ -1,4 +1,9 @@
-"""Bring each rank what it resumes from, wherever that is: hosts may have come in another order, or lost their disks."""
+"""Copies to each rank's disk the checkpoint files that the rank resumes from.
+
+Hosts without a shared disk each hold only the files of their own nodes. When a job resumes, the hosts may have other
+ranks than before, or may have lost their disks. So the ranks find out together who has each file, and send it over
+their links.
+"""
 
 import json
 import warnings
@@ -14,10 +19,12 @@ from decentral.runtime.pooling import pool
 
 
 class Recovery:
-    """One rank's part; all ranks call each method together, and all raise the ConfigError of any of them.
+    """One rank's part in recovering a checkpoint.
+
+    All ranks call each method together. If one rank raises a ConfigError, all ranks raise it.
 
     Args:
-        patience_s: seconds that the others may take to read a file.
+        patience_s: seconds that the other ranks may take to read a file.
     """
 
     def __init__(self, driver: RankDriver, origin: ResumePoint, prepared: PreparedRun, patience_s: float) -> None:
@@ -29,13 +36,21 @@ class Recovery:
         self._checkpoints = CheckpointStore(origin.run_folder)
 
     def recover(self) -> Manifest:
-        """Return the manifest, without the files that no host has; this rank's disk then has those that it needs."""
-        known = {
-            round for text in self._pool(json.dumps(self._checkpoints.list_rounds())) for round in json.loads(text)
-        }
-        whole = manifest = self._pool_manifest(self._checkpoints.select_round(self._origin.checkpoint, sorted(known)))
+        """Fetch the files that this rank needs to its disk, and return the manifest to resume from.
+
+        The returned manifest leaves out the files that no host has.
+
+        Raises:
+            ConfigError: the checkpoint is missing, damaged or of another experiment, or a lost file is indispensable.
+        """
+        round_lists = self._pool(json.dumps(self._checkpoints.list_rounds()))
+        known_rounds = sorted({round for text in round_lists for round in json.loads(text)})
+        whole = self._pool_manifest(self._checkpoints.select_round(self._origin.checkpoint, known_rounds))
         with self._share_error():
             check_manifest(whole, self._prepared)
+
+        # A node that has lost one of its two files loses both. It then needs another node's files, so fetch again.
+        manifest = whole
         while lost := self._fetch_files(manifest):
             with self._share_error():
                 self._check_undamaged(manifest, lost)
@@ -50,11 +65,14 @@ class Recovery:
         warn_of_changes(manifest, self._prepared)
         return manifest
 
-    def _pool(self, own: str | bytes) -> list[bytes]:
-        return pool(self._driver, [own.encode() if isinstance(own, str) else own], self._patience_s)[0]
+    def _pool(self, content: str | bytes) -> list[bytes]:
+        """Contribute this rank's content, and return the distinct, non-empty contents of all ranks."""
+        encoded = content.encode() if isinstance(content, str) else content
+        return pool(self._driver, [encoded], self._patience_s)[0]
 
     @contextmanager
     def _share_error(self) -> Iterator[None]:
+        """Run a block on all ranks, and raise a ConfigError on all of them if the block raises it on any."""
         try:
             yield
         except ConfigError as error:
@@ -66,46 +84,61 @@ class Recovery:
             raise fault
 
     def _pool_manifest(self, round: int) -> Manifest:
-        """Return the manifest of a round that lists most files: the parts of a graph each write their own."""
-        own = b""
+        """Return the manifest of a round that lists the most files, among the manifests of all ranks.
+
+        Manifests can differ if failures had split the graph, because each part then writes its own.
+        """
+        local_manifest = b""
         error = None
         try:
-            own = self._checkpoints.read_manifest(round).to_bytes() if round in self._checkpoints.list_rounds() else b""
-        except ConfigError as found:
-            error = found
-        manifests = [Manifest.model_validate(json.loads(text)["manifest"]) for text in self._pool(own)]
+            if round in self._checkpoints.list_rounds():
+                local_manifest = self._checkpoints.read_manifest(round).to_bytes()
+        except ConfigError as read_error:  # matters only if no other rank has a valid manifest
+            error = read_error
+        manifests = [Manifest.model_validate(json.loads(text)["manifest"]) for text in self._pool(local_manifest)]
         with self._share_error():
             if error is not None and not manifests:
                 raise error
         return max(manifests, key=lambda manifest: len(manifest.files))
 
     def _fetch_files(self, manifest: Manifest) -> list[str]:
-        """Copy to each rank's disk the files that it lacks; return the names of those that none has."""
+        """Copy to each rank's disk the files that the rank lacks; return the names of files that no rank has."""
         needed = manifest.files.keys() & {METRICS_FILE, *name_node_files(manifest.find_source(self._node))}
         lacking = [name for name in sorted(needed) if not self._checkpoints.has_file(manifest, name)]
+        wanted = {name for text in self._pool(" ".join(lacking)) for name in text.decode().split()}
         lost = []
-        for name in sorted({name for text in self._pool(" ".join(lacking)) for name in text.decode().split()}):
-            if not (copies := self._pool(self._checkpoints.find_file(manifest, name) or b"")):
+        for name in sorted(wanted):
+            copies = self._pool(self._checkpoints.find_file(manifest, name) or b"")
+            if not copies:
                 lost.append(name)
             elif name in lacking:
                 self._checkpoints.write_file(manifest.round, name, copies[0])
         return lost
 
     def _check_undamaged(self, manifest: Manifest, lost: Sequence[str]) -> None:
-        # The evaluations of a host that had just come back are others than the manifest's, without any damage.
-        for name in [name for name in lost if name != METRICS_FILE] or lost:
+        """Raise ConfigError if a lost file exists on this disk, but with other content than the manifest lists."""
+        # A host that had just come back has other evaluations than the manifest lists, without any damage.
+        # So the evaluations are checked only if no other file is lost.
+        node_files = [name for name in lost if name != METRICS_FILE]
+        for name in node_files or lost:
             if (self._checkpoints.round_folder(manifest.round) / name).exists():
                 self._checkpoints.read_file(manifest, name)
 
-    def _check_replaceable(self, whole: Manifest, left: Manifest, missing: str) -> None:
-        """Raise ConfigError unless the nodes whose files are lost can begin with the model of another."""
-        if left.saved_nodes == whole.saved_nodes:
+    def _check_replaceable(self, whole: Manifest, remaining: Manifest, missing: str) -> None:
+        """Raise ConfigError unless the nodes whose files are lost can start from the model of another node.
+
+        Args:
+            whole: the manifest as it was written.
+            remaining: the manifest without the lost files.
+            missing: the beginning of the error message, which names the lost files.
+        """
+        if remaining.saved_nodes == whole.saved_nodes:
             return
         advice = f"copy them to {self._checkpoints.round_folder(whole.round)} on any host of the job"
-        if not left.saved_nodes:
+        if not remaining.saved_nodes:
             raise ConfigError(f"{missing}; {advice}")
-        own = self._checkpoints.read_snapshot(left, left.find_source(self._node))
-        is_plain = own.for_another_node().tree == own.tree
-        if not (is_plain or self._prepared.algorithm.resumes_from_models):
+        snapshot = self._checkpoints.read_snapshot(remaining, remaining.find_source(self._node))
+        has_only_model_and_optimizer = snapshot.for_another_node().tree == snapshot.tree
+        if not (has_only_model_and_optimizer or self._prepared.algorithm.resumes_from_models):
             raise ConfigError(f"{missing}, without which {self._prepared.label} cannot go on; {advice}")
-        check_manifest(left, self._prepared)
+        check_manifest(remaining, self._prepared)

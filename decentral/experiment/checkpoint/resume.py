@@ -1,4 +1,8 @@
-"""Resume a run from a checkpoint: the same experiment gives the same bits."""
+"""Builds a run's checkpoint policy, and resumes a run from a checkpoint.
+
+A resumed run of the same experiment gives the same bits as a run that was never stopped. So `validate_checkpoint`
+refuses a checkpoint of another experiment, before `restore_run_folder` loads it and resets the run's folder to it.
+"""
 
 import json
 import shlex
@@ -46,6 +50,7 @@ CHANGEABLE_KEYS = (
 )
 """Keys of an experiment that may differ in a resumed run; the first seed must be the same, and rounds may only grow."""
 _ABSENT = object()
+"""Stands for the value of a key that only one of two compared experiments has."""
 
 
 @dataclass(frozen=True)
@@ -57,26 +62,30 @@ class ResumePoint:
 
     @property
     def options(self) -> list[str]:
-        return ["--resume", str(self.run_folder), *(["--from", self.checkpoint] if self.checkpoint else [])]
+        """The command-line arguments that name this resume point."""
+        options = ["--resume", str(self.run_folder)]
+        if self.checkpoint:
+            options += ["--from", self.checkpoint]
+        return options
 
 
 def select_checkpoint(origin: ResumePoint, rounds: Sequence[int] = ()) -> ResumePoint:
-    """Return the resume point with its checkpoint named.
+    """Return the resume point with `checkpoint` set to `round-N`: the requested checkpoint, or else the newest.
 
     Args:
-        rounds: those of which any host has a manifest, ascending; by default this one's.
+        rounds: the rounds for which any host has a manifest, ascending; by default the rounds on this host.
 
     Raises:
         ConfigError: there is no such run folder or checkpoint.
     """
-    if not rounds and not (folder := origin.run_folder).is_dir():
-        raise ConfigError(f"--resume {folder}: no such run folder")
+    if not rounds and not origin.run_folder.is_dir():
+        raise ConfigError(f"--resume {origin.run_folder}: no such run folder")
     round = CheckpointStore(origin.run_folder).select_round(origin.checkpoint, rounds)
     return replace(origin, checkpoint=f"round-{round}")
 
 
 def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Iterable[int]) -> Manifest:
-    """Check the checkpoint that a run resumes from, with the files of some nodes, and return its manifest.
+    """Check that a run can resume from a checkpoint, verify the files that `nodes` need, and return the manifest.
 
     Raises:
         ConfigError: a file is missing, truncated or changed, or the experiment differs; the message names the key.
@@ -90,29 +99,34 @@ def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Itera
 
 
 def check_manifest(manifest: Manifest, prepared: PreparedRun) -> None:
-    """Raise ConfigError, which names the key, if a checkpoint is of another experiment."""
+    """Raise ConfigError if a checkpoint belongs to another experiment. The error names the key that differs."""
     _check_same(manifest, prepared)
     _check_same_matrices(manifest, prepared.experiment)
 
 
 def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
-    """Warn about what the experiment does not contain, but its results depend on: packages, device and own code."""
+    """Warn if torch, numpy, the device or the user's code has changed since the checkpoint, as results may differ."""
     consequence = "the run may differ in its last bits from one that was never stopped"
     now = collect_versions()
     for package in ("torch", "numpy"):
-        if (before := manifest.versions.get(package)) != now.get(package):
-            found = f"{package} {now.get(package)} here, {before} in the checkpoint"
-            warnings.warn(f"{found}: {consequence}", stacklevel=3)
-    if manifest.device not in (None, device := prepared.task.device.type):
-        found = f"device: {prepared.task.device_name} is {device} here, {manifest.device} in the checkpoint"
-        warnings.warn(f"{found}: {consequence}", Notice, stacklevel=3)
+        before = manifest.versions.get(package)
+        if before != now.get(package):
+            difference = f"{package} {now.get(package)} here, {before} in the checkpoint"
+            warnings.warn(f"{difference}: {consequence}", stacklevel=3)
+    device = prepared.task.device.type
+    if manifest.device not in (None, device):
+        difference = f"device: {prepared.task.device_name} is {device} here, {manifest.device} in the checkpoint"
+        warnings.warn(f"{difference}: {consequence}", Notice, stacklevel=3)
     code = _digest_user_code(prepared)
     if changed := [name for name, digest in code.items() if manifest.code.get(name, digest) != digest]:
-        found = ", ".join(sorted(changed)[:5]) + (f" and {len(changed) - 5} more files" if len(changed) > 5 else "")
-        warnings.warn(f"changed since the checkpoint: {found}; the run goes on with the new code", Notice, stacklevel=3)
+        files = ", ".join(sorted(changed)[:5])
+        if len(changed) > 5:
+            files += f" and {len(changed) - 5} more files"
+        warnings.warn(f"changed since the checkpoint: {files}; the run goes on with the new code", Notice, stacklevel=3)
 
 
 def _digest_user_code(prepared: PreparedRun) -> dict[str, str]:
+    """Return the SHA-256 of each of the user's source files, including the file of a custom topology."""
     graph = prepared.method.topology.name
     folder = prepared.experiment.folder
     files = [gallery.find(graph, folder)] if graph.endswith(".py") and prepared.topology else []
@@ -123,6 +137,11 @@ def build_checkpoint_policy(
     run: Path, prepared: PreparedRun, clock: ClockKind, command: str, origin: ResumePoint | None = None
 ) -> CheckpointPolicy | None:
     """Build the checkpoint policy of a run; None for runs that write no checkpoints.
+
+    Args:
+        run: the run's folder.
+        command: the command that started the run. With `--resume` appended, it tells the user how to go on.
+        origin: the checkpoint that the run resumes from, if any.
 
     Raises:
         ConfigError: as in `is_checkpointed`.
@@ -153,7 +172,7 @@ def build_checkpoint_policy(
 
 
 def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
-    """Return whether a run writes checkpoints: all but DDP do.
+    """Return whether a run can write checkpoints, which all methods but DDP can.
 
     Raises:
         ConfigError: DDP is to be checkpointed or resumed, or the interval has the wrong unit.
@@ -186,7 +205,14 @@ def _check_interval_unit(section: Checkpoint, prepared: PreparedRun) -> None:
 def restore_run_folder(
     policy: CheckpointPolicy, manifest: Manifest, prepared: PreparedRun, hosted: Sequence[int], command: str
 ) -> CheckpointPolicy:
-    """Cut a run folder back to a checkpoint, but for its evaluations, and return the policy that resumes it.
+    """Reset a run folder to a checkpoint, and return the policy with the checkpoint's contents in `restored`.
+
+    Later checkpoints and the final models are removed. The folder's file of evaluations is not changed here; the
+    evaluations to keep are returned in `restored`.
+
+    Args:
+        hosted: the nodes of this process, whose snapshots are read.
+        command: the command that resumes the run, which is logged in `resumed.jsonl`.
 
     Raises:
         ConfigError: a file has changed since it was checked.
@@ -199,7 +225,7 @@ def restore_run_folder(
     checkpoints = CheckpointStore(run)
     snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
     if (change := _describe_changed_edges(manifest, prepared)) is not None:
-        # At all nodes, since what the two ends of an edge hold of each other must agree.
+        # All nodes drop their state about neighbors, because the two ends of an edge must agree on that state.
         snapshots = {node: snapshot.for_another_node() for node, snapshot in snapshots.items()}
         if 0 in hosted:
             warnings.warn(f"{change}, so nodes resume with models and optimizers alone", Notice, stacklevel=2)
@@ -210,14 +236,14 @@ def restore_run_folder(
         _log_resume(run, manifest.round, command)
     checkpoints.discard_after(manifest.round)
     for path in (*run.glob("models/node-*.safetensors"), run / AVERAGED_MODEL_FILE, run / COMPARISON_FILE):
-        path.unlink(missing_ok=True)  # of a shorter run
+        path.unlink(missing_ok=True)  # results of a shorter run that has finished
     clock: ClockKind = manifest.clock if manifest.clock == policy.manifest.clock else "none"
     restored = RestoredCheckpoint(manifest, snapshots, rows)
     return replace(policy, manifest=policy.manifest.model_copy(update={"clock": clock}), restored=restored)
 
 
 def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | None:
-    """Say why what nodes held of their neighbors is of no use any more; None if it is."""
+    """Return why the nodes' saved state about their neighbors is no longer valid; None if it is still valid."""
     if manifest.nodes != prepared.nodes or not manifest.has_all_nodes:
         return "the checkpoint is not of the same nodes"
     has_survived = manifest.experiment["transport"].get("survive", False)
@@ -230,13 +256,17 @@ def _warn_of_consequences(checkpoints: CheckpointStore, round: int, prepared: Pr
     if later := [str(other) for other in checkpoints.list_rounds() if other > round]:
         removed = f"going on from round {round} removes the checkpoints of rounds {', '.join(later)}"
         warnings.warn(removed, Notice, stacklevel=3)
-    if round >= (rounds := prepared.experiment.rounds) and not prepared.is_timed:
+    rounds = prepared.experiment.rounds
+    if round >= rounds and not prepared.is_timed:
         done = f"all {rounds} rounds are trained already; to go on give more, such as -s rounds={2 * round}"
         warnings.warn(done, Notice, stacklevel=3)
 
 
 def _is_evaluated(row: Evaluation, experiment: Experiment) -> bool:
-    """Whether a run of this length evaluates after the row's round; a shorter run also did after its last one."""
+    """Whether the experiment evaluates after the row's round.
+
+    A shorter run also evaluated after its own last round, and a resumed run that is longer must drop that row.
+    """
     return row.round % experiment.evaluate_every == 0 or row.round == experiment.rounds
 
 
@@ -252,48 +282,63 @@ def _log_resume(run: Path, round: int, command: str) -> None:
 
 
 def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
+    """Raise ConfigError if the settings, the seed, the schedule, the data or the graph differ from the checkpoint's."""
     experiment = prepared.experiment
-    algorithm = prepared.algorithm
-    own = experiment.model_dump(mode="json")
-    resizes = manifest.nodes != experiment.nodes
-    changeable = (*CHANGEABLE_KEYS, *(["nodes"] if algorithm.resumes_from_models else []))
-    for path, before, now in _differences(manifest.experiment, own):
-        if path[0] in changeable or (before is _ABSENT and _is_default(experiment, path)):
-            continue  # an earlier release, without the key, did what is the default now
-        found, required = ("nothing" if value is _ABSENT else json.dumps(value) for value in (now, before))
-        raise ConfigError(f"found {found}; the checkpoint has {required}, which cannot change", path)
-    if (
-        algorithm.needs_common_init
-        and not prepared.survives
-        and (change := _describe_changed_edges(manifest, prepared))
-    ):
+    _check_same_settings(manifest, prepared)
+    needs_same_edges = prepared.algorithm.needs_common_init and not prepared.survives
+    change = _describe_changed_edges(manifest, prepared) if needs_same_edges else None
+    if change:
         raise ConfigError(f"{change}; {prepared.label} can then resume only with -s transport.survive=true")
     if manifest.seed != prepared.task.seed:
         raise ConfigError(f"found first seed {prepared.task.seed}; the checkpoint has {manifest.seed}", ("seeds", 0))
     if manifest.round > experiment.rounds and not prepared.is_timed:
         raise ConfigError(f"found {experiment.rounds}; the checkpoint needs {manifest.round} or more", ("rounds",))
-    if needs_rounds(prepared.method.optimizer.schedule) and manifest.experiment["rounds"] != experiment.rounds:
+    schedule = prepared.method.optimizer.schedule
+    if needs_rounds(schedule) and manifest.experiment["rounds"] != experiment.rounds:
         raise ConfigError(
             f"found {experiment.rounds}; required: {manifest.experiment['rounds']}, in which the learning rate falls; "
             "a run that is to grow needs optimizer.schedule.rounds from its beginning",
             ("rounds",),
         )
-    if isinstance(rate := prepared.method.optimizer.schedule, Refined) and manifest.schedule != rate.fingerprint:
-        problem = f"the factors in {rate.file} have changed since the checkpoint; restore them, or start a new run"
-        raise ConfigError(problem, rate.path)
+    if isinstance(schedule, Refined) and manifest.schedule != schedule.fingerprint:
+        problem = f"the factors in {schedule.file} have changed since the checkpoint; restore them, or start a new run"
+        raise ConfigError(problem, schedule.path)
     if manifest.data != prepared.task.fingerprint:
         raise ConfigError("the samples are not those that the checkpoint was trained on", ("data",))
+    resizes = manifest.nodes != experiment.nodes
     if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):
-        if (section := prepared.method.participation) and section.trace:
+        section = prepared.method.participation
+        if section and section.trace:
             raise ConfigError(f"{section.trace} or the graph has changed since the checkpoint", section.path)
         raise ConfigError("the graph or its weights are not those that the checkpoint was trained on", ("topology",))
 
 
+def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:
+    """Raise ConfigError at the first setting that differs from the checkpoint's, and may not change."""
+    experiment = prepared.experiment
+    changeable = list(CHANGEABLE_KEYS)
+    if prepared.algorithm.resumes_from_models:
+        changeable.append("nodes")
+    for path, before, now in _find_differences(manifest.experiment, experiment.model_dump(mode="json")):
+        if path[0] in changeable:
+            continue
+        if before is _ABSENT and _is_default(experiment, path):
+            continue  # an earlier release, without the key, did what is the default now
+        found = _format_value(now)
+        required = _format_value(before)
+        raise ConfigError(f"found {found}; the checkpoint has {required}, which cannot change", path)
+
+
+def _format_value(value: object) -> str:
+    return "nothing" if value is _ABSENT else json.dumps(value)
+
+
 def _check_same_matrices(manifest: Manifest, experiment: Experiment) -> None:
+    """Raise ConfigError if the clock's files of link rates or latencies have changed since the checkpoint."""
     for key, checksum in fingerprint_link_matrices(experiment).items():
         if manifest.matrices.get(key, checksum) != checksum and manifest.nodes == experiment.nodes:
-            found = f"the {key} in {getattr(experiment.clock, key)} have changed since the checkpoint"
-            raise ConfigError(f"{found}; restore them, or start a new run", ("clock", key))
+            problem = f"the {key} in {getattr(experiment.clock, key)} have changed since the checkpoint"
+            raise ConfigError(f"{problem}; restore them, or start a new run", ("clock", key))
 
 
 def _is_default(experiment: Experiment, path: KeyPath) -> bool:
@@ -305,9 +350,10 @@ def _is_default(experiment: Experiment, path: KeyPath) -> bool:
     return field is not None and getattr(section, str(path[-1])) == field.get_default(call_default_factory=True)
 
 
-def _differences(before: Any, now: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any, Any]]:
+def _find_differences(before: Any, now: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any, Any]]:
+    """Yield the key path, the old value and the new value of each setting that differs between two experiments."""
     if isinstance(before, Mapping) and isinstance(now, Mapping):
         for key in [*before, *(key for key in now if key not in before)]:
-            yield from _differences(before.get(key, _ABSENT), now.get(key, _ABSENT), (*path, key))
+            yield from _find_differences(before.get(key, _ABSENT), now.get(key, _ABSENT), (*path, key))
     elif before != now and (before, now) not in MOVED_OPTIMIZERS:
         yield path, before, now

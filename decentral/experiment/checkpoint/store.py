@@ -1,4 +1,4 @@
-"""Checkpoints of a run: one folder for each round, complete once its manifest exists.
+"""Reads and writes the checkpoints of a run. Each has a folder, and is complete once its manifest exists.
 
     RUN/checkpoints/round-00000120/node-I.safetensors   tensors of node I
                                    node-I.json          its other state
@@ -43,7 +43,7 @@ class ManifestEntry(Document):
     sha256: str
     bytes: int
     host: str | None = None
-    """Where it was written, if the job had several hosts."""
+    """The host that wrote the file, if the job had several hosts."""
 
 
 class Manifest(Document):
@@ -55,7 +55,7 @@ class Manifest(Document):
     nodes: int
     seed: int
     clock: ClockKind
-    """none if the run was simulated without a clock, or resumed with another one: its seconds have no meaning."""
+    """The run's clock; `none` if its seconds mean nothing: it had no clock, or was resumed with another kind."""
     data: int
     """CRC of all samples."""
     graph: int | None = None
@@ -70,38 +70,40 @@ class Manifest(Document):
     code: dict[str, str] = Field(default_factory=dict)
     """SHA-256 of the user's own source files; empty in checkpoints of earlier versions."""
     experiment: dict[str, Any]
-    """Resolved, as in config.json."""
+    """The experiment's resolved settings, as in config.json."""
     files: dict[str, ManifestEntry] = Field(default_factory=dict)
 
     @property
     def saved_nodes(self) -> list[int]:
         """The nodes that have files, ascending."""
-        return sorted(int(match[1]) for name in self.files if (match := _NODE_PATTERN.fullmatch(name)))
+        matches = (_NODE_PATTERN.fullmatch(name) for name in self.files)
+        return sorted(int(match[1]) for match in matches if match)
 
     def find_source(self, node: int) -> int:
-        """Return the node whose snapshot one resumes from: itself, unless it had failed or is new."""
+        """Return the node whose snapshot `node` resumes from: its own, or another's if `node` had failed or is new."""
         saved = self.saved_nodes
         return node if node in saved or not saved else saved[node % len(saved)]
 
     @property
     def has_all_nodes(self) -> bool:
-        """Whether no node had failed."""
+        """Whether the checkpoint has the files of every node, which means that no node had failed."""
         return len(self.saved_nodes) == self.nodes
 
     def describe_files(self, names: Iterable[str]) -> str:
-        """Name some files and their hosts, as `node-1.* (written on host1)`."""
+        """List files and their hosts for a message, as in `node-1.* (written on host1)`; at most four are named."""
         hosts = {re.sub(r"^(node-\d+)\..*", r"\1.*", name): self.files[name].host for name in names}
         texts = [name + (f" (written on {host})" if host else "") for name, host in hosts.items()]
-        return ", ".join(texts[:4]) + (f" and {len(texts) - 4} more" if len(texts) > 4 else "")
+        listed = ", ".join(texts[:4])
+        return f"{listed} and {len(texts) - 4} more" if len(texts) > 4 else listed
 
     def to_bytes(self) -> bytes:
-        """Serialize the manifest, with a digest of its own."""
+        """Serialize the manifest as JSON, together with a SHA-256 by which a reader notices changes."""
         body = self.model_dump(mode="json")
         return (json.dumps({"sha256": _digest(_canonical(body)), "manifest": body}, indent=1) + "\n").encode()
 
 
 class CheckpointStore:
-    """Checkpoints in a run folder."""
+    """The checkpoints in the run folder `run`, as far as this host's disk has them."""
 
     def __init__(self, run: Path) -> None:
         self.folder = run / "checkpoints"
@@ -115,6 +117,7 @@ class CheckpointStore:
         return sorted(round for round, folder in self._list_folders() if (folder / MANIFEST_FILE).exists())
 
     def _list_folders(self) -> list[tuple[int, Path]]:
+        """Return the round and the path of each checkpoint folder, complete or not."""
         if not self.folder.is_dir():
             return []
         matches = [(_FOLDER_PATTERN.fullmatch(path.name), path) for path in self.folder.iterdir()]
@@ -134,28 +137,32 @@ class CheckpointStore:
         entries = {} if metrics is None else {METRICS_FILE: self.write_file(round, METRICS_FILE, metrics)}
         for node, snapshot in snapshots.items():
             tensors = {name: tensor.cpu() for name, tensor in snapshot.tensors.items()}
-            numbers = json.dumps(snapshot.to_document(), indent=1, allow_nan=False).encode()
-            of_tensors, of_numbers = name_node_files(node)
-            entries[of_tensors] = self._write_tensors(round, of_tensors, tensors)
-            entries[of_numbers] = self.write_file(round, of_numbers, numbers)
+            document = json.dumps(snapshot.to_document(), indent=1, allow_nan=False).encode()
+            tensors_file, document_file = name_node_files(node)
+            entries[tensors_file] = self._write_tensors(round, tensors_file, tensors)
+            entries[document_file] = self.write_file(round, document_file, document)
         return entries
 
     def _write_tensors(self, round: int, name: str, tensors: Mapping[str, Tensor]) -> ManifestEntry:
         if not is_large(tensors):
             return self.write_file(round, name, save(unshare_memory(tensors)))
-        write_tensors(path := self.create_folder(round) / name, tensors)
+        path = self.create_folder(round) / name
+        write_tensors(path, tensors)
         flush_folder(path.parent)
         return ManifestEntry(sha256=digest_file(path), bytes=path.stat().st_size)
 
     def write_file(self, round: int, name: str, content: bytes) -> ManifestEntry:
-        """Write a file durably, unless another rank with the same disk has."""
+        """Write a file durably and return its entry. A file that already has this content is left as it is."""
         path = self.create_folder(round) / name
-        if not (path.exists() and path.read_bytes() == content):
+        if not (path.exists() and path.read_bytes() == content):  # another rank with the same disk may have written it
             write_durably(path, content)
         return ManifestEntry(sha256=_digest(content), bytes=len(content))
 
     def commit(self, round: int, manifest: bytes, keep: int) -> None:
-        """Complete the checkpoint of a round, then remove all but the newest `keep`. A second call has no effect."""
+        """Complete the checkpoint of a round by writing its manifest. A second call has no effect.
+
+        Earlier checkpoints are then removed, so that the newest `keep` complete checkpoints up to this round remain.
+        """
         path = self.round_folder(round) / MANIFEST_FILE
         if path.exists() and path.read_bytes() == manifest:
             return
@@ -166,16 +173,16 @@ class CheckpointStore:
                 _remove(folder)
 
     def discard_after(self, round: int) -> None:
-        """Remove the checkpoints of later rounds, because the run resumes from this one."""
+        """Remove all checkpoints after `round`. Call this when the run resumes from that round."""
         for other, folder in self._list_folders():
             if other > round:
                 _remove(folder)
 
     def select_round(self, wanted: str | None, rounds: Sequence[int] = ()) -> int:
-        """Return the round to resume from: the one named `wanted`, or the newest.
+        """Return the round of the checkpoint named `wanted`, such as `round-120`, or of the newest if it is None.
 
         Args:
-            rounds: those of which any host has a manifest, ascending; by default this one's.
+            rounds: the rounds for which any host has a manifest, ascending; by default the rounds on this host.
 
         Raises:
             ConfigError: there is no such checkpoint.
@@ -202,26 +209,29 @@ class CheckpointStore:
         path = self.round_folder(round) / MANIFEST_FILE
         try:
             document = json.loads(path.read_bytes())
-            expected, found = document["sha256"], _digest(_canonical(document["manifest"]))
+            expected = document["sha256"]
+            actual = _digest(_canonical(document["manifest"]))
             manifest = Manifest.model_validate(document["manifest"])
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror}){self._suggest_other_round(round)}") from error
         except (ValueError, TypeError, KeyError) as error:
             kind = "not a manifest" if isinstance(error, ValidationError) else "torn, or not a manifest"
             raise ConfigError(f"{path}: {kind}{self._suggest_other_round(round)}") from error
-        if expected != found or manifest.round != round:
-            raise ConfigError(f"{path}: changed (sha256 {found}, not {expected}){self._suggest_other_round(round)}")
+        if expected != actual or manifest.round != round:
+            raise ConfigError(f"{path}: changed (sha256 {actual}, not {expected}){self._suggest_other_round(round)}")
         return manifest
 
     def verify(self, manifest: Manifest, nodes: Iterable[int]) -> None:
-        """Compare the files of some nodes with the manifest.
+        """Compare the files of `nodes` with the manifest. The evaluations count as a file of node 0.
 
         Raises:
             ConfigError: a file is missing or has other content; the message has both digests.
         """
         for node in nodes:
-            for name in (*name_node_files(node), *({METRICS_FILE} & manifest.files.keys() if node == 0 else ())):
+            for name in name_node_files(node):
                 self.read_file(manifest, name)
+            if node == 0 and METRICS_FILE in manifest.files:
+                self.read_file(manifest, METRICS_FILE)
 
     def read_snapshot(self, manifest: Manifest, node: int) -> Snapshot:
         """Read the snapshot of a node.
@@ -229,15 +239,16 @@ class CheckpointStore:
         Raises:
             ConfigError: a file of the node is missing, changed, or not part of a checkpoint.
         """
-        name, other = name_node_files(node)
-        path = self.round_folder(manifest.round) / name
-        is_in_parts = self.has_file(manifest, name) and manifest.files[name].bytes > pieces.LARGE_BYTES
-        stored = b"" if is_in_parts else self.read_file(manifest, name)
-        numbers = self.read_file(manifest, other)
+        tensors_file, document_file = name_node_files(node)
+        path = self.round_folder(manifest.round) / tensors_file
+        # A large, intact file is read in parts, so that its bytes are not held in memory beside its tensors.
+        is_in_parts = self.has_file(manifest, tensors_file) and manifest.files[tensors_file].bytes > pieces.LARGE_BYTES
+        tensor_bytes = b"" if is_in_parts else self.read_file(manifest, tensors_file)
+        document_bytes = self.read_file(manifest, document_file)
         try:
-            return Snapshot.from_document(
-                json.loads(numbers), read_large_tensors(path) if is_in_parts else load(stored)
-            )
+            document = json.loads(document_bytes)
+            tensors = read_large_tensors(path) if is_in_parts else load(tensor_bytes)
+            return Snapshot.from_document(document, tensors)
         except (ValueError, TypeError, KeyError, SafetensorError) as error:
             raise ConfigError(f"{path}: not a snapshot ({error}){self._suggest_other_round(manifest.round)}") from error
 
@@ -251,13 +262,13 @@ class CheckpointStore:
         return [Evaluation.model_validate_json(line) for line in lines]
 
     def has_file(self, manifest: Manifest, name: str) -> bool:
-        """Whether this disk has a file as the manifest lists it."""
+        """Whether this disk has the file `name`, with the digest that the manifest lists."""
         with suppress(OSError, KeyError):
             return digest_file(self.round_folder(manifest.round) / name) == manifest.files[name].sha256
         return False
 
     def find_file(self, manifest: Manifest, name: str) -> bytes | None:
-        """Return the content of a file, if this disk has it as the manifest lists it."""
+        """Return the content of a file; None if it is missing or has another digest than the manifest lists."""
         with suppress(OSError):
             content = (self.round_folder(manifest.round) / name).read_bytes()
             return content if _digest(content) == manifest.files[name].sha256 else None
@@ -273,33 +284,39 @@ class CheckpointStore:
             raise ConfigError(f"{path.with_name(MANIFEST_FILE)}: does not list {name}") from error
         except OSError as error:
             if isinstance(error, FileNotFoundError) and expected.host not in (None, gethostname()):
-                absent = manifest.describe_files(each for each in manifest.files if not path.with_name(each).exists())
+                absent = manifest.describe_files(file for file in manifest.files if not path.with_name(file).exists())
                 raise ConfigError(f"{path.parent} lacks {absent}; copy them here from the same folder there") from error
             problem = f"cannot be read ({error.strerror}); sha256 {expected.sha256} is required"
             raise ConfigError(f"{path}: {problem}{self._suggest_other_round(manifest.round)}") from error
-        if (found := _digest(content)) != expected.sha256:
+        actual = _digest(content)
+        if actual != expected.sha256:
             raise ConfigError(
-                f"{path}: torn or changed: sha256 {found} of {len(content)} bytes, required {expected.sha256} of "
+                f"{path}: torn or changed: sha256 {actual} of {len(content)} bytes, required {expected.sha256} of "
                 f"{expected.bytes}{self._suggest_other_round(manifest.round)}"
             )
         return content
 
     def _suggest_other_round(self, bad: int) -> str:
-        """Suggest the newest other checkpoint that is complete."""
+        """Return the end of an error message, which names the newest intact checkpoint other than round `bad`."""
         for round in reversed([round for round in self.list_rounds() if round != bad]):
             if self._is_complete(round, bad):
                 return f"; round-{round} is complete: --from round-{round} goes on from there"
         return "; there is no other complete checkpoint"
 
     def _is_complete(self, round: int, bad: int) -> bool:
-        """Whether the files of a round are unchanged; of several hosts, those that this one has of it or of `bad`."""
+        """Whether the manifest and the files of a round are intact, so that the round can replace round `bad`.
+
+        If the job had several hosts, only the files that this host should have are checked: the files whose names occur
+        in its folder of either round.
+        """
         try:
             document = json.loads((self.round_folder(round) / MANIFEST_FILE).read_bytes())
             manifest = Manifest.model_validate(document["manifest"])
             if document["sha256"] != _digest(_canonical(document["manifest"])):
                 return False
-            here = {path.name for each in (round, bad) for path in self.round_folder(each).iterdir()}
-            names = [name for name, entry in manifest.files.items() if entry.host is None or name in here]
+            folders = (self.round_folder(round), self.round_folder(bad))
+            local_names = {path.name for folder in folders for path in folder.iterdir()}
+            names = [name for name, entry in manifest.files.items() if entry.host is None or name in local_names]
             return all(self.has_file(manifest, name) for name in names)
         except (OSError, ValueError, TypeError, KeyError):
             return False
@@ -311,7 +328,7 @@ def checkpoint_name(round: int) -> str:
 
 
 def name_node_files(node: int) -> tuple[str, str]:
-    """Return the names of a node's tensors and of its other state."""
+    """Return the names of a node's two files: the file of its tensors, and the JSON file of its other state."""
     return f"node-{node}.safetensors", f"node-{node}.json"
 
 
@@ -329,4 +346,5 @@ def _digest(content: bytes) -> str:
 
 
 def _canonical(body: Any) -> bytes:
+    """Serialize JSON with sorted keys, so that equal contents have equal digests."""
     return json.dumps(body, sort_keys=True).encode()

@@ -1,4 +1,8 @@
-"""Checkpoints of a run that survives failures: the nodes that live write their files, and each host the manifest."""
+"""The checkpointer of a run that survives failures (`transport.survive`).
+
+No node coordinates, since any node may fail. The living nodes agree on a boundary through the membership, write their
+own files, and exchange the lists of these files. Then each of them writes the manifest to its own disk.
+"""
 
 import warnings
 from collections.abc import Mapping
@@ -16,13 +20,19 @@ from decentral.runtime.pooling import pool
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 SIGNALS_APART_S = 1.0
-"""Seconds within which a launcher's SIGTERM reaches all ranks; a checkpoint for a later one would lack the others."""
+"""Seconds within which a launcher's SIGTERM is expected to reach all ranks.
+
+After a checkpoint at which another node stops, a node waits this long for a SIGTERM of its own. If it went on at once,
+a late signal would make it write another checkpoint, which would lack the nodes that have stopped.
+"""
+
+# A node's intent, which it tells the other nodes at each checkpoint: whether it stops afterwards.
 _STOPS = b"stops"
 _STAYS = b"stays"
 
 
 class SurvivorCheckpointer(Checkpointer):
-    """Checkpointer of one rank, which needs no particular other one. SIGTERM ends only the nodes that get it."""
+    """Checkpointer of one rank that depends on no particular other rank. SIGTERM ends only the nodes that get it."""
 
     def __init__(self, policy: CheckpointPolicy, signals: Signals, driver: RankDriver, world: World) -> None:
         super().__init__(policy, signals, driver.hosted_nodes)
@@ -30,8 +40,8 @@ class SurvivorCheckpointer(Checkpointer):
         self._driver = driver
         self._agreement = driver.membership.agreement
         self._world = world
-        self._complete = self._latest
-        self._intents: list[bytes] = []  # of the nodes at the last checkpoint
+        self._completed_round = self._latest  # the round of the latest complete checkpoint
+        self._intents: list[bytes] = []  # the distinct intents of the nodes at the latest checkpoint
 
     def is_requested(self, number: int) -> bool:
         if self._signals.request:
@@ -46,9 +56,9 @@ class SurvivorCheckpointer(Checkpointer):
             self._latest = round
             self._save(number, round, snapshots())
         if is_agreed and self._take_request(number, is_last) is CheckpointRequest.STOP:
-            if self._intents != [_STOPS]:
+            if self._intents != [_STOPS]:  # other nodes may go on, and must learn that this node leaves
                 self._driver.leave("it has got SIGTERM")
-            saved = f"round {round} is checkpointed" if self._complete == round else "no checkpoint was written"
+            saved = f"round {round} is checkpointed" if self._completed_round == round else "no checkpoint was written"
             raise self._preemption_error(saved)
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
@@ -56,11 +66,11 @@ class SurvivorCheckpointer(Checkpointer):
         self._intents = []
         with suppress(FileNotFoundError):  # a part of the graph that is further on may remove the round's folder
             report = format_report(self._write(round, snapshots), self._world)
-        own = [report.encode(), _STOPS if self._must_stop() else _STAYS]
+        contents = [report.encode(), _STOPS if self._must_stop() else _STAYS]
         try:
-            reports, self._intents = pool(self._driver, own, self._world.transport.connect_timeout_s)
+            reports, self._intents = pool(self._driver, contents, self._world.transport.connect_timeout_s)
         except ExcludedNodeError:
-            return  # the others complete it
+            return  # the other nodes complete the checkpoint without this node
         except LostMeetingError as error:
             warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
             return
@@ -69,7 +79,7 @@ class SurvivorCheckpointer(Checkpointer):
         else:
             with suppress(FileNotFoundError):
                 self._commit(round, parse_reports(reports))
-                self._complete = round
+                self._completed_round = round
         deadline = monotonic() + SIGNALS_APART_S
         while _STOPS in self._intents and not self._must_stop() and monotonic() < deadline:
             sleep(SIGNALS_APART_S / 100)
