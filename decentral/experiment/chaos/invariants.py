@@ -1,4 +1,7 @@
-"""What must hold after a run with faults."""
+"""Checks the invariants that must hold after a run with injected faults, for `decentral chaos`.
+
+Each check yields one line of text for each violation.
+"""
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,7 +16,12 @@ from decentral.runtime.transport.survival.edges import LinkRecord
 
 
 def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm, pids: Iterable[int]) -> list[str]:
-    """Return a line for each invariant that does not hold after a run, whose ranks had these process ids."""
+    """Return a line for each invariant that a finished run has violated.
+
+    Args:
+        logs: the folder in which the ranks have logged how they used their links.
+        pids: the process ids that the run's ranks had.
+    """
     members = sorted(int(path.stem.removeprefix("node-")) for path in run_folder.glob("models/node-*.safetensors"))
     tokens = getattr(algorithm, "tokens", None) if algorithm.passes_tokens else None
     return [
@@ -24,24 +32,24 @@ def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm, pids: It
 
 
 def find_one_sided_exchanges(records: Iterable[LinkRecord]) -> Iterator[str]:
-    """Check that the two ends of each link have used the same exchanges, if both have kept their models.
+    """Yield a line for each link whose two ends used different numbers of exchanges, if both kept their models.
 
-    Then mixing has changed the sum of all models only by what failed nodes took with them. An exchange that was used
-    twice, at one end only, or with another incarnation shows here.
+    If all numbers agree, mixing has changed the sum of all models only by what failed nodes took with them. The check
+    finds an exchange that was used twice, at one end only, or with another incarnation (another life of a rank).
     """
-    ends = {(each.node, each.incarnation, each.neighbor, each.neighbor_incarnation): each for each in records}
-    for own in ends.values():
-        other = ends.get((own.neighbor, own.neighbor_incarnation, own.node, own.incarnation))
-        if other is not None and own.keeps_state and other.keeps_state and own.exchanges > other.exchanges:
-            yield f"node {own.node} used {own.exchanges} exchanges with node {other.node}, which used {other.exchanges}"
+    ends = {(end.node, end.incarnation, end.neighbor, end.neighbor_incarnation): end for end in records}
+    for end in ends.values():
+        other = ends.get((end.neighbor, end.neighbor_incarnation, end.node, end.incarnation))
+        if other is not None and end.keeps_state and other.keeps_state and end.exchanges > other.exchanges:
+            yield f"node {end.node} used {end.exchanges} exchanges with node {other.node}, which used {other.exchanges}"
 
 
 def find_wrong_results(rows: Sequence[Evaluation], members: Iterable[int], tokens: int | None) -> Iterator[str]:
-    """Check the last evaluation.
+    """Yield a line if the last evaluation is missing, lacks a member's result, or has the wrong tokens.
 
     Args:
         members: nodes that have trained to the end.
-        tokens: how many there must be; None if their number is not fixed.
+        tokens: how many tokens (models that walk the graph) must exist; None if their number is not fixed.
     """
     if not rows:
         yield "nothing was evaluated"
@@ -50,15 +58,15 @@ def find_wrong_results(rows: Sequence[Evaluation], members: Iterable[int], token
     if missing := [node for node in members if last.node_test_loss[node] is None]:
         yield f"nodes {', '.join(map(str, missing))} have trained to the end, and have no finite result"
     numbers = sorted(token.number for token in last.tokens or ())
-    if tokens is not None and numbers != [*range(tokens)]:
+    if tokens is not None and numbers != list(range(tokens)):
         yield f"the run has ended with the tokens {numbers}; required: each of {tokens} once"
 
 
 def find_left_processes(pids: Iterable[int]) -> Iterator[str]:
-    """Check that no process is left of the ranks, each of which has led a process group."""
+    """Yield a line for each rank whose process group still has a process. Each rank led a group of its own."""
     for pid in pids:
         try:
-            os.killpg(pid, 0)
+            os.killpg(pid, 0)  # signal 0 only tests whether the group exists
         except (ProcessLookupError, PermissionError):
             continue
         yield f"process {pid}, or one that it has started, is left behind"

@@ -1,4 +1,8 @@
-"""Consensus steps that were found for a run, stored in its folder so that a resumed run uses the same."""
+"""Stores the consensus steps of a run in the run's folder, so that a resumed run uses the same values.
+
+The consensus step, gamma, is how far a node moves toward its neighbors in compressed gossip. With `consensus_step:
+auto`, `ConsensusSteps` searches for a value before the run.
+"""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -17,7 +21,7 @@ _ADAPTER = TypeAdapter(dict[str, ConsensusStepResult])
 def load_consensus_steps(
     folder: Path | None, world: World | None = None, log: Callable[[str], None] | None = None
 ) -> ConsensusSteps:
-    """Load the consensus steps in a run folder; those found later are written there too.
+    """Load the consensus steps that a run folder holds. Steps that are found later are saved there too.
 
     Args:
         folder: run folder; None if there is none yet.
@@ -30,12 +34,13 @@ def load_consensus_steps(
     if folder is None or (world is not None and world.rank != 0):
         return ConsensusSteps(world, log=log)
     if world is not None and not world.ranks.is_first:
+        # The other ranks of node 0 read the file, but neither log nor write.
         return ConsensusSteps(world, _read(folder))
     return ConsensusSteps(world, _read(folder), log, lambda known: _write(folder, known))
 
 
 def write_consensus_steps(steps: ConsensusSteps, folder: Path) -> None:
-    """Write the consensus steps that were found before the folder existed."""
+    """Save the consensus steps that were found before the run folder existed."""
     if steps.known:
         _write(folder, steps.known)
 

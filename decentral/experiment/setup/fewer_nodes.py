@@ -1,4 +1,4 @@
-"""The experiment of a method that leaves the last nodes out."""
+"""Shrinks an experiment to its first nodes, for a compared method whose `nodes:` leaves the last nodes out."""
 
 from typing import Any
 
@@ -7,20 +7,25 @@ from decentral.experiment.setup.simulator_setup import read_link_matrices
 
 
 def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
-    """Return the experiment without the other nodes, their links and their times."""
+    """Return a copy of an experiment with only its first `count` nodes, and without the settings of the others."""
 
-    def cut(section: Any, *keys: str) -> dict[str, Any]:
-        lists = {key: each for key in keys if isinstance(each := getattr(section, key), list)}
-        kept = [each for each in section.stragglers if each.node < count]
-        return {key: each[:count] for key, each in lists.items()} | {"stragglers": kept}
+    def cut(section: Any, key: str) -> dict[str, Any]:
+        """Return the changes to a section's stragglers, and to its setting `key` if that is a list by node."""
+        updates: dict[str, Any] = {}
+        by_node = getattr(section, key)
+        if isinstance(by_node, list):
+            updates[key] = by_node[:count]
+        updates["stragglers"] = [straggler for straggler in section.stragglers if straggler.node < count]
+        return updates
 
     changes = cut(experiment, "batch_size") | {"nodes": count}
     if (clock := experiment.clock) is not None:
-        times = cut(clock, "gradient_s") | {"crashes": [each for each in clock.crashes if each.node < count]}
-        times["links"] = [each for each in clock.links if max(each.between) < count]
+        clock_changes = cut(clock, "gradient_s")
+        clock_changes["crashes"] = [crash for crash in clock.crashes if crash.node < count]
+        clock_changes["links"] = [link for link in clock.links if max(link.between) < count]
         for key, matrix in read_link_matrices(clock, experiment.nodes, experiment.folder).items():
-            times[key] = [[*row[:count]] for row in matrix[:count]]
-        changes["clock"] = clock.model_copy(update=times)
-    fewer = experiment.model_copy(update=changes)
-    fewer._plans = {}
-    return fewer
+            clock_changes[key] = [list(row[:count]) for row in matrix[:count]]
+        changes["clock"] = clock.model_copy(update=clock_changes)
+    smaller = experiment.model_copy(update=changes)
+    smaller._plans = {}  # the plans of `topology: auto` were made for all nodes
+    return smaller

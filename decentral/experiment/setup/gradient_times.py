@@ -1,4 +1,8 @@
-"""Duration of gradients in virtual time, from the `clock:` section: models of compute time, and stragglers."""
+"""Reads from the `clock:` section how long each node's gradients take in virtual time.
+
+A gradient takes `gradient_s` times a factor, which is 1, drawn at random, or read from a trace: a file of measured
+seconds. The slowdowns and intervals of stragglers are built here too, for simulated and for real runs.
+"""
 
 from collections.abc import Iterator
 from itertools import cycle
@@ -13,14 +17,14 @@ from decentral.errors import ConfigError
 from decentral.runtime.simulator import Intervals
 from decentral.seeding import build_generator
 
-_TIMES = "slowdown", "from_s", "until_s", "every_s", "lasting_s"
+_OPTIONS_EXCLUDED_BY_CPU = ("slowdown", "from_s", "until_s", "every_s", "lasting_s")
 
 
 def read_gradient_seconds(section: config.Clock, nodes: int) -> list[float]:
-    """Return the seconds of a gradient, by node; 1 if a trace defines them.
+    """Return `gradient_s` for each node. With a trace it is 1, since the trace's factors are the seconds.
 
     Raises:
-        ConfigError: there is not one number for each node, or one is negative.
+        ConfigError: there is not one number for each node, or a number is negative.
     """
     if isinstance(section.varies, TraceTime):
         if "gradient_s" in section.model_fields_set:
@@ -37,10 +41,12 @@ def read_gradient_seconds(section: config.Clock, nodes: int) -> list[float]:
 
 
 def build_time_factors(section: config.Clock, nodes: int, seed: int, folder: Path) -> dict[int, Iterator[float]]:
-    """Return each node's factors of `gradient_s`, one for each gradient in turn; empty if all are 1.
+    """Return for each node an endless iterator of factors, by which `gradient_s` is multiplied for each gradient.
+
+    The result is empty if the time of a gradient is constant.
 
     Raises:
-        ConfigError: a trace cannot be read, or is of other nodes.
+        ConfigError: a trace cannot be read, or is for another number of nodes.
     """
     varies = section.varies
     if isinstance(varies, ConstantTime):
@@ -62,7 +68,9 @@ def _draw_factors(varies: LogNormalTime | ExponentialTime | TwoSpeedTime, random
 
 
 def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int, Iterator[float]]:
-    """Read the columns of a trace, by node; each starts again at its end.
+    """Read a trace, and return for each node an iterator that repeats the node's column for ever.
+
+    The file has a line of comma-separated seconds for each gradient. A single column applies to all nodes.
 
     Raises:
         ConfigError: the file cannot be read, contains something else, or has neither one column nor one for each node.
@@ -78,13 +86,11 @@ def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int,
         raise ConfigError(f"{varies.file}: {error}; required: seconds, a line for each gradient", at) from error
     widths = {len(row) for row in table}
     if widths not in ({1}, {nodes}):
-        raise ConfigError(
-            f"{varies.file} has lines of {', '.join(map(str, sorted(widths))) or 'no'} numbers; required: 1 or {nodes}",
-            at,
-        )
+        counts = ", ".join(map(str, sorted(widths))) or "no"
+        raise ConfigError(f"{varies.file} has lines of {counts} numbers; required: 1 or {nodes}", at)
     if not all(0 < seconds < inf for row in table for seconds in row):
         raise ConfigError(f"{varies.file} has a time that is not above 0 and finite", at)
-    columns = [*zip(*table, strict=True)]
+    columns = list(zip(*table, strict=True))
     return {node: cycle(columns[node % len(columns)]) for node in range(nodes)}
 
 
@@ -96,13 +102,16 @@ def compute_slowdown(section: SlowTime, at: config.KeyPath) -> float:
     """
     if section.cpu is None:
         return section.slowdown or inf
-    if others := [name for name in _TIMES if getattr(section, name)]:
+    if others := [name for name in _OPTIONS_EXCLUDED_BY_CPU if getattr(section, name)]:
         raise ConfigError(f"found cpu and {', '.join(others)}; cpu applies to the whole run: remove the others", at)
     return 1 / section.cpu
 
 
 def build_intervals(section: config.Interval, nodes: int, seed: int, at: config.KeyPath) -> Intervals:
-    """Build the intervals in which a node is slow or down.
+    """Build the intervals of time in which a node is slow or down: one fixed interval, or many random ones.
+
+    Args:
+        at: the section's key path. Errors name it, and it is part of the seed of random intervals.
 
     Raises:
         ConfigError: there is no such node, or the times do not fit together.

@@ -1,4 +1,7 @@
-"""Sets up one rank's share of an experiment's node of several ranks."""
+"""Sets up one rank of an experiment whose nodes have several ranks.
+
+Each rank of a node runs the method on its share: the part of the model that this rank exchanges with other nodes.
+"""
 
 from dataclasses import replace
 
@@ -15,13 +18,13 @@ from decentral.runtime.multirank.share import NormOverParts
 def host_share(
     world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective, local: TorchOptimizerFactory
 ) -> DividedNode:
-    """Return what trains this rank's share of its node, from the initial model."""
+    """Build the `DividedNode` that trains this rank's share of its node's model, starting from the initial model."""
     node = world.rank
     start = prepared.task.share_initial_vector()
-    own = RankShare(objective, local, start, world.ranks)
-    layout = own.share.layout
+    rank_share = RankShare(objective, local, start, world.ranks)
+    layout = rank_share.share.layout
     peer = prepared.plan.build_peer(node, layout, prepared.training_task.relative_samples(node))
-    peer.written = own.share.written
+    peer.written = rank_share.share.written
     peer.compute_norm = NormOverParts(layout, [1] * len(layout), world.ranks, start.device)
-    algorithm = replace(prepared.algorithm, local=own)
-    return DividedNode(algorithm, driver, {node: peer}, {node: objective}, own.gradient, local=own)
+    algorithm = replace(prepared.algorithm, local=rank_share)
+    return DividedNode(algorithm, driver, {node: peer}, {node: objective}, rank_share.gradient, local=rank_share)

@@ -1,4 +1,7 @@
-"""What an experiment's `ranks_per_node` means for a command, and what it cannot be combined with."""
+"""Resolves an experiment's `ranks_per_node`, and refuses the settings that need nodes of a single rank.
+
+A rank is one process of a node. The value "host" stands for all processes that a launcher starts on a host.
+"""
 
 import warnings
 
@@ -17,7 +20,7 @@ def count_node_ranks(experiment: Experiment, launched: LaunchedRank | None) -> i
     """Return the number of ranks of each node.
 
     Raises:
-        ConfigError: it is that of a launcher, and none has started this process.
+        ConfigError: `ranks_per_node` is "host", but no launcher has started this process.
     """
     if experiment.ranks_per_node == "host" and launched is None:
         raise ConfigError('found "host" without a launcher; give the number, such as -s ranks_per_node=2', _KEY)
@@ -25,7 +28,7 @@ def count_node_ranks(experiment: Experiment, launched: LaunchedRank | None) -> i
 
 
 def assume_node_ranks(experiment: Experiment) -> int:
-    """Return the number of ranks of each node for a prediction, which knows no launcher."""
+    """Return the number of ranks of each node for a prediction. Without a launcher, "host" counts as 1."""
     if isinstance(experiment.ranks_per_node, int):
         return experiment.ranks_per_node
     warnings.warn('ranks_per_node: "host" is predicted as 1; give the number, such as -s ranks_per_node=8', Notice, 2)
@@ -33,13 +36,17 @@ def assume_node_ranks(experiment: Experiment) -> int:
 
 
 def refuse_several_ranks(experiment: Experiment, subject: str) -> None:
-    """Raise ConfigError if nodes have several ranks, which `subject` does not support."""
+    """Raise ConfigError if nodes have several ranks. `subject` names the feature that does not support them."""
     if experiment.ranks_per_node != 1:
         raise ConfigError(f"{subject} needs nodes of one rank; leave this out, or use -s ranks_per_node=1", _KEY)
 
 
 def check_node_ranks(experiment: Experiment, algorithm: Algorithm, name: str, task: Task) -> None:
-    """Raise ConfigError unless the ranks of a node can divide the minibatches and the model of a named method."""
+    """Raise ConfigError if nodes have several ranks, but the method or the task cannot be divided among them.
+
+    Args:
+        name: the method's name, for messages.
+    """
     if experiment.ranks_per_node == 1:
         return
     if algorithm.uses_torch_ddp:

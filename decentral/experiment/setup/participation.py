@@ -1,4 +1,8 @@
-"""Applies an experiment's `participation` to a method and its graph, or says why the method needs all nodes."""
+"""Applies an experiment's `participation` to a method and its graph, or says why the method needs all nodes.
+
+With partial participation, only some nodes take part in a round. They are drawn at random, or a trace file says when
+each node is available. `preparation.py` calls `adapt_method` first, and `add_participation` once the graph is built.
+"""
 
 import warnings
 from collections.abc import Mapping
@@ -22,7 +26,7 @@ from decentral.topology.topology import Topology
 
 
 def adapt_method(algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment) -> Algorithm:
-    """Return the form of a method in which nodes may be absent; the method itself if none are.
+    """Return the variant of an algorithm that allows absent nodes, or the algorithm itself if all nodes take part.
 
     Raises:
         ConfigError: the method or another setting needs all nodes.
@@ -45,12 +49,12 @@ def adapt_method(algorithm: Algorithm, method: ResolvedMethod, experiment: Exper
 
 
 def _build_refusal(section: Participation, reason: str, remedy: str) -> ConfigError:
-    found = f"found {section.describe()}, but {reason}"
-    return ConfigError(f"{found}; {remedy}, or give this method participation: 1", section.path)
+    problem = f"found {section.describe()}, but {reason}"
+    return ConfigError(f"{problem}; {remedy}, or give this method participation: 1", section.path)
 
 
 def _limit_jobs(algorithm: HubMethod, section: Participation, method: ResolvedMethod, clients: int) -> HubMethod:
-    """Return the asynchronous method with jobs for a share of its clients at a time, which the hub draws."""
+    """Return an asynchronous hub method whose hub gives jobs to only a random fraction of its clients at a time."""
     options = method.algorithm
     if section.trace is not None or section.every is not None:
         raise _build_refusal(
@@ -65,10 +69,17 @@ def _limit_jobs(algorithm: HubMethod, section: Participation, method: ResolvedMe
 
 
 def build_server_graph(algorithm: Algorithm, name: str, experiment: Experiment) -> Topology:
-    """Build the links between the server and its clients; raise ConfigError if there would be none."""
+    """Build the star that links the server, node 0, with its clients.
+
+    Warns if the run ends between two exchanges with the server, so that the last local steps are wasted.
+
+    Raises:
+        ConfigError: the experiment has only one node.
+    """
     if experiment.nodes < 2:
         raise ConfigError(f"found 1; {name} needs a server and another client: give 2 or more", ("nodes",))
-    if rest := experiment.rounds % (every := getattr(algorithm, "every", 1)):
+    every = getattr(algorithm, "every", 1)
+    if rest := experiment.rounds % every:
         unused = f"the local steps of the last {rest} of {experiment.rounds} rounds do not reach the server"
         warnings.warn(f"{unused}; give a multiple of every: {every}", Notice, stacklevel=2)
     return Topology.static("star", nx.star_graph(experiment.nodes - 1), "metropolis")
@@ -77,7 +88,9 @@ def build_server_graph(algorithm: Algorithm, name: str, experiment: Experiment) 
 def add_participation(
     graph: Topology | None, algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment, seed: int
 ) -> Topology | None:
-    """Return the graph of nodes with the draws of a method in rounds.
+    """Return the graph with the draws that decide which nodes take part in each round.
+
+    The graph is returned unchanged if all nodes take part, or if an asynchronous hub draws the clients itself.
 
     Raises:
         ConfigError: the section is invalid, or the mean of the models would drift on this graph.
@@ -90,20 +103,21 @@ def add_participation(
         reason = f"the mixing matrix of {graph.name} is {kind}, so the mean of the models would drift"
         raise _build_refusal(section, reason, "use undirected links or sgp")
     if kind == "symmetric" and graph.schedule.period == 1 and not algorithm.has_server:
-        # For the method's warnings and refusals about graphs that change.
+        # Absent nodes make a static graph change over time. The result below is unused: the call only lets the
+        # method warn of such a graph, or refuse it.
         changing = Topology(
             f"{graph.name} with participation", graph.graph, AperiodicSchedule(graph.schedule.matrix, kind)
         )
         build_node_topology(algorithm, changing, section.path)
     draws = build_participation(section, graph.nodes, getattr(algorithm, "every", 1), seed, experiment.folder)
-    if never := sorted({*range(graph.nodes)}.difference(*draws.available)):
-        found = f"{len(never)} of {graph.nodes} nodes are never available (the first: {never[0]})"
-        warnings.warn(f"{section.trace}: {found}, so their samples are not trained on", Notice, stacklevel=2)
+    if unavailable := sorted(set(range(graph.nodes)).difference(*draws.available)):
+        problem = f"{len(unavailable)} of {graph.nodes} nodes are never available (the first: {unavailable[0]})"
+        warnings.warn(f"{section.trace}: {problem}, so their samples are not trained on", Notice, stacklevel=2)
     return replace(graph, participation=draws)
 
 
 def has_server(experiment: Mapping[str, Any]) -> bool:
-    """Return whether node 0 serves the others in rounds, for an experiment as a run folder records it."""
+    """Return whether node 0 is a server for the other nodes, given the experiment's settings from a run folder."""
     name = experiment["algorithm"]["name"]
     if name in METHODS and class_of(name).has_server_if_absent:
         return not Participation.model_validate(experiment.get("participation") or {}).is_full
@@ -111,7 +125,10 @@ def has_server(experiment: Mapping[str, Any]) -> bool:
 
 
 def describe_participation(algorithm: Algorithm, graph: Topology | None) -> str | None:
-    """Describe who takes part and what the predicted bytes mean; None without a server and without draws."""
+    """Describe in one line which nodes take part, and what the predicted bytes then mean.
+
+    Returns None if there is no server and all nodes take part.
+    """
     if graph is None:
         return None
     is_served = algorithm.has_server

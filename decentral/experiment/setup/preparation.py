@@ -1,8 +1,13 @@
-"""Preparation of a method to run at one seed, which finds all errors in the experiment."""
+"""Prepares a method of an experiment to run at one seed.
+
+`prepare` builds the task, the graph, the local optimizer and the algorithm, and returns them as a `PreparedRun`.
+Commands call it before they train or predict, so that errors in the experiment are found before a run begins.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -51,17 +56,18 @@ from decentral.topology.topology import Topology
 
 @dataclass(frozen=True, eq=False)
 class PreparedRun:
-    """Method that is ready to run; all errors in its input have been found."""
+    """One method of an experiment at one seed, checked and ready to run. `prepare` builds it."""
 
     experiment: Experiment
     method: ResolvedMethod
     task: Task
     optimizer_factory: TorchOptimizerFactory
-    topology: Topology | None  # of the nodes; None for a centralized method without a server
+    topology: Topology | None  # the graph of the nodes; None for a centralized method without a server
     algorithm: Algorithm
     training_schedule: TrainingSchedule
-    original_topology: Topology | None = None  # the experiment's graph, if it is of groups or D2 uses its (I+W)/2
-    diagnostics: frozenset[str] = frozenset()  # additional measurements of evaluations
+    # The experiment's graph, if `topology` is derived from it: by expanding groups of nodes, or as D2's (I+W)/2.
+    original_topology: Topology | None = None
+    diagnostics: frozenset[str] = frozenset()  # names of what evaluations measure in addition
 
     @property
     def nodes(self) -> int:
@@ -74,19 +80,19 @@ class PreparedRun:
 
     @property
     def experiment_topology(self) -> Topology | None:
-        """Graph of the experiment, whose vertices are nodes or groups; it is drawn and analyzed."""
+        """The graph to draw and analyze, whose vertices are nodes or groups; None for a centralized method."""
         return None if self.method.algorithm.centralized else self.original_topology or self.topology
 
     @cached_property
     def plan(self) -> NodePlan:
-        """What the run's nodes know without data."""
+        """The algorithm and its graph, without any data. The plan is the same on all nodes."""
         keys = _name_keys(self.method)
         seed = self.task.seed
         return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, self.original_topology)
 
     @cached_property
     def training_task(self) -> Task:
-        """Task as nodes train on it: if a hub computes nothing, the other nodes have its samples too."""
+        """The task that the nodes train on. If the hub computes no gradients, the other nodes get its samples."""
         return self.task.without_node(HUB) if self.algorithm.has_idle_hub else self.task
 
     @property
@@ -110,11 +116,14 @@ class PreparedRun:
 
     @property
     def run_name(self) -> str:
-        """Name of the run among those of other methods and seeds."""
+        """A name that tells this run from the runs of other methods and seeds."""
         return f"{self.label} seed {self.task.seed}"
 
     def report_rounds(self, on_round: Callable[[int], None]) -> "PreparedRun":
-        """Return the run, with `on_round` called first before each round, with the number of completed ones."""
+        """Return a copy of the run that calls `on_round(completed_rounds)` before each round.
+
+        The run's existing callback is kept, and is called after `on_round`.
+        """
 
         def begin(round: int) -> None:
             on_round(round)
@@ -123,7 +132,7 @@ class PreparedRun:
         return replace(self, training_schedule=replace(self.training_schedule, on_round=begin))
 
     def with_optimizer(self, local: TorchOptimizerFactory) -> "PreparedRun":
-        """Return the run with the same optimizer at other learning rates."""
+        """Return a copy of the run that uses `local`, which must differ only in its learning rates."""
         algorithm = self.algorithm
         if isinstance(algorithm.local, TorchOptimizerFactory):
             algorithm = replace(algorithm, local=replace(algorithm.local, lr_factor=local.lr_factor))
@@ -136,13 +145,21 @@ class PreparedRun:
 
     @property
     def steps_per_round(self) -> int | None:
-        """Steps of all nodes in a round, as results record them: None for DDP, which stands for one step of each."""
+        """The number of steps that all nodes together take in a round, as results record it.
+
+        For DDP it is None, which results read as one step of each node.
+        """
         if self.topology is not None and self.topology.participation is not None:
             return max(1, round(self.topology.participation.mean_count))
         return None if self.is_ddp else self.algorithm.steps_per_round(self.nodes)
 
     def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
-        """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
+        """Summarize the run from its evaluations.
+
+        Args:
+            folder: the run's folder, relative to the folder of the comparison.
+            failure: what ended the run early, if anything did; its text is recorded.
+        """
         target = self.experiment.target
         metric = self.experiment.metric
         reason = str(failure) if failure else None
@@ -158,11 +175,14 @@ class PreparedRun:
         return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
 
     def build_ddp_communication(self) -> DDPCommunication:
-        """Build what the options of `ddp` describe."""
+        """Build the communication of the `ddp` baseline from the method's options."""
         return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes)
 
     def meta_vector(self, node: int | None = None) -> Tensor:
-        """Return a flat vector `(d,)` on the device `meta`, which stores no numbers: a node's, or the largest."""
+        """Return a flat parameter vector `(d,)` on the device `meta`, which stores no numbers.
+
+        The vector has the size of the model of `node`, or by default of the largest model.
+        """
         task = self.task if node is None else self.task.for_node(node)
         return torch.empty(task.parameter_count, dtype=task.dtype, device="meta")
 
@@ -191,32 +211,32 @@ def prepare(
     """Build the task, the graph, the local optimizer and the algorithm of a method.
 
     Args:
-        shared: task of an earlier method at the same seed.
+        shared: the task of an earlier method at the same seed, which is reused instead of building a new task.
         steps: consensus steps of this job, so that each is searched for once.
-        data: local data as this process has it; by default all samples are loaded.
+        data: the local data that this process has loaded; by default all samples are loaded.
 
     Raises:
         ConfigError: an error in the experiment, its files or the user's code.
         MissingEnvironmentError: a package is missing.
     """
-    if method.nodes is not None:
-        shared = shared if shared and len(shared.shards) == method.nodes else None
+    if shared and method.nodes is not None and len(shared.shards) != method.nodes:
+        shared = None  # its samples are split among another number of nodes
     experiment, method, local, plan = _plan_without_data(experiment, method, seed)
     algorithm = plan.algorithm
     topology = plan.topology
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
-    shared = shared or build_task(experiment, seed, data=data)
-    shared, algorithm = set_up_local_training(shared, algorithm, local, method, experiment)
+    task = shared or build_task(experiment, seed, data=data)
+    task, algorithm = set_up_local_training(task, algorithm, local, method, experiment)
     diagnostics = select_diagnostics(algorithm, experiment)
-    space = Space(shared.parameter_count, shared.dtype, shared.layout)
-    algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)
+    space = Space(task.parameter_count, task.dtype, task.layout)
+    algorithm = _bind_to_task(algorithm, task, experiment, method, diagnostics)
     algorithm = (steps or ConsensusSteps()).resolve(algorithm, plan.mixed_graph, space)
     if (clock := add_stragglers(experiment)) is not None:
-        build_virtual_time(clock, experiment.nodes, seed, experiment.folder)
+        build_virtual_time(clock, experiment.nodes, seed, experiment.folder)  # only to check the section
     original = plan.original_topology
-    prepared = PreparedRun(experiment, method, shared, local, topology, algorithm, schedule, original, diagnostics)
+    prepared = PreparedRun(experiment, method, task, local, topology, algorithm, schedule, original, diagnostics)
     _check_stragglers_and_parameters(prepared)
     return prepared
 
@@ -224,7 +244,7 @@ def prepare(
 def _bind_to_task(
     algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
 ) -> Algorithm:
-    """Return the algorithm with what its family must know of the nodes' samples and models."""
+    """Check that the algorithm suits the nodes' samples and models, and return it configured for them."""
     is_split = task.data.shards is not None and task.data.stream is None
     warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
     check_models(algorithm, task, experiment, method)
@@ -232,12 +252,14 @@ def _bind_to_task(
     if has_averaged_model(algorithm, task):
         report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
     targets = task.data.train_targets
-    groups = tuple(group.nodes for group in task.groups)
-    shape = None if task.unlabeled is None else (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
+    prediction_shape: tuple[int, ...] | None = None
+    if task.unlabeled is not None:
+        prediction_shape = (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
     samples = tuple(map(len, task.shards))
-    groups = groups or (tuple(range(experiment.nodes)),)
+    all_nodes = tuple(range(experiment.nodes))
+    model_groups = tuple(group.nodes for group in task.groups) or (all_nodes,)
     try:
-        data = RunData(samples, task.data.classes, shape, groups, experiment.rounds, diagnostics)
+        data = RunData(samples, task.data.classes, prediction_shape, model_groups, experiment.rounds, diagnostics)
         algorithm = algorithm.for_data(data, method.algorithm.name)
     except ConfigError as error:
         raise ConfigError(str(error), error.at or method.algorithm.path) from error
@@ -245,29 +267,37 @@ def _bind_to_task(
 
 
 def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
-    """Check what needs the complete run: the stragglers, and whether options suit the model."""
-    prepared.build_straggler(0)
+    """Run the checks that need a `PreparedRun`: of the stragglers, and of whether the options suit the model."""
+    prepared.build_straggler(0)  # checks the stragglers of all nodes
     if prepared.is_ddp:  # its optimizer steps the module, and is never bound to a flat vector
         return
-    if is_user_algorithm(prepared.algorithm):  # which may need numbers, so that a meta tensor does not suffice
-        is_chosen = bool(prepared.method.optimizer.model_fields_set)
-        is_chosen |= prepared.task.sparsity is not None and prepared.task.sparsity.changes_updates
+    if is_user_algorithm(prepared.algorithm):  # a user's code may read numbers, which a meta tensor lacks
+        sparsity = prepared.task.sparsity
+        sparsity_changes_updates = sparsity is not None and sparsity.changes_updates
+        is_optimizer_given = bool(prepared.method.optimizer.model_fields_set) or sparsity_changes_updates
         x = flat_parameters(prepared.task.initial_model)
         samples = prepared.training_task.relative_samples
-        prepared.plan.try_method(x, prepared.task.layout, is_chosen, samples)
+        prepared.plan.try_method(x, prepared.task.layout, is_optimizer_given, samples)
     else:
         prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
 
 
-def _plan_without_data(
-    experiment: Experiment, method: ResolvedMethod, seed: int
-) -> tuple[Experiment, ResolvedMethod, TorchOptimizerFactory, NodePlan]:
-    """Return the experiment on the method's nodes, the method with its schedule read, its optimizer and its plan."""
+class _PlannedMethod(NamedTuple):
+    """The parts of a run that need neither data nor a model."""
+
+    experiment: Experiment  # reduced to the nodes that the method uses
+    method: ResolvedMethod  # with the file of its learning-rate schedule read
+    local: TorchOptimizerFactory
+    plan: NodePlan
+
+
+def _plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int) -> _PlannedMethod:
+    """Build and check the parts of a run that need neither data nor a model."""
     if method.nodes is not None:
         experiment = keep_first_nodes(experiment, method.nodes)
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)
-    return experiment, method, local, _plan_method(experiment, method, local, seed)
+    return _PlannedMethod(experiment, method, local, _plan_method(experiment, method, local, seed))
 
 
 def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
@@ -296,6 +326,7 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
 
 
 def _name_keys(method: ResolvedMethod) -> MethodKeys:
+    """Return the method's name and the key paths of its sections, which error messages point to."""
     return MethodKeys(method.algorithm.name, method.algorithm.path, method.optimizer.path, method.topology.path)
 
 
@@ -307,7 +338,7 @@ def prepare_all(
     data: Data | None = None,
     check: Callable[[PreparedRun], object] = lambda _: None,
 ) -> list[PreparedRun]:
-    """Prepare all methods at one seed, with one task.
+    """Prepare several methods at one seed, sharing one task. `steps` and `data` are as in `prepare`.
 
     Args:
         check: raises ConfigError if the command cannot run a prepared method.
@@ -340,12 +371,12 @@ def prepare_all(
 def prepare_main_method(
     experiment: Experiment, steps: ConsensusSteps | None = None, data: Data | None = None
 ) -> PreparedRun:
-    """Prepare the experiment's own method at its first seed."""
+    """Prepare the method of the experiment's `algorithm:` at the first seed, without baselines or compared methods."""
     return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps, data=data)
 
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
-    """Raise ConfigError if a method's nodes cannot run on real processes, with a transport on their device."""
+    """Raise ConfigError unless a method can run on real processes, with this transport and the task's device."""
     prepared.plan.check_transport(transport, prepared.task.device_name)
     check_node_ranks(prepared.experiment, prepared.algorithm, prepared.method.algorithm.name, prepared.task)
 

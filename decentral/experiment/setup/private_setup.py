@@ -1,4 +1,7 @@
-"""Set a private method up for its run: find its noise, and refuse what it cannot train."""
+"""Sets up a differentially private method for a run: calibrates its noise, and refuses tasks that it cannot train.
+
+The functions accept any algorithm, and change nothing for an algorithm that is not private.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -18,12 +21,12 @@ from decentral.patches.torch_names import BatchNormBase
 
 
 def get_private_method(algorithm: Algorithm) -> PrivateMethod | None:
-    """Return a method if it accounts for privacy."""
+    """Return the algorithm as a `PrivateMethod` if it is differentially private, and otherwise None."""
     return cast(PrivateMethod, algorithm) if algorithm.is_private else None
 
 
 def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Experiment, task: Task) -> Algorithm:
-    """Return a private method with the noise for its run, and any other as it is.
+    """Return a private algorithm with its noise calibrated for this run. Other algorithms are returned unchanged.
 
     Raises:
         ConfigError: the options contradict each other, or single samples have no gradients.
@@ -33,16 +36,17 @@ def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Exp
     section = method.algorithm
     samples = [len(shard) for shard in task.shards]
     with locate_at(section.path):
-        ready = private.for_run(experiment.rounds, samples, task.batch_sizes)
+        calibrated = private.for_run(experiment.rounds, samples, task.batch_sizes)
     _check_task(task, section.name)
-    is_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
-    if is_given and ready.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
+    is_batch_size_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
+    if is_batch_size_given and calibrated.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
         text = f"batch_size changes nothing for {section.name}, which takes all samples; it only sets how many at once"
         warnings.warn(text, Notice, stacklevel=2)
-    return ready
+    return calibrated
 
 
 def _check_task(task: Task, name: str) -> None:
+    """Raise ConfigError if the private method `name` cannot train a task, and warn if it would change the loss."""
     if task.data.stream is not None:
         raise ConfigError(f"found a stream; {name} draws from all samples: use a data set with a length", ("data",))
     if task.precision.name in ("bf16", "fp16"):
@@ -54,6 +58,7 @@ def _check_task(task: Task, name: str) -> None:
                 f"{name} would not be private; use GroupNorm or LayerNorm",
                 ("model",),
             )
+    # Try a batch of two samples, so that a model without per-sample gradients fails before the run.
     small = replace(task, device_name="cpu", batch_sizes=(2,) * len(task.shards))
     objective = small.build_objective(task.held_nodes[0])
     compute_sample_gradients(objective, small.initial_vector(), objective.next_batch())
@@ -66,13 +71,19 @@ def _check_task(task: Task, name: str) -> None:
 
 
 def select_diagnostics(algorithm: Algorithm, experiment: Experiment) -> frozenset[str]:
-    """Return the diagnostics of a run; a private one measures exact gradients only if the experiment names them."""
-    is_spared = get_private_method(algorithm) is not None and "diagnostics" not in experiment.model_fields_set
-    return frozenset(name for name in experiment.diagnostics if not (is_spared and name == "gradients"))
+    """Return the names of the diagnostics that a run measures.
+
+    A private method leaves out `gradients`, which measures exact gradients, unless the experiment asks for it.
+    """
+    omits_gradients = get_private_method(algorithm) is not None and "diagnostics" not in experiment.model_fields_set
+    return frozenset(name for name in experiment.diagnostics if not (omits_gradients and name == "gradients"))
 
 
 def omit_withheld_loss(algorithm: Algorithm, observe: Callable[[Evaluation], None]) -> Callable[[Evaluation], None]:
-    """Return a callback that records no training loss for a private method, whose steps return 0 in its place."""
+    """Wrap `observe` so that a private method's evaluations have no training loss.
+
+    The steps of a private method return 0 in place of the loss. For other methods, `observe` is returned unchanged.
+    """
     if get_private_method(algorithm) is None:
         return observe
     return lambda row: observe(row.model_copy(update={"loss": None}))

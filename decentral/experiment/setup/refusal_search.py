@@ -1,4 +1,7 @@
-"""Once a method of an experiment is refused, finds all further refusals, so that the user can mend them together."""
+"""Collects the errors of all methods of an experiment, so that the user can fix them together.
+
+A method is refused if preparing it raises a ConfigError. `prepare_all` starts this search at the first refusal.
+"""
 
 import warnings
 from collections.abc import Callable, Sequence
@@ -13,14 +16,14 @@ from decentral.experiment.training.task import Task
 
 @dataclass(frozen=True)
 class RefusalSearch:
-    """The stages in which an experiment's methods are prepared; each may raise a ConfigError.
+    """Runs the stages of preparation for the remaining methods, and collects their ConfigErrors.
 
-    What the environment lacks is passed over here. It is reported when the file is mended.
+    A MissingEnvironmentError is ignored here. The user sees it after fixing the experiment file.
 
     Args:
-        plan: makes those checks of a method that need no data and no model.
+        plan: runs the checks of a method that need neither data nor a model.
         build_task: loads the data and builds the model, which all methods share.
-        prepare: makes all checks of a method.
+        prepare: runs all checks of a method.
     """
 
     plan: Callable[[ResolvedMethod], object]
@@ -31,11 +34,12 @@ class RefusalSearch:
         """Return one error for all methods that are refused.
 
         Args:
-            error: of the first of the methods; the others have not been tried.
-            task: None if it has not been built yet.
+            error: the error of `methods[0]`.
+            methods: the refused method, followed by the methods that have not been tried yet.
+            task: the task that all methods share; None if it has not been built yet.
         """
         first, *others = methods
-        with warnings.catch_warnings(action="ignore"):  # they would bury the errors
+        with warnings.catch_warnings(action="ignore"):  # warnings would bury the errors
             errors = self._add_graph_error(first, error)
             if task is None and others:
                 try:
@@ -49,7 +53,7 @@ class RefusalSearch:
         return RefusedMethodsError.from_errors(errors)
 
     def _list_errors(self, method: ResolvedMethod, task: Task | None) -> list[tuple[str, ConfigError]]:
-        """List the errors of a method, each with its label; without a task, only those that need none."""
+        """Return a method's errors, each with the method's label. Without a task, only `plan` is checked."""
         try:
             if task is None:
                 self.plan(method)
@@ -62,7 +66,10 @@ class RefusalSearch:
         return []
 
     def _add_graph_error(self, method: ResolvedMethod, error: ConfigError) -> list[tuple[str, ConfigError]]:
-        """Return a method's error, and that of its graph if an error of its optimizer has hidden it."""
+        """Return a method's error, followed by an `UnfitGraphError` if the first error has hidden one.
+
+        The optimizer is checked before the graph, so the method is planned again with the default optimizer.
+        """
         errors = [(method.label, error)]
         if isinstance(error, UnfitGraphError):
             return errors

@@ -1,11 +1,11 @@
-"""Check that all ranks of a run have the same inputs: data, split, model and graph.
+"""Checks that all ranks of a run have the same inputs: data, split, model, learning-rate schedule and graph.
 
-Each rank loads and draws them itself, from the experiment and its seed. The user's own code may draw without a seed, or
-may be another version on another host.
+Each rank builds these inputs itself, from the experiment and its seed. They can still differ: the user's own code may
+draw random numbers without a seed, or another host may have another version of that code.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from zlib import crc32
 
 from decentral.config import Experiment
@@ -23,24 +23,27 @@ FAULTS = {
     "graph": "built another graph, or other weights, than node 0, or read another trace; all must be the same: seed "
     "all random numbers",
 }
+"""For each input, the message that follows "node N" if that node's input differs from node 0's."""
 
 
 def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
-    """Compare this rank's inputs with those of node 0; all ranks call this together.
+    """Compare this rank's inputs with the inputs of node 0. All ranks call this together.
+
+    Args:
+        epoch: a number that keeps this run's keys in the job's store apart from the keys of the job's other runs.
 
     Raises:
-        ConfigError: at all ranks, if one of them differs.
+        ConfigError: on all ranks, if the inputs of any rank differ.
         LostNeighborError: a rank did not report its inputs in time.
     """
     layers = describe_layers(prepared.task.initial_models[0])
-    own = {**compute_fingerprints(prepared), "layers": layers}
-    first = json.loads(world.broadcast_text(f"inputs/{epoch}", json.dumps(own)))
-    different = next((key for key in FAULTS if own[key] != first[key]), None)
-    fault = f"node {world.rank} {FAULTS[different]}" if different else ""
-    if not fault and not allows_changes() and (differences := find_differences(layers, first["layers"])):
-        found = next(iter(differences.values()))
-        fault = f"node {world.rank} is refused: {found}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
-    if fault and world.returns:
+    inputs = {**compute_fingerprints(prepared), "layers": layers}
+    reference = json.loads(world.broadcast_text(f"inputs/{epoch}", json.dumps(inputs)))
+    differing_key = next((key for key in FAULTS if inputs[key] != reference[key]), None)
+    fault = f"node {world.rank} {FAULTS[differing_key]}" if differing_key else ""
+    if not fault and not allows_changes():
+        fault = _describe_other_layers(world.rank, find_differences(layers, reference["layers"]))
+    if fault and world.returns:  # the job is already running, so the other ranks do not take part in this check
         world.open_announcements().post_event(fault)
     if first_fault := world.broadcast_first_text(f"inputs/{epoch}/faults", fault):
         error = ConfigError(first_fault)
@@ -48,8 +51,16 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
         raise error
 
 
+def _describe_other_layers(node: int, differences: Mapping[str, str]) -> str:
+    """Return the message for a node whose layers differ from node 0's; an empty text if there are no differences."""
+    if not differences:
+        return ""
+    difference = next(iter(differences.values()))
+    return f"node {node} is refused: {difference}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
+
+
 def list_settings(experiment: Experiment) -> dict[str, str]:
-    """Return the values of an experiment as JSON, by keys such as `optimizer.lr`."""
+    """Return each setting of an experiment as a JSON text, under a dotted key such as `optimizer.lr`."""
     return dict(_flatten(experiment.model_dump(mode="json"), ""))
 
 
@@ -65,14 +76,15 @@ def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
     """Compute a fingerprint of each input that FAULTS names."""
     task = prepared.task
     split = 0
-    for shard in () if task.data.is_local else task.shards:
-        split = crc32(shard.contiguous().numpy().tobytes(), split)
+    if not task.data.is_local:
+        for shard in task.shards:
+            split = crc32(shard.contiguous().numpy().tobytes(), split)
     tensors = [named for model in task.initial_models for named in (*model.named_parameters(), *model.named_buffers())]
-    kinds = [(name, str(tensor.dtype), tuple(tensor.shape)) for name, tensor in tensors]
+    signatures = [(name, str(tensor.dtype), tuple(tensor.shape)) for name, tensor in tensors]
     return {
         "data": task.fingerprint,
         "split": split,
-        "model": crc32(repr(kinds).encode()),
+        "model": crc32(repr(signatures).encode()),
         "schedule": prepared.method.optimizer.schedule.fingerprint,
         "graph": prepared.topology.fingerprint if prepared.topology else 0,
     }

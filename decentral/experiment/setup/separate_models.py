@@ -1,4 +1,4 @@
-"""Preparation of runs whose nodes have different models, or keep theirs apart."""
+"""Checks for runs whose nodes have different architectures, or whose method never averages the nodes' models."""
 
 import warnings
 
@@ -15,7 +15,10 @@ def has_averaged_model(algorithm: Algorithm, task: Task) -> bool:
 
 
 def check_models(algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod) -> None:
-    """Raise ConfigError if nodes have different models, and the method needs one for all."""
+    """Raise ConfigError if nodes have different models, but the method needs the same model on all nodes.
+
+    Also warns of requested diagnostics that cannot be measured without an averaged model.
+    """
     section = method.algorithm
     if task.groups and (isinstance(section, OwnCode) or not algorithm.allows_different_models):
         remedy = "set baselines: [{algorithm: alone}]" if method.baseline else "use trust-distillation, feddf or alone"

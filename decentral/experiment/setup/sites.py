@@ -1,4 +1,7 @@
-"""Sites in an experiment: the samples that a process holds, and methods that would need those of other nodes."""
+"""Loads an experiment's local data, and refuses methods that would need the samples of another node.
+
+With local data, each node is a site with a table of its own, which no other node reads.
+"""
 
 import warnings
 from contextlib import suppress
@@ -23,47 +26,54 @@ if TYPE_CHECKING:
 
 
 def load_own_site(experiment: Experiment, world: World) -> Data | None:
-    """Load this rank's table, together with all other ranks; return None unless the data is local.
+    """Load this rank's table, or return None if the data is not local. All ranks call this together.
 
     Raises:
-        ConfigError: at all ranks, if a table is absent or at fault, or they do not fit together.
+        ConfigError: on all ranks, if a table is missing or invalid, or the tables do not fit together.
     """
     if (sites := _open_sites(experiment)) is None:
         return None
     with warnings.catch_warnings():
-        if world.rank and not world.returns:  # which is silent otherwise, but alone knows how its file was read
+        # Ranks other than 0 usually print no warnings, but only they know how their own files were read.
+        if world.rank != 0 and not world.returns:
             warnings.simplefilter("always")
-            for category in (ColumnNotice, UnitWarning):  # which are the same at all ranks
+            for category in (ColumnNotice, UnitWarning):  # these warnings are the same on all ranks
                 warnings.simplefilter("ignore" if world.one_machine else "always", category)
             print_warnings()
         try:
             return sites.load_own(world.rank, world.gather_texts)
         except (ConfigError, MissingEnvironmentError) as error:
             if not world.returns:
-                with suppress(LostNeighborError):  # ending now might take away what others have yet to read
+                # Wait for the other ranks: exiting now might take away texts that they have yet to read.
+                with suppress(LostNeighborError):
                     world.gather_texts("sites/end", "")
-            if not (world.transport.survive and (notes := getattr(error, "__notes__", None))):
+            notes = getattr(error, "__notes__", None)
+            if not world.transport.survive or not notes:
                 raise
-            print_stderr(str(error))  # a supervisor tells all others the error with which its rank ends
-            told = type(error)(notes[-1])
-            told.echo = True
-            raise told from None
+            # A supervisor sends its rank's last error to all other nodes, and this error may quote a value of the
+            # table. So print it here, and raise only its note, which says what other nodes may learn.
+            print_stderr(str(error))
+            public_error = type(error)(notes[-1])
+            public_error.echo = True
+            raise public_error from None
 
 
 def load_present_sites(experiment: Experiment) -> Data | None:
-    """Load the tables that this machine has, for what does not train; return None unless the data is local."""
-    return None if (sites := _open_sites(experiment)) is None else sites.load_present()
+    """Load the tables on this machine, for commands that do not train; return None if the data is not local."""
+    sites = _open_sites(experiment)
+    return None if sites is None else sites.load_present()
 
 
 def _open_sites(experiment: Experiment) -> "Sites | None":
-    if not (isinstance(section := experiment.data, TableFile) and section.is_local):
+    section = experiment.data
+    if not (isinstance(section, TableFile) and section.is_local):
         return None
     dtype = getattr(torch, experiment.dtype)
     return open_sites(section, experiment.nodes, experiment.folder, dtype, experiment.targets)
 
 
 def check_samples_stay(algorithm: Algorithm, task: Task, method: ResolvedMethod) -> None:
-    """Raise ConfigError if the data is local, and a method needs a node's samples at another."""
+    """Raise ConfigError if the data is local, but the method needs one node's samples on another node."""
     if not task.data.is_local:
         return
     name = method.algorithm.name

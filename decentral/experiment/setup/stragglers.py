@@ -1,4 +1,8 @@
-"""Stragglers of an experiment: in real processes, and in the virtual time of simulated ones."""
+"""Applies an experiment's `stragglers`, the nodes that are slowed down on purpose.
+
+A real process is slowed by a `Straggler`, or by a limit on its share of a core. In a simulated run, the stragglers
+become part of the clock.
+"""
 
 from collections.abc import Sequence
 
@@ -14,32 +18,34 @@ from decentral.runtime.stragglers import Straggler
 def build_straggler(experiment: Experiment, node: int, seed: int) -> Straggler | None:
     """Build the straggler that slows down one node of real processes; None if the node is not slowed down.
 
+    The entries of all nodes are checked, not only the entries of `node`.
+
     Raises:
-        ConfigError: there is no such node, or it would stand still for ever.
+        ConfigError: an entry names a node that does not exist, or would make a node stand still for ever.
     """
     slowdowns = []
     least_s = experiment.least_gradient_s
-    for index, each in enumerate(experiment.stragglers):
-        at = each.path or ("stragglers", index)
-        intervals = build_intervals(each, experiment.nodes, seed, at)
-        slowdown = compute_slowdown(each, at)
-        if each.cpu is not None:  # enforced by the operating system
+    for index, entry in enumerate(experiment.stragglers):
+        at = entry.path or ("stragglers", index)
+        intervals = build_intervals(entry, experiment.nodes, seed, at)
+        slowdown = compute_slowdown(entry, at)
+        if entry.cpu is not None:  # enforced by the operating system
             continue
-        if each.slowdown is None and each.until_s is None and each.every_s is None:
+        if entry.slowdown is None and entry.until_s is None and entry.every_s is None:
             problem = "stands still for ever; give it slowdown, until_s, or every_s and lasting_s"
-            raise ConfigError(f"node {each.node} {problem}", at)
-        if each.node == node:
+            raise ConfigError(f"node {entry.node} {problem}", at)
+        if entry.node == node:
             slowdowns.append(Slowdowns(intervals, slowdown))
     return Straggler(slowdowns, least_s or 0.0) if slowdowns or least_s else None
 
 
 def find_cpu_share(stragglers: Sequence[SlowTime], node: int) -> float | None:
     """Return the share of one core that a real process's node gets; None if it is not limited."""
-    return min((each.cpu for each in stragglers if each.node == node and each.cpu is not None), default=None)
+    return min((entry.cpu for entry in stragglers if entry.node == node and entry.cpu is not None), default=None)
 
 
 def add_stragglers(experiment: Experiment) -> Clock | None:
-    """Return the experiment's clock, with the experiment's stragglers added to its own."""
+    """Return the experiment's clock, with the top-level `stragglers` appended to `clock.stragglers`."""
     clock = experiment.clock
     if clock is None or not experiment.stragglers:
         return clock
@@ -48,6 +54,6 @@ def add_stragglers(experiment: Experiment) -> Clock | None:
 
 def check_cpu_limits(stragglers: Sequence[SlowTime]) -> None:
     """Raise MissingEnvironmentError if this machine cannot limit a process to the requested share of a core."""
-    for share in {each.cpu for each in stragglers if each.cpu is not None}:
+    for share in {entry.cpu for entry in stragglers if entry.cpu is not None}:
         with create_cgroup(share):
             pass

@@ -1,4 +1,8 @@
-"""The plans of an experiment's methods with `topology: auto`, which the experiment carries once they are made."""
+"""Makes the plans for an experiment's methods with `topology: auto`.
+
+A plan says which groups of nodes average together in streams, and is chosen from the rates and latencies of the links.
+Finished plans are kept in `Experiment._plans`, under the JSON text of their `topology` section.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -21,39 +25,51 @@ from decentral.topology.auto.request import AUTO, convert_table
 
 
 def add_plans(experiment: Experiment, methods: Sequence[ResolvedMethod], world: World | None = None) -> Experiment:
-    """Return the experiment with the plans of some methods; all ranks of a world call this together.
+    """Return the experiment with a plan for each `topology: auto` among `methods`.
+
+    Args:
+        world: the ranks of the job, which all call this together; None for a simulated run.
 
     Raises:
         ConfigError: an option or a file is invalid, or the links do not connect all nodes.
     """
-    sections = [each.topology for each in methods if each.topology.name == AUTO and not each.algorithm.centralized]
-    for number, section in enumerate({section.model_dump_json(): section for section in sections}.values()):
+    sections = [method.topology for method in methods if not method.algorithm.centralized]
+    distinct_sections = {section.model_dump_json(): section for section in sections if section.name == AUTO}
+    for number, (key, section) in enumerate(distinct_sections.items()):
         request = gallery.read_request(section, experiment.nodes, experiment.folder)
         if world is None:
-            request.keep(plan := find_plan(experiment, section, is_simulated=True))
+            plan = find_plan(experiment, section, is_simulated=True)
+            request.keep(plan)
             log_plan(plan)
         else:
-            plan = agree_on_plan(world, f"plan/{number}", request, experiment._plans.get(section.model_dump_json()))
-        experiment = _add(experiment, section, plan)
+            plan = agree_on_plan(world, f"plan/{number}", request, experiment._plans.get(key))
+        experiment = _with_plan(experiment, section, plan)
     return experiment
 
 
 def keep_plan(experiment: Experiment, run: Path | None) -> Experiment:
-    """Return the experiment with the plan of the run that it continues, unless that had other nodes."""
+    """Return the experiment with the plan that is saved in the folder `run`, for a run that resumes from there.
+
+    The experiment is returned unchanged if there is no such plan, or if the plan is for another number of nodes.
+    """
     if run is None or experiment.topology.name != AUTO or not (run / PLAN_FILE).exists():
         return experiment
     plan = Plan.read(run / PLAN_FILE)
-    return _add(experiment, experiment.topology, plan) if plan.nodes == experiment.nodes else experiment
+    return _with_plan(experiment, experiment.topology, plan) if plan.nodes == experiment.nodes else experiment
 
 
-def _add(experiment: Experiment, section: config.Topology, plan: Plan) -> Experiment:
+def _with_plan(experiment: Experiment, section: config.Topology, plan: Plan) -> Experiment:
     copy = experiment.model_copy()
     copy._plans = experiment._plans | {section.model_dump_json(): plan}
     return copy
 
 
 def find_plan(experiment: Experiment, section: config.Topology, is_simulated: bool = False) -> Plan:
-    """Return the plan that the experiment carries for a section of `auto`, or else the one that needs no probes."""
+    """Return the plan for a `topology: auto` section, without probing any link.
+
+    The plan that the experiment already has comes first, then a plan in the section's file. Otherwise a new plan is
+    made from the links that the experiment describes.
+    """
     plan: Plan | None = experiment._plans.get(section.model_dump_json())
     if plan is not None:
         return plan
@@ -63,6 +79,7 @@ def find_plan(experiment: Experiment, section: config.Topology, is_simulated: bo
 
 
 def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
+    """Return the links to plan with: the emulated links of a real run, else the clock's, else equally fast links."""
     count = experiment.nodes
     emulated = experiment.transport.emulate
     if emulated is not None and not is_simulated:
@@ -74,6 +91,7 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
     for i, j in product(range(count), repeat=2):
         link = time.link(i, j)
         line_bytes_s = time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
+        # Rates are in bits a second. The diagonal holds the rate of a node's own line.
         table.rates[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s)
         table.latencies[i][j] = link.latency_s
     return convert_table(table, "the clock's links")

@@ -1,4 +1,8 @@
-"""Notices of settings that have no effect on a run; those for other commands, such as `tune:` in `train`, get none."""
+"""Tells the user of settings that have no effect on a run.
+
+Settings that are meant for another command, such as `tune:` in `train`, mostly get no notice. Each private generator
+here yields the texts of the notices for one group of settings.
+"""
 
 import warnings
 from collections.abc import Iterator
@@ -15,7 +19,13 @@ _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals",
 def warn_unused_settings(
     experiment: Experiment, *, simulated: bool, compared: bool = False, tunes: bool = False
 ) -> None:
-    """Issue a notice for each setting that this run ignores; `compared` is True in `speedup`, `tunes` by --tune."""
+    """Issue a notice for each setting that this run ignores.
+
+    Args:
+        simulated: whether the nodes are simulated in one process.
+        compared: whether the command compares several methods, as `speedup` does.
+        tunes: whether the command was given `--tune`.
+    """
     lines = [*_unused_checkpoints(experiment, compared), *_unused_elsewhere(experiment, simulated)]
     lines += _unused_topologies(experiment, compared)
     if simulated and experiment.transport.survive:
@@ -31,13 +41,10 @@ def warn_unused_settings(
 
 
 def _unused_checkpoints(experiment: Experiment, compared: bool) -> Iterator[str]:
-    given = [key for key in ("every", "every_s") if getattr(experiment.checkpoint, key) is not None]
+    section = experiment.checkpoint
+    given = [key for key in ("every", "every_s") if getattr(section, key) is not None]
     if not given:
-        if (
-            "keep" in experiment.checkpoint.model_fields_set
-            and not compared
-            and experiment.checkpoint.interval_s is None
-        ):
+        if "keep" in section.model_fields_set and not compared and section.interval_s is None:
             yield "checkpoint.keep alone asks for no checkpoints; give every, or every_s, or send SIGUSR1 for each"
         return
     if compared:
@@ -61,11 +68,11 @@ def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
 
 def _list_algorithms(experiment: Experiment, compared: bool) -> list[Algorithm]:
     """Return the sections of the algorithms that run."""
-    return [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
+    return [method.algorithm for method in resolve_methods(experiment)] if compared else [experiment.algorithm]
 
 
 def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
-    """Find what a simulated run with `transport.survive` does otherwise than `train`."""
+    """Yield a notice for each way in which a simulated run with `transport.survive` differs from `train`."""
     clock = experiment.clock
     if given := [f"transport.{key}" for key in _SURVIVAL_KEYS if key in experiment.transport.model_fields_set]:
         yield f"simulated runs ignore {', '.join(given)}: nodes fail and come back as clock.crashes says"
@@ -76,33 +83,34 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     if not clock.crashes and clock.replay is None:
         return
     sections = _list_algorithms(experiment, compared)
-    names = {each.name for each in sections}
-    shipped = [each for each in sections if isinstance(each, MethodSection)]
-    pausing = {each.name for each in shipped if each.is_asynchronous or each.method.passes_tokens}
+    names = {section.name for section in sections}
+    shipped = [section for section in sections if isinstance(section, MethodSection)]
+    pausing = {section.name for section in shipped if section.is_asynchronous or section.method.passes_tokens}
     if pausing:
         yield (
             f"in simulated runs of {', '.join(sorted(pausing))}, nodes do not drop a neighbor that crashes: "
             "messages wait until it is back, even with transport.survive"
         )
-    if names - pausing and any(each.rejoin == "own" and "rejoin" in each.model_fields_set for each in clock.crashes):
+    asks_for_own_model = any(crash.rejoin == "own" and "rejoin" in crash.model_fields_set for crash in clock.crashes)
+    if names - pausing and asks_for_own_model:
         yield "rejoin: own changes nothing with transport.survive: a node comes back with a neighbor's model"
 
 
 def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
     from decentral.algorithms.mixers.streams.free_running import PacingOptions
 
-    shipped = [each for each in _list_algorithms(experiment, compared) if isinstance(each, MethodSection)]
-    if not any(each.is_asynchronous and issubclass(each.mixing_class, PacingOptions) for each in shipped):
+    shipped = [section for section in _list_algorithms(experiment, compared) if isinstance(section, MethodSection)]
+    if not any(section.is_asynchronous and issubclass(section.mixing_class, PacingOptions) for section in shipped):
         yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
 
 
 def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
-    """Find topologies that no method of the experiment uses, in `compare` and `baselines` only for `speedup`."""
+    """Yield a notice for each topology that no method uses. `compare` and `baselines` get them only in `speedup`."""
     methods = resolve_methods(experiment)
     for section in {id(method.topology): method.topology for method in methods}.values():
         names = [method.algorithm.name for method in methods if method.topology is section]
         is_used = any(not method.algorithm.centralized for method in methods if method.topology is section)
-        # The key is required, so a plain name in it says nothing.
+        # Every experiment must have `topology`, so a plain name there does not show that the user expects an effect.
         is_required = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_required and (compared or section is experiment.topology):
             where = format_key_path(section.path)
@@ -111,6 +119,7 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
 
 
 def _other_runs(experiment: Experiment) -> Iterator[str]:
+    """Yield notices of the seeds, methods and budget that only `speedup` uses."""
     rest = []
     if len(experiment.seeds) > 1:
         rest.append(f"seeds {', '.join(map(str, experiment.seeds[1:]))}")

@@ -1,8 +1,10 @@
-"""Trial of a user's method before a run, to find mistakes that would otherwise go unnoticed.
+"""Tries a user's method before a run, to find mistakes that would otherwise go unnoticed.
 
-A few rounds on the run's own graph are simulated several times: normally; with other global random seeds, and with the
-driver's memory overwritten after each step, as on real links; and with a restart from a checkpoint. All runs must give
-the same models.
+A few rounds on the run's own graph are simulated three times, and all three runs must give the same models:
+
+1. A normal run.
+2. A run with other global random seeds, in which the driver's memory is overwritten after each step, as on real links.
+3. A run with a restart from a checkpoint.
 """
 
 import warnings
@@ -22,7 +24,7 @@ from decentral.runtime.planning.method_trial_runs import ROUNDS, EndlessStepErro
 from decentral.runtime.state_serialization import pack
 
 MAX_NUMBERS = 20_000_000
-"""Largest total number of parameters of all nodes; larger runs are not tried."""
+"""A method is not tried if all nodes together have more parameters than this."""
 
 
 def try_method(
@@ -41,7 +43,7 @@ def try_method(
     warn_of_unused_results(type(algorithm))
     if nodes * len(start) > MAX_NUMBERS:
         return
-    used: set[str] = set()
+    used: set[str] = set()  # the attributes of the local optimizers that the method uses
     recording = copy(algorithm)
     object.__setattr__(recording, "local", RecordingOptimizerFactory(algorithm.local, used))
     trial = Trial(peer_of, nodes, start)
@@ -58,9 +60,10 @@ def try_method(
     except EndlessStepError:
         return
     if _is_untrained(algorithm, first, start):
-        x = "token.x" if algorithm.passes_tokens else "state.x"
+        model_name = "token.x" if algorithm.passes_tokens else "state.x"
         warnings.warn(
-            f"{name} did not change the model in {ROUNDS} rounds; change {x} in place", stacklevel=find_stack_level()
+            f"{name} did not change the model in {ROUNDS} rounds; change {model_name} in place",
+            stacklevel=find_stack_level(),
         )
     for purpose in sorted(trial.repeated_purposes):
         warnings.warn(
@@ -72,7 +75,12 @@ def try_method(
 
 
 def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResult, again: TrialResult) -> None:
-    """Warn if a method gives other models in a second run, or after a restart from a checkpoint."""
+    """Warn if a method gives other models in a second run, or after a restart from a checkpoint.
+
+    Args:
+        first: the result of the normal run.
+        again: the result of the run with other global seeds.
+    """
     name = type(algorithm).__name__
     if not torch.equal(first.models, again.models) and torch.equal(first.models, trial.run(algorithm).models):
         warnings.warn(
@@ -99,6 +107,7 @@ def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResu
 
 
 def _is_untrained(algorithm: Algorithm, outcome: TrialResult, start: Tensor) -> bool:
+    """Whether a trial has left the model at its initial value `start`."""
     if algorithm.passes_tokens:  # the nodes' own models are only copies of the tokens'
         return torch.equal(outcome.averaged, start)
     return torch.equal(outcome.models, start.expand_as(outcome.models))
@@ -113,14 +122,15 @@ def _warn_of_unused_optimizer(algorithm: Algorithm, used: set[str], is_given: bo
         warnings.warn(
             f"{name} does not use the chosen optimizer: it never calls state.local.step", stacklevel=find_stack_level()
         )
-    elif beyond := algorithm.local.describe_beyond_sgd():
+    elif unused_features := algorithm.local.describe_beyond_sgd():
         warnings.warn(
-            f"{name} uses only the learning rate of the optimizer, and not {beyond}", stacklevel=find_stack_level()
+            f"{name} uses only the learning rate of the optimizer, and not {unused_features}",
+            stacklevel=find_stack_level(),
         )
 
 
 class RecordingOptimizerFactory:
-    """Records which members of the local optimizers a method uses."""
+    """Wraps an optimizer factory, so that the names of the optimizer attributes a method uses are added to `used`."""
 
     def __init__(self, local: OptimizerFactory, used: set[str]) -> None:
         self._local = local
@@ -134,15 +144,15 @@ class RecordingOptimizerFactory:
 
 
 class RecordingOptimizer:
-    """One node's optimizer of a `RecordingOptimizerFactory`."""
+    """Wraps one node's optimizer, and adds the name of each accessed attribute but `begin_round` to `used`."""
 
     def __init__(self, optimizer: NodeOptimizer, used: set[str]) -> None:
-        self._steps = optimizer
+        self._optimizer = optimizer
         self._used = used
 
     def begin_round(self, round: int) -> None:
-        self._steps.begin_round(round)
+        self._optimizer.begin_round(round)
 
     def __getattr__(self, name: str) -> Any:
         self._used.add(name)
-        return getattr(self._steps, name)
+        return getattr(self._optimizer, name)
