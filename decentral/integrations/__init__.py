@@ -1,1 +1,9 @@
-"""Gossip in the training loops of other packages, which would use DDP."""
+"""Gossip in place of DDP, in a user's own training loop and in the trainers of other packages. Begin with `loop/`.
+
+loop/              `decentral.init` and `decentral.wrap`, on which everything else here builds
+programs.py        `decentral.neighbors` and `decentral.run_program`, for computations without a model
+accelerate.py      loops that use Hugging Face's accelerate
+transformers.py    the Trainer of transformers
+lightning.py       the Trainer of PyTorch Lightning
+trainers/          parts of these three integrations
+"""

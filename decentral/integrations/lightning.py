@@ -1,4 +1,8 @@
-"""A strategy for the Trainer of PyTorch Lightning."""
+"""A strategy that makes the Trainer of PyTorch Lightning train by gossip.
+
+Lightning calls the methods of `GossipStrategy` at fixed points of its loops. The merged model is the average of all
+nodes' models. A checkpoint holds the merged model, and each rank saves its own state in a file beside it.
+"""
 
 import os
 from collections.abc import Mapping
@@ -49,9 +53,9 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         super().__init__()
         self._ranks_per_node = ranks_per_node
         self._arguments = arguments
-        self._validation = ExitStack()
+        self._validation = ExitStack()  # holds the merged model while Lightning validates
         self._logged_step = 0
-        self._saved: NodeState | None = None
+        self._saved: NodeState | None = None  # this rank's part of a loaded checkpoint, until the optimizers load
         self._loaded_path = ""
 
     def setup_environment(self) -> None:
@@ -74,10 +78,13 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def setup_optimizers(self, trainer: Any) -> None:
         super().setup_optimizers(trainer)
         with keep_saved_plan(self._arguments, self._saved) as arguments:
-            self.optimizers: list[Optimizer] = [api.wrap(self.model, each, **arguments)[1] for each in self.optimizers]
+            self.optimizers: list[Optimizer] = [
+                api.wrap(self.model, optimizer, **arguments)[1] for optimizer in self.optimizers
+            ]
         for optimizer in self.optimizers:  # or Lightning would neither unscale nor clip the gradients
             vars(optimizer)["_step_supports_amp_scaling"] = False
-        if (scaler := getattr(self.precision_plugin, "scaler", None)) is not None:
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        if scaler is not None:
             scaler.step = partial(_step_after_overflow_too, scaler)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
@@ -106,8 +113,10 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         if "optimizer_states" in checkpoint:
-            own = dump_node_state(self.lightning_module, checkpoint["global_step"])
-            self.checkpoint_io.save_checkpoint(own, self._name_node_file(filepath), storage_options=storage_options)
+            node_state = dump_node_state(self.lightning_module, checkpoint["global_step"])
+            self.checkpoint_io.save_checkpoint(
+                node_state, self._name_node_file(filepath), storage_options=storage_options
+            )
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def remove_checkpoint(self, filepath: Any) -> None:
@@ -119,11 +128,11 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         self._saved = None
         self._loaded_path = checkpoint_path
         if self.lightning_module.trainer.state.fn == "fit":
-            link = Path(checkpoint_path)  # such as last.ckpt
+            link = Path(checkpoint_path)  # may be a symbolic link, such as last.ckpt
             with suppress(FileNotFoundError):
                 file = self._name_node_file(link.resolve() if link.is_symlink() else checkpoint_path)
-                own = self.checkpoint_io.load_checkpoint(file)
-                self._saved = own if own["step"] == checkpoint.get("global_step") else None
+                node_state = self.checkpoint_io.load_checkpoint(file)
+                self._saved = node_state if node_state["step"] == checkpoint.get("global_step") else None
         return checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
@@ -133,11 +142,15 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         load_node_state(self.model, saved, self._loaded_path)
 
     def _name_node_file(self, checkpoint: Any) -> str:
+        """Return the path of this rank's own file beside the checkpoint at the path `checkpoint`."""
         return f"{checkpoint}.node{job.rank()}{name_rank_suffix()}"
 
 
 def _step_after_overflow_too(scaler: Any, optimizer: Optimizer, **options: Any) -> Any:
-    """Let GradScaler call `step` in any case; otherwise neighbors would wait for this node."""
+    """Replace `GradScaler.step`, so that the optimizer's `step` is called even after an overflow.
+
+    GradScaler would skip that call, and the neighbors would wait for this node's round.
+    """
     vars(optimizer)["_step_supports_amp_scaling"] = True
     try:
         return type(scaler).step(scaler, optimizer, **options)

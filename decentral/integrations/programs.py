@@ -1,4 +1,7 @@
-"""`decentral.neighbors` and `decentral.run_program`: gossip for computations without a model."""
+"""`decentral.neighbors` and `decentral.run_program`: gossip for computations without a model.
+
+This module checks the arguments of the two functions. `runtime/programs` has the operations and runs the programs.
+"""
 
 import networkx as nx
 import torch
@@ -74,7 +77,9 @@ def run_program(
         tensor(1.5000)
     """
     ranks = count_ranks()
-    nodes = nodes or (ranks if ranks > 1 else len(topology) if isinstance(topology, nx.Graph) else None)
+    if not nodes:
+        graph_size = len(topology) if isinstance(topology, nx.Graph) else None
+        nodes = ranks if ranks > 1 else graph_size
     if not isinstance(nodes, int) or nodes < 1 or ranks not in (1, nodes):
         required = "the number of nodes to simulate" if ranks == 1 else f"{ranks}, one for each rank, or no launcher"
         raise ConfigError(f"found nodes={nodes!r}; required: {required}")
@@ -90,9 +95,11 @@ def run_program(
 
 
 def _plan_network(topology: SectionSpec | nx.Graph, nodes: int, compression: SectionSpec, seed: int) -> Network:
+    """Validate the topology and the compression of a program; raise ConfigError if either is invalid."""
     graph = resolve_topology(topology, nodes, None)
     if graph.plan is not None:
         raise ConfigError("found a plan of streams, which has no mixing weights; give a graph, such as ring")
+    # A compressor is validated as an option of CHOCO. Errors drop the leading key `algorithm`, which no user gave.
     try:
         section = validate_sections(algorithm={"name": "choco", "compression": compression}).algorithm.compression
     except ConfigError as error:

@@ -1,15 +1,19 @@
-"""Wraps a user's training loop: the algorithm awaits its gradient while the user's code computes it.
+"""Runs a decentralized algorithm within a user's own training loop.
 
-Begin with `job.py` and `api.py`, which have the public functions. `session.py` wraps a model, and the loop steps
-`optimizer.py`.
+The algorithm is a coroutine that awaits a gradient. The user's forward and backward pass compute that gradient, and
+`optimizer.step()` hands it to the algorithm. Begin with `job.py` and `api.py`, which have the public functions.
 
-    arguments/      what `wrap` makes of its arguments
-    model/          the module as one vector, and the average of all nodes' models
-    optimizers/     the user's optimizer and schedulers
-    steps/          rounds, and the loop of `optimizer.steps`
-    ddp/            the same loop under torch's DDP
-    state/          saving and loading
-    measurement/    what `decentral compare` records
+    session.py          builds a wrapped model from its parts
+    wrapped_model.py    one wrapped model
+    optimizer.py        the optimizer that `wrap` returns, and that the loop steps
+    neighbors.py        gossip of any tensors, without a model
+    arguments/          turns the arguments of `wrap` into a plan, or refuses them
+    model/              the module as one vector, and the average of all nodes' models
+    optimizers/         the user's optimizer and schedulers
+    steps/              rounds, and the loop of `optimizer.steps`
+    ddp/                the same loop under torch's DDP
+    state/              saving and loading
+    measurement/        what `decentral compare` records
 """
 
 from decentral.config.operating_system import exit_on_windows

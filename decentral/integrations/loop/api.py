@@ -1,4 +1,8 @@
-"""The public functions of `import decentral` for a model in the user's own loop; those for the job are in `job.py`."""
+"""The public functions of `import decentral` for a model in the user's own loop.
+
+Most of them find the wrapped model in the session (`session.py`), and pass the call on. The functions for the job as a
+whole, such as `init` and `rank`, are in `job.py`.
+"""
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
@@ -35,7 +39,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
 
-# With the names of `job.py` that release 0.2 had here.
+# The list includes names from `job.py`, which release 0.2 offered in this module.
 __all__ = [
     "agree_on_batch_size",
     "count_ranks",
@@ -121,7 +125,8 @@ def wrap(
     }
     session = get_session()
     overrides = get_overrides()
-    if session.world.speaks_for_job and (change := overrides.describe(arguments)):
+    change = overrides.describe(arguments) if session.world.speaks_for_job else ""
+    if change:
         log_event(logging.WARNING, "overridden", change)
     optimizer = read_optimizer(optimizer)
     return session.wrap(model, optimizer, **overrides.apply(arguments, optimizer))
@@ -175,17 +180,19 @@ def evaluate_averaged(
         ...         torch.save(model.state_dict(), "model.pt")
     """
     averaged = _use_averages(get_session().find_all_wrapped(model), patience_s, weight_matching)
-    return averaged if (log := get_step_log()) is None else log.pause(averaged)
+    log = get_step_log()
+    return averaged if log is None else log.pause(averaged)
 
 
 @contextmanager
 def _use_averages(
-    found: Sequence[WrappedModel], patience_s: float, matching: WeightMatching | None
+    wraps: Sequence[WrappedModel], patience_s: float, matching: WeightMatching | None
 ) -> Iterator[nn.Module]:
+    """Enter `use_average` for each wrapped optimizer of one module, and yield the module."""
     with ExitStack() as stack:
-        for wrapped in found:
+        for wrapped in wraps:
             stack.enter_context(wrapped.use_average(patience_s, matching))
-        yield found[0].model.module
+        yield wraps[0].model.module
 
 
 def log_metrics(**values: Any) -> None:

@@ -1,4 +1,8 @@
-"""Gossip of any tensors from a script: each call runs a coroutine of `ProgramPeer` to its end."""
+"""Gossip of any tensors from an ordinary script, by the object that `decentral.neighbors` returns.
+
+`ProgramPeer` has the operations as coroutines. `Neighbors` offers them as blocking methods, each of which runs one
+coroutine to its end in the caller's thread.
+"""
 
 from collections.abc import Callable, Coroutine
 from functools import wraps
@@ -24,6 +28,8 @@ class Work(NamedTuple, Generic[V]):
 def _wait_for(
     call: Callable[Concatenate[ProgramPeer, P], Coroutine[Any, Any, V]],
 ) -> Callable[Concatenate["Neighbors", P], V]:
+    """Turn a coroutine method of `ProgramPeer` into a blocking method of `Neighbors`, with the same docstring."""
+
     @wraps(call)
     def run(self: "Neighbors", /, *args: P.args, **kwargs: P.kwargs) -> V:
         return self.run(call(self.peer, *args, **kwargs))
@@ -40,10 +46,12 @@ class Neighbors:
     def __init__(
         self, peer: ProgramPeer, driver: RankDriver, explain: Callable[[LostNeighborError], LostNeighborError]
     ) -> None:
-        self.peer, self._driver, self._explain = peer, driver, explain  # which adds why a neighbor is gone
+        self.peer = peer
+        self._driver = driver
+        self._explain = explain  # adds to an error why the neighbor is gone
         self.weights = peer.weights
         self.generator = peer.generator
-        self._round = 0
+        self._round = 0  # the driver's next round; each exchange takes one
         self._is_closed = False
 
     mix = _wait_for(ProgramPeer.mix)

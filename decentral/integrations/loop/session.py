@@ -1,4 +1,9 @@
-"""The connection of this process to the other ranks, and the models that it has wrapped."""
+"""The session: this process's connection to the other ranks, and the models that it has wrapped.
+
+`decentral.init` creates the session, and the public functions of `api.py` call its methods in the script's thread.
+Begin with `Session.wrap`, which puts the parts of a wrapped model together. Each wrapped model has a run number, which
+is the same on all ranks and keeps its links and its keys in the job's store apart from those of other models.
+"""
 
 import gc
 import warnings
@@ -65,23 +70,30 @@ from decentral.runtime.shards import is_sharded, reshard
 
 
 class Session:
-    """The ranks and wrapped models from `decentral.init` to `decentral.shutdown`.
+    """Holds this rank's wrapped models and links, from `decentral.init` to `decentral.shutdown`.
 
     Args:
-        epochs: yields a number for each wrapped model, the same on all ranks.
-        log: times the steps of the first wrapped model.
+        world: this rank's place in the job, and its access to the job's store.
+        epochs: yields the run number of each wrapped model, the same on all ranks; by default 0, 1, 2 and so on.
+        log: times the steps of the first wrapped model, for `decentral compare`.
+
+    Attributes:
+        counts: tells the other ranks how many steps this rank has taken.
+        node_groups: torch's process groups of the ranks of each node.
     """
 
     def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
         self.world = world
         self._log = log
         self._run_numbers = count() if epochs is None else epochs
-        self._unused_number: int | None = None  # after invalid arguments, which only this rank may have given
+        # The run number of a `wrap` that refused its arguments. The next `wrap` reuses the number, since the other
+        # ranks may have given valid arguments.
+        self._unused_number: int | None = None
         self._has_wrapped = False
         self._last_model = LastModel(world)
         self._wrapped: list[ref[WrappedModel]] = []
         self._neighbors = WeakSet[Neighbors]()
-        self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
+        self._abandoned: list[RankDriver] = []  # drivers of garbage-collected models; see `_close_abandoned`
         self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
         self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.speaks_for_job else None))
         self.node_groups = NodeProcessGroups(world)
@@ -101,7 +113,11 @@ class Session:
         rate_factor: float = 1.0,
         weight_matching: WeightMatching | None = None,
     ) -> tuple[nn.Module, GossipOptimizer]:
-        """See `decentral.wrap`; `rate_factor` multiplies the optimizer's learning rates."""
+        """Wrap a model and its optimizer; see `decentral.wrap`. `rate_factor` multiplies all learning rates.
+
+        The method checks and plans on this rank, compares the plan with the other ranks, connects to the neighbors,
+        copies the initial model, and builds the rounds and the optimizer that the script steps.
+        """
         self._close_abandoned()
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
@@ -111,72 +127,81 @@ class Session:
             check_shards(model, self.world.node_ranks)
         else:
             check_not_data_parallel(model, optimizer)
-        beside = self._end_earlier_stage(model, optimizer)
+        siblings = self._end_earlier_stage(model, optimizer)
         local = UserOptimizer(optimizer, FlatModel(model, optimizer), rate_factor)
-        epoch = self._unused_number = next(self._run_numbers) if self._unused_number is None else self._unused_number
-        plan = self._planner.plan(algorithm, compression, topology, local.model, local, synchronize, seed, epoch)
+        if self._unused_number is None:
+            self._unused_number = next(self._run_numbers)
+        run_number = self._unused_number
+        plan = self._planner.plan(algorithm, compression, topology, local.model, local, synchronize, seed, run_number)
         flat = plan.flat
         if (matching := fit_matching(weight_matching, flat)) is not None:
             plan.match_weights(matching)
         graph = plan.node_plan.topology
         layout = [tuple(block) for block in flat.layout]
-        fingerprint = None if graph is None else graph.fingerprint
-        run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
+        graph_fingerprint = None if graph is None else graph.fingerprint
+        digest = _digest(plan.description, graph_fingerprint, layout, flat.dtype, buffers, seed)
         self._unused_number = None
         with prefix_errors_with_key():
             world = self.world.with_device(flat.x.device)
-        check_own_device(world, epoch, flat.x.device)
+        check_own_device(world, run_number, flat.x.device)
         arguments = {"synchronize": str(synchronize), "samples": "None" if samples is None else "a number"}
         compare_within_node(world, model, type(plan.options).__name__)
-        compare_arguments(world, epoch, run, plan.description, model, optimizer, arguments)
+        compare_arguments(world, run_number, digest, plan.description, model, optimizer, arguments)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
         driver = plan.node_plan.connect(
-            world, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
+            world, flat.x, flat.layout, experiment_digest=digest, run_index=run_number, sent_dtype=flat.dtype
         )
         try:
-            part = nn.ParameterList(flat.parameters) if beside else model
+            # The parameters that the model's other wrapped optimizers train must not be overwritten.
+            part = nn.ParameterList(flat.parameters) if siblings else model
             self._copy_first_model(driver, flat, optimizer, part, synchronize)
-            counts = gather_sample_counts(world, driver, epoch, samples)
-            rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
+            sample_counts = gather_sample_counts(world, driver, run_number, samples)
+            rounds = plan.build_rounds(self.world, driver, self.counts, run_number, sample_counts)
             if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
                 group = self.node_groups.ensure_group(world.node_ranks)
                 local.ranks = world.ranks
-                rounds.gradients = NodeGradients(rounds.node, flat, world, group, epoch, always=local.needs_closure)
+                rounds.gradients = NodeGradients(
+                    rounds.node, flat, world, group, run_number, always=local.needs_closure
+                )
             rounds.log = self._log
             self._log = None
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
             links = None if graph is None else graph.graph
-            newest = NewestState(world, driver, flat, optimizer, rounds, links, self.counts, epoch)
+            newest = NewestState(world, driver, flat, optimizer, rounds, links, self.counts, run_number)
             loop = StepLoop(
-                world, driver, rounds, epoch, self._list_rounds, newest, partial(take_last_model, world, flat)
+                world, driver, rounds, run_number, self._list_rounds, newest, partial(take_last_model, world, flat)
             )
-            outer = GossipOptimizer(optimizer, rounds, local, loop)
+            gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop)
             if world.transport.survive:
-                check_shareable(OPTIMIZER, own_part := divide_optimizer(optimizer, flat), flat.x)
-                check_shareable(UNTRAINED, untrained := UntrainedTensors(flat), flat.x)
-                rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: own_part})
-            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts, matching)
+                optimizer_part = divide_optimizer(optimizer, flat)
+                check_shareable(OPTIMIZER, optimizer_part, flat.x)
+                untrained = UntrainedTensors(flat)
+                check_shareable(UNTRAINED, untrained, flat.x)
+                rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
+            wrapped = WrappedModel(
+                world, driver, flat, rounds, gossip_optimizer, plan, buffers, run_number, self.counts, matching
+            )
         except BaseException:
             driver.close()
             raise
-        for other in beside:  # each leaves out only what neither trains
-            flat.left_out = other.model.left_out = {
-                key: flat.left_out[key] for key in other.model.left_out if key in flat.left_out
-            }
+        for sibling in siblings:  # a parameter stays left out only if neither optimizer trains it
+            left_out = {key: flat.left_out[key] for key in sibling.model.left_out if key in flat.left_out}
+            flat.left_out = left_out
+            sibling.model.left_out = left_out
         self._wrapped.append(ref(wrapped))
         self._has_wrapped = True
         self._last_model.health = driver.health
-        return_freed_memory()  # that of the parameters, which have moved to one vector, and of the compiler
+        return_freed_memory()  # of the compiler, and of the parameters before they moved into one vector
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         if self.world.size > 1:
             self.counts.start()
         return model, wrapped.optimizer
 
     def link_neighbors(self, network: Network, device: torch.device) -> Neighbors:
-        """See `decentral.neighbors`."""
+        """Connect this rank to its neighbors in `network`, for tensors on `device`; see `decentral.neighbors`."""
         if self.world.transport.survive:
             raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
         self._close_abandoned()
@@ -191,14 +216,16 @@ class Session:
         with prefix_errors_with_key():
             driver = build_driver(self.world.with_device(device), graph, digest, number)
         explain = partial(self.counts.explain_loss, number=number, neighbors=())
-        self._neighbors.add(neighbors := Neighbors(ProgramPeer(network, self.world.rank), driver, explain))
+        neighbors = Neighbors(ProgramPeer(network, self.world.rank), driver, explain)
+        self._neighbors.add(neighbors)
         finalize(neighbors, self._abandoned.append, driver).atexit = False
         return neighbors
 
     def _close_abandoned(self) -> None:
-        """Close the links of models that exist no more, as after each trial of a search; these would run out of files.
+        """Close the links of wrapped models and of `Neighbors` that the script no longer refers to.
 
-        A model and its hooks refer to each other, so only the garbage collector can tell that nobody uses them.
+        A hyperparameter search, which wraps a model for each trial, would otherwise run out of file descriptors. A
+        model and its hooks refer to each other, so only the garbage collector can tell that nobody uses them.
         """
         if len(self._list_wrapped()) > 1:
             gc.collect()
@@ -206,6 +233,7 @@ class Session:
             self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
 
     def _check_survival(self) -> None:
+        """Raise ConfigError for a second `wrap` in a job with `survive`."""
         if self.world.transport.survive and self._has_wrapped:
             raise ConfigError(
                 "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
@@ -213,9 +241,9 @@ class Session:
             )
 
     def _list_rounds(self) -> dict[int, RoundProgress]:
-        """Return the rounds of each model that still exists, by its number; called by other threads too."""
-        found = [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
-        return {wrapped.run_number: wrapped.rounds for wrapped in found}
+        """Return the rounds of each model that still exists, by run number. Other threads call this method too."""
+        models = [reference() for reference in self._wrapped]
+        return {wrapped.run_number: wrapped.rounds for wrapped in models if wrapped is not None}
 
     def _list_wrapped(self) -> list[WrappedModel]:
         """Return the wrapped models that still exist."""
@@ -225,14 +253,16 @@ class Session:
     def _copy_first_model(
         self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer, part: nn.Module, synchronize: bool
     ) -> None:
-        """Copy a part of the model from the node's first rank, and to that from node 0 if nodes are to `synchronize`.
+        """Give the ranks the same initial values of `part`, which is the module or its trained parameters.
 
-        Warn if this rank's own model was already trained.
+        With `synchronize`, each node gets the values of node 0, unless it comes back to a running job. If the ranks of
+        a node each hold the whole model, they get the values of the node's first rank. Warn if node 0's values replace
+        a model that this rank had already trained.
         """
         world = self.world
         is_from_node_0 = synchronize and world.size > 1 and not world.returns
         has_copies = world.ranks.size > 1 and not flat.is_sharded
-        if isinstance(flat, ModelShare) and flat.is_sharded:  # FSDP takes the copies of a shard as they are
+        if isinstance(flat, ModelShare) and flat.is_sharded:  # FSDP does not make the copies of a shard equal
             flat.share.mark_changed()
         if not (is_from_node_0 or has_copies):
             return
@@ -250,6 +280,7 @@ class Session:
             )
 
     def _check_arguments(self, model: nn.Module, optimizer: Optimizer, buffers: str, samples: int | None) -> None:
+        """Raise ConfigError for the mistakes in the arguments of `wrap` that show without a plan."""
         if not isinstance(model, nn.Module) or not isinstance(optimizer, Optimizer):
             found = f"{type(model).__name__}, {type(optimizer).__name__}"
             raise ConfigError(f"found decentral.wrap({found}, ...); required: a torch.nn.Module, then its optimizer")
@@ -261,11 +292,19 @@ class Session:
             raise ConfigError("this optimizer is wrapped already; call decentral.unwrap(model) before a second stage")
 
     def _end_earlier_stage(self, model: nn.Module, optimizer: Optimizer) -> list[WrappedModel]:
-        """Unwrap a model if a new optimizer is to train the same parameters; return its rounds that go on."""
+        """Unwrap `model` if it is wrapped already and the new optimizer trains some of the same parameters.
+
+        Returns:
+            The earlier wraps of the model that go on beside the new one, because they train other parameters.
+
+        Raises:
+            ConfigError: the model shares parameters with another module that is wrapped.
+        """
         earlier = self._search_wrapped(model)
-        ids = {*map(id, model.parameters())}
+        parameter_ids = {id(parameter) for parameter in model.parameters()}
         others = [wrapped for wrapped in self._list_wrapped() if wrapped not in earlier]
-        if any(id(parameter) in ids for wrapped in others for parameter in wrapped.model.module.parameters()):
+        other_parameters = (parameter for wrapped in others for parameter in wrapped.model.module.parameters())
+        if any(id(parameter) in parameter_ids for parameter in other_parameters):
             raise ConfigError("a part of this model, or one around it, is wrapped already; wrap the whole of it")
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         if not any(wrapped.model.count_trained(parameters) for wrapped in earlier):
@@ -274,51 +313,64 @@ class Session:
         return []
 
     def unwrap(self, model: nn.Module, *, average: bool = True) -> None:
-        """See `decentral.unwrap`."""
-        found = self.find_all_wrapped(model)
-        for wrapped in found:
+        """End the rounds of all wrapped optimizers of `model`; see `decentral.unwrap`."""
+        wraps = self.find_all_wrapped(model)
+        for wrapped in wraps:
             wrapped.optimizer.loop.check_outside("decentral.unwrap")
             if average or wrapped.rounds.is_suspended:
                 wrapped.keep_average()
-        for wrapped in found:
+        for wrapped in wraps:
             self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]
             why = "the model was unwrapped, or wrapped with another optimizer; step what `wrap` returned last"
             self._last_model.weights = wrapped.close(why)
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
-        """Return the first of `find_all_wrapped`."""
+        """Return the `WrappedModel` of an optimizer, or the first of a module; raise ConfigError if there is none."""
         return self.find_all_wrapped(model_or_optimizer)[0]
 
     def find_all_wrapped(self, model_or_optimizer: object) -> list[WrappedModel]:
-        """Return the rounds of an optimizer, or those of a model's optimizers; raise ConfigError if it has none."""
-        if not (found := self._search_wrapped(model_or_optimizer)):
+        """Return the `WrappedModel` of an optimizer, or those of a module, which has one for each wrapped optimizer.
+
+        Raises:
+            ConfigError: the argument is not wrapped.
+        """
+        wraps = self._search_wrapped(model_or_optimizer)
+        if not wraps:
             kind = type(model_or_optimizer).__name__
             raise ConfigError(f"this {kind} is not one that decentral.wrap returned in this session")
-        return found
+        return wraps
 
     def is_wrapped(self, model: nn.Module) -> bool:
         """Return whether `wrap` has returned this model."""
         return bool(self._search_wrapped(model))
 
     def _search_wrapped(self, wanted: object) -> list[WrappedModel]:
+        """Return the wrapped models whose module or optimizer is `wanted`, or is held by `wanted`."""
         inner = getattr(wanted, "_orig_mod", None), getattr(wanted, "_module", None)  # of torch.compile, and of Opacus
         ids = {*map(id, (wanted, *inner, *list_nested_optimizers(wanted)))}
-        return [each for each in self._list_wrapped() if id(each.model.module) in ids or id(each.optimizer) in ids]
+        return [
+            wrapped
+            for wrapped in self._list_wrapped()
+            if id(wrapped.model.module) in ids or id(wrapped.optimizer) in ids
+        ]
 
     def join(self, models: Sequence[nn.Module]) -> Joined:
-        """See `decentral.finish_steps`."""
+        """Take part in the rounds of `models` until all ranks have finished; see `decentral.finish_steps`."""
         if not models:
             raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
-        found = [wrapped for model in models for wrapped in self.find_all_wrapped(model)]
-        join(found, self.counts)
-        return Joined(found, self.counts)
+        wraps = [wrapped for model in models for wrapped in self.find_all_wrapped(model)]
+        join(wraps, self.counts)
+        return Joined(wraps, self.counts)
 
     def should_save(self) -> bool:
-        """See `decentral.should_save`."""
+        """Return whether this rank is to save the job's model; see `decentral.should_save`."""
         return self._last_model.should_save()
 
     def leave_after(self, error: BaseException) -> None:
-        """Prepare for `close` after an error of the script; under `survive` the others outlive a host's own trouble."""
+        """Leave the job after the script has raised `error`. Call this method before `close`.
+
+        Under `survive`, the other nodes go on if the error is a problem of this host alone.
+        """
         leave_on_trouble(self.world, error, [wrapped.driver for wrapped in self._list_wrapped()])
         self.world.leave_node(graceful=False)  # now, or the node's other ranks would fail in their groups
 
@@ -327,7 +379,7 @@ class Session:
         self._last_model.rescue()
 
     def close(self) -> None:
-        """End all runs of this process and close their links."""
+        """End the rounds of all wrapped models, and close their links and those of `decentral.neighbors`."""
         self.counts.stop()
         for wrapped in self._list_wrapped():
             self._last_model.weights = wrapped.close("decentral.shutdown() was called")
@@ -338,11 +390,18 @@ class Session:
 
 
 def read_optimizer(given: Optimizer | Sequence[Optimizer]) -> Optimizer:
-    """Return the user's own optimizer, as one; an argument of another type is left to the checks."""
-    if isinstance(given, list | tuple) and given and all(isinstance(each, Optimizer) for each in given):
+    """Return the argument `optimizer` of `wrap` as a single optimizer.
+
+    A list of optimizers becomes a `JointOptimizer`. A `GossipOptimizer` whose rounds have ended is replaced by the
+    user's optimizer within it. Any other value is returned as it is, and `Session.wrap` checks its type.
+    """
+    if isinstance(given, list | tuple) and given and all(isinstance(item, Optimizer) for item in given):
         return read_optimizer(given[0]) if len(given) == 1 else JointOptimizer([*map(read_optimizer, given)])
-    return given.inner if isinstance(given, GossipOptimizer) and given.has_ended else cast("Optimizer", given)
+    if isinstance(given, GossipOptimizer) and given.has_ended:
+        return given.inner
+    return cast("Optimizer", given)
 
 
 def _digest(*parts: object) -> int:
+    """Return a 64-bit hash of the `repr` of the parts, by which ranks compare their settings."""
     return int.from_bytes(sha256(repr(parts).encode()).digest()[:8], "little")

@@ -1,4 +1,8 @@
-"""Refuses torch's data parallelism on a wrapped model: it would average gradients that must stay local to each node."""
+"""Refuses tools of other packages that cannot work together with a wrapped model.
+
+torch's data parallelism would average gradients that must stay local to each node. Opacus makes gradients private only
+in the optimizer's step, which is too late for a method that sends gradients.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -28,7 +32,8 @@ def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
                     f"found {kind.__name__}, which divides the model over ranks; tell decentral.init how many ranks "
                     "share a model, such as ranks_per_node=8, and give fully_shard mesh=decentral.node_mesh()"
                 )
-        for kind in type(part).__mro__:  # afterwards: the class that `fully_shard` makes is of these modules too
+        # A second loop, since the class that `fully_shard` makes is of these modules too, and needs the advice above.
+        for kind in type(part).__mro__:
             if kind.__module__.startswith(DATA_PARALLEL_MODULES):
                 raise ConfigError(
                     f"found {kind.__name__}, which averages or divides the model over ranks by itself; "
@@ -49,7 +54,7 @@ def check_not_within_ddp(model: FlatModel) -> None:
 
 
 def check_not_private(parameters: Sequence[nn.Parameter], method: str) -> None:
-    """Raise ConfigError if Opacus is to replace the gradients in the optimizer's step, after a method has sent them."""
+    """Raise ConfigError if Opacus trains the parameters. Call this function for a `method` that sends gradients."""
     if any(hasattr(parameter, "summed_grad") for parameter in parameters):
         raise ConfigError(
             f"found an optimizer of Opacus with {method}, which would send gradients before they are clipped and have "
@@ -58,7 +63,7 @@ def check_not_private(parameters: Sequence[nn.Parameter], method: str) -> None:
 
 
 def _describe_accelerate() -> str:
-    """Return the lines that work in a script that uses accelerate, whose `prepare` makes the model DDP."""
+    """Return advice for an error message if the script has imported accelerate, whose `prepare` adds DDP."""
     if sys.modules.get("accelerate") is None:
         return ""
     return (

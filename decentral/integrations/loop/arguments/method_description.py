@@ -1,8 +1,9 @@
-"""The text that names a method with all its options, and how a saved one is compared with today's method.
+"""Describes a method with all its options as text, and compares the text of a saved state with the current method.
 
     Choco(compression=TopK(name='top-k', fraction=0.1), consensus_step=0.3, every=1) on ring of 4, 4 edges
 
-Texts are compared option by option. An option that a text lacks has its default: a new one voids no saved state.
+A saved state holds such a text, so that it is not loaded into another method. Texts are compared option by option. An
+option that the saved text lacks is taken to have its default, so an option of a later release invalidates no state.
 """
 
 import re
@@ -18,12 +19,13 @@ from decentral.config.options import PARSER_LOCK
 from decentral.interface.algorithm import Algorithm
 
 _TOKENS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|.""", re.DOTALL)
+"""A whole quoted string, or any single character."""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
-"""In the text of a function or an object; it differs from process to process."""
+"""The memory address in the `repr` of a function or an object, which differs from process to process."""
 
 
 class Difference(NamedTuple):
-    """What a saved text has, where today's method has something else."""
+    """An option whose value in a saved description differs from its value in the current method."""
 
     key: str  # such as "algorithm.compression.fraction"
     saved: str
@@ -31,7 +33,7 @@ class Difference(NamedTuple):
 
 
 class _Call(NamedTuple):
-    """The parts of `name(option=text, ...) rest`."""
+    """The parts of a text of the form `name(option=text, ...) rest`."""
 
     name: str
     options: dict[str, str]
@@ -46,25 +48,31 @@ def describe_algorithm(algorithm: Algorithm) -> str:
 
 
 def find_difference(saved: str, description: str, method: object) -> Difference | None:
-    """Return the first difference between a saved description and today's; None if they mean the same.
+    """Return the first difference between a saved description and the current one; None if they mean the same.
 
     Args:
-        description: of `method` and its topology.
-        method: an algorithm, the section of `ddp`, or None for training without messages.
+        saved: the description in the saved state.
+        description: the current description of `method` and its topology.
+        method: an algorithm, the options of `ddp`, or None for training without messages.
     """
-    before = _parse(saved)
-    now = _parse(description)
-    if before.name != now.name:
-        return Difference("algorithm", before.name, now.name)
-    if method is not None and (difference := next(_compare_options(before.options, method, "algorithm"), None)):
-        return difference
-    if before.rest != now.rest:
-        return Difference("topology", before.rest.removeprefix(" on "), now.rest.removeprefix(" on "))
+    saved_call = _parse(saved)
+    current_call = _parse(description)
+    if saved_call.name != current_call.name:
+        return Difference("algorithm", saved_call.name, current_call.name)
+    if method is not None:
+        difference = next(_compare_options(saved_call.options, method, "algorithm"), None)
+        if difference is not None:
+            return difference
+    if saved_call.rest != current_call.rest:
+        return Difference("topology", saved_call.rest.removeprefix(" on "), current_call.rest.removeprefix(" on "))
     return None
 
 
 def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Difference]:
-    """Yield the differences between saved options and those of an algorithm, a section or another dataclass."""
+    """Yield the differences between saved options and the options of `value`, whose key path is `key`.
+
+    `value` is an algorithm, a section of the configuration or another dataclass.
+    """
     defaults = _list_defaults(value)
     for name, text in saved.items():
         if hasattr(value, name):
@@ -77,6 +85,7 @@ def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Di
 
 
 def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
+    """Yield the differences between the saved text of the option `key` and its current `value`."""
     if _is_same(saved, value):
         return
     call = _parse(saved)
@@ -85,11 +94,12 @@ def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
         yield from _compare_options({}, value, key)
     elif call.name == type(value).__name__ and _list_defaults(value):
         yield from _compare_options(call.options, value, key)
-    elif call.options != {"name": repr(value)}:
+    elif call.options != {"name": repr(value)}:  # a saved section with only a name equals that name
         yield Difference(key, saved, _describe(value))
 
 
 def _is_same(saved: str, value: object) -> bool:
+    """Return whether a saved text stands for `value`, as a Python literal or as its description."""
     with PARSER_LOCK, suppress(ValueError, SyntaxError, RuntimeError):  # the text is no literal, or the value an array
         if literal_eval(saved) == value:
             return True
@@ -116,14 +126,17 @@ def _list_defaults(value: object) -> dict[str, object]:
 
 
 def _parse(text: str) -> _Call:
-    """Split a text at the commas within its first parentheses."""
+    """Split a description into its name, the options within its first parentheses, and the rest."""
     name, _, inside = text.partition("(")
     parts = [""]
     depth = 0
     rest = ""
     for match in _TOKENS.finditer(inside):
         token = match.group()
-        depth += (token in "([{") - (token in ")]}")
+        if token in "([{":
+            depth += 1
+        elif token in ")]}":
+            depth -= 1
         if depth < 0:
             rest = inside[match.end() :]
             break

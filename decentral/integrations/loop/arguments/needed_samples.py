@@ -1,4 +1,4 @@
-"""Refusal of methods that need more of the samples than the user's loop gives: gradients of minibatches."""
+"""The error for methods that need access to the samples. A user's loop gives only the gradients of minibatches."""
 
 from typing import NoReturn
 
@@ -7,10 +7,12 @@ from decentral.interface.algorithm import Algorithm
 
 
 def refuse_samples(method: Algorithm, awaited: str = "") -> NoReturn:
-    """Raise ConfigError for a method that needs samples; `awaited` names its computation, if that is known."""
-    found = type(method.stepping_method).__name__ + (f" awaits {awaited}, so it" if awaited else "")
+    """Raise ConfigError for a method that needs samples; `awaited` names the computation it awaits, if known."""
+    subject = type(method.stepping_method).__name__
+    if awaited:
+        subject += f" awaits {awaited}, so it"
     raise ConfigError(
-        f"{found} needs more of the samples than gradients of minibatches, which is all that a training loop "
+        f"{subject} needs more of the samples than gradients of minibatches, which is all that a training loop "
         "gives; run it from an experiment file, or use another method",
         ("algorithm",),
     )

@@ -1,4 +1,8 @@
-"""Environment variables that replace what a script gives `decentral.wrap`, so that one script runs in several ways."""
+"""Environment variables that replace what a script gives `decentral.wrap`, so that one script runs in several ways.
+
+The user sets them in the shell, and `decentral compare` sets them for each of its runs. The values of the algorithm and the
+topology are YAML, as in an experiment file.
+"""
 
 import json
 import os
@@ -23,18 +27,22 @@ from decentral.topology import gallery
 ALGORITHM = "DECENTRAL_ALGORITHM"
 TOPOLOGY = "DECENTRAL_TOPOLOGY"
 RATE = "DECENTRAL_LR"
-MEASUREMENT, EMULATE = "DECENTRAL_MEASUREMENT", "DECENTRAL_EMULATE"
-"""Set by `decentral compare`."""
+MEASUREMENT = "DECENTRAL_MEASUREMENT"
+"""The variable by which `decentral compare` tells a script what to measure."""
+EMULATE = "DECENTRAL_EMULATE"
+"""The variable by which `decentral compare` tells a script which network to emulate."""
 _FACTOR = re.compile(r"x(.+)|(.+)x", re.IGNORECASE)
+"""A factor of the learning rate, written as x0.3 or 0.3x."""
 
 
 @dataclass(frozen=True)
 class Overrides:
-    """What replaces the arguments of a script; None leaves them.
+    """The values that replace a script's arguments of `wrap`. A value of None leaves the script's argument.
 
     Attributes:
-        rate: learning rate in place of that of the optimizer's first group; the others keep their ratio to it.
+        rate: the learning rate of the optimizer's first group; the other groups keep their ratio to the first.
         rate_factor: multiplies all learning rates.
+        measurement: what `decentral compare` wants measured, if it has started the script.
     """
 
     algorithm: Any = None
@@ -45,7 +53,7 @@ class Overrides:
 
     @classmethod
     def parse(cls, variables: Mapping[str, str]) -> "Overrides":
-        """Read them from variables.
+        """Read the overrides from a mapping of environment variables.
 
         Raises:
             ConfigError: a value is not YAML, an unknown name or out of bounds.
@@ -61,28 +69,31 @@ class Overrides:
 
     @classmethod
     def of_job(cls, world: World) -> "Overrides":
-        """Read those of rank 0 on all ranks, since some launchers pass variables to ranks on their own host only.
+        """Return the overrides of rank 0's environment. All ranks call this method together.
+
+        Some launchers pass variables only to the ranks on their own host, so the other ranks' variables are ignored.
 
         Raises:
             SystemExit: a value is invalid; rank 0 says so in one line.
         """
         names = (ALGORITHM, TOPOLOGY, RATE, MEASUREMENT)
-        own = {name: os.environ[name] for name in names if os.environ.get(name, "").strip()}
+        variables = {name: os.environ[name] for name in names if os.environ.get(name, "").strip()}
         try:
-            return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(own))))
+            return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(variables))))
         except ConfigError as error:
             if world.rank == 0:
                 print_stderr(str(error))
             raise SystemExit(error.exit_code) from error
 
     def apply(self, arguments: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:
-        """Return the arguments of `Session.wrap` in place of a script's."""
+        """Return the keyword arguments for `Session.wrap`: the script's `arguments`, with the overrides applied."""
         changed = dict(arguments)
         if self.algorithm is not None:
-            changed |= {"algorithm": self.algorithm, "compression": None}  # that of the script is for its algorithm
+            changed |= {"algorithm": self.algorithm, "compression": None}  # the script's suits only its algorithm
         if self.topology is not None:
             changed["topology"] = self.topology
-        if (factor := self._compute_factor(optimizer)) != 1:
+        factor = self._compute_factor(optimizer)
+        if factor != 1:
             changed["rate_factor"] = factor
         return changed
 
@@ -100,41 +111,49 @@ class Overrides:
         return f"{', '.join(changes.values())} (by {', '.join(changes)})" if changes else ""
 
     def _compute_factor(self, optimizer: Optimizer) -> float:
+        """Return the factor of all learning rates that gives the overridden rate."""
         if self.rate is None:
             return self.rate_factor
-        first = optimizer.param_groups[0]
-        own = float(first.get("initial_lr", first.get("lr", 0.0)))  # a scheduler with warm-up may have set lr to 0
-        if own <= 0:
-            raise ConfigError(f"found {RATE}={self.rate:g} for an optimizer with rate {own:g}; give a factor, as x0.3")
-        return self.rate / own
+        group = optimizer.param_groups[0]
+        # A scheduler with warm-up may have set `lr` to 0.
+        script_rate = float(group.get("initial_lr", group.get("lr", 0.0)))
+        if script_rate <= 0:
+            raise ConfigError(
+                f"found {RATE}={self.rate:g} for an optimizer with rate {script_rate:g}; give a factor, as x0.3"
+            )
+        return self.rate / script_rate
 
 
 def check_algorithm(value: Any) -> None:
-    """Raise ConfigError if a value is no algorithm that `wrap` takes."""
+    """Raise ConfigError unless `value` is a valid argument `algorithm` of `wrap`."""
     if resolve_plain_method(value, None) is None:
         with prefix_errors_with_key():
             validate_sections(algorithm=value)
 
 
 def check_topology(value: Any) -> None:
-    """Raise ConfigError if a value is no topology."""
+    """Raise ConfigError unless `value` is a valid section `topology` with a known name or file."""
     with prefix_errors_with_key():
         gallery.check_name(validate_sections(topology=value).topology.name, Path())
 
 
 def read_emulation(variables: Mapping[str, str]) -> Any:
-    """Return what replaces `transport.emulate` of `decentral.init`, or None; raises ConfigError if it is invalid."""
+    """Return the network that DECENTRAL_EMULATE gives for `transport.emulate` of `decentral.init`; None if it is unset.
+
+    Raises:
+        ConfigError: the value is invalid.
+    """
 
     def check(value: Any) -> None:
         network = validate_sections(transport={"emulate": value}).transport.emulate
         if isinstance(value, str) and network is not None and not Path(value).is_file():
-            network.read(2)  # only a matrix depends on the number of nodes
+            network.read(2)  # any number of nodes will do: only a matrix in a file depends on it
 
     return _parse(variables, EMULATE, check)
 
 
 def _parse(variables: Mapping[str, str], name: str, check: Callable[[Any], None]) -> Any:
-    """Return the value of a variable; None if it is not set."""
+    """Parse the variable `name` as YAML and validate it with `check`; return None if it is not set."""
     if (text := variables.get(name)) is None:
         return None
     try:
@@ -146,10 +165,12 @@ def _parse(variables: Mapping[str, str], name: str, check: Callable[[Any], None]
 
 
 def parse_rate(text: str) -> tuple[float | None, float]:
-    """Return a learning rate, if the text is one, and a factor.
+    """Parse a value of DECENTRAL_LR into `(rate, factor)`.
+
+    "0.1" gives `(0.1, 1.0)`, "x0.3" gives `(None, 0.3)`, and an empty text gives `(None, 1.0)`.
 
     Raises:
-        ConfigError: the text is neither.
+        ConfigError: the text is neither a positive learning rate nor a positive factor.
     """
     if not text.strip():
         return None, 1.0
@@ -166,5 +187,5 @@ def parse_rate(text: str) -> tuple[float | None, float]:
 def _format(value: Any) -> str:
     """Format a section as in YAML on one line."""
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {_format(each)}" for key, each in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_format(item)}" for key, item in value.items()) + "}"
     return value.__name__ if isinstance(value, type) else one_line(str(value))

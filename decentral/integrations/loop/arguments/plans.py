@@ -1,4 +1,8 @@
-"""How the rounds of a wrapped model are made: by an algorithm over a graph, or as in an ordinary PyTorch loop."""
+"""Plans the rounds of a wrapped model: those of an algorithm over a graph, or of an ordinary PyTorch loop.
+
+`Session.wrap` calls `Planner.plan` to resolve and check the user's arguments. It then connects the ranks, and calls
+`Plan.build_rounds`.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -49,32 +53,34 @@ from decentral.topology.auto.request import Request
 
 @dataclass
 class Plan(ABC):
-    """A method that fits the model, before the ranks are linked for it."""
+    """A method that has been checked against the model and the optimizer, before the ranks are connected for it."""
 
     description: str  # of the algorithm and its topology
-    options: object  # the algorithm or the section of `ddp` that is described; None for training without messages
-    node_plan: NodePlan  # the bound algorithm and its graph, which builds the peer and the driver
-    flat: FlatModel  # what this rank exchanges
+    options: object  # the described algorithm, or the options of `ddp`; None for training without messages
+    node_plan: NodePlan  # the algorithm, bound to its graph; builds the peer and the driver
+    flat: FlatModel  # the model, or the share of it, that this rank exchanges
     local: UserOptimizer
 
     def match_weights(self, matching: WeightMatching) -> None:
-        """Match models before the rounds average them; raise ConfigError if the method cannot."""
+        """Make the rounds match hidden units before they average models; raise ConfigError if the method cannot."""
         self.description += f", {matching}"
 
     @abstractmethod
     def build_rounds(
         self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
     ) -> RoundProgress:
-        """Return the rounds, none of which has begun.
+        """Build the node and the object that runs its rounds. No round has begun afterwards.
 
         Args:
-            number: of the model among those that the job has wrapped.
-            samples: number of training samples by node, or 1 for each.
+            driver: the driver that is connected to this node's neighbors.
+            counts: tells how many steps the other ranks have taken.
+            number: the run number of the model, which counts the models that the job has wrapped.
+            samples: each node's number of training samples, or 1 for each node.
         """
 
 
 class PlainPlan(Plan):
-    """An ordinary PyTorch loop, with DDP or without messages."""
+    """The plan of an ordinary PyTorch loop, with DDP or without messages."""
 
     def build_rounds(self, world: World, driver: RankDriver, counts: StepCounts, number: int, _: object) -> PlainRounds:
         counts.follow(number, driver.watch, range(world.size))
@@ -87,7 +93,7 @@ class PlainPlan(Plan):
 
 
 class GossipPlan(Plan):
-    """An algorithm over a graph."""
+    """The plan of an algorithm that exchanges messages over a graph."""
 
     def match_weights(self, matching: WeightMatching) -> None:
         super().match_weights(matching)
@@ -106,11 +112,12 @@ class GossipPlan(Plan):
         if world.speaks_for_job:
             report_equal_weighting(method, samples)
         neighbors = graph.neighbors(world.rank)
-        weight = samples[world.rank] * len(samples) / sum(samples)
+        weight = samples[world.rank] * len(samples) / sum(samples)  # 1 for a node with the mean number
         peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
         if isinstance(flat, ModelShare):
             peer.written = flat.share.written
-        if (ranks := world.ranks).size > 1:
+        ranks = world.ranks
+        if ranks.size > 1:
             is_share = isinstance(flat, ModelShare)
             copies = [1 if is_share else ranks.size // count_parts(parameter) for parameter in flat.parameters]
             peer.compute_norm = NormOverParts(flat.layout, copies, ranks, flat.x.device)
@@ -123,7 +130,7 @@ class GossipPlan(Plan):
 
 
 class Planner:
-    """Makes plans for the models that this rank wraps."""
+    """Makes the plans for the models that this rank wraps; `consensus_steps` resolves `consensus_step: auto`."""
 
     def __init__(self, world: World, consensus_steps: ConsensusSteps) -> None:
         self._world = world
@@ -140,10 +147,12 @@ class Planner:
         seed: int,
         number: int,
     ) -> Plan:
-        """Resolve the arguments of `wrap`, for the job's wrapped model of a number.
+        """Turn the arguments of `decentral.wrap` into a plan; `number` is the run number of the model.
+
+        The call may widen `flat` to float32, and replace `local.model` by this rank's share of the model.
 
         Raises:
-            ConfigError: they are invalid, or do not fit each other, the model or the optimizer.
+            ConfigError: the arguments are invalid, or do not fit each other, the model or the optimizer.
         """
         nodes = self._world.size
         transport = self._world.transport
@@ -157,7 +166,8 @@ class Planner:
         keys = MethodKeys(type(method).__name__)
         with prefix_errors_with_key():
             self._check_loop(method, synchronize)
-            flat = local.model = self._take_share(flat, method)
+            flat = self._take_share(flat, method)
+            local.model = flat
             space = Space.of(flat.x, flat.layout)
             agree = partial(self._agree_on_plan, number, flat.x.device)
             plan = plan_node(
@@ -177,33 +187,39 @@ class Planner:
         graph = plan.topology
         assert graph is not None
         description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
-        if graph.plan is not None:  # so that a plan fits the states that it has saved, also as a file
+        if graph.plan is not None:  # name a plan of streams by its content: from a file, it fits the same states
             description = f"{describe_algorithm(method)} on the plan {graph.plan.fingerprint:08x} of {graph.nodes}"
         return GossipPlan(description, method, plan, flat, local)
 
     def _take_share(self, flat: FlatModel, method: Algorithm) -> FlatModel:
-        """Return the part of a model that this rank exchanges; raise ConfigError if the method cannot work on that."""
+        """Return the part of the model that this rank exchanges; raise ConfigError if the method needs all."""
         world = self._world
         if world.ranks.size == 1:
             return flat
         check_method_takes_shares(method)
-        drift = f"{type(method).__name__} is asynchronous" * method.is_asynchronous
-        drift = drift or "nodes may fail" * world.transport.survive
-        if (copies := find_copies(flat.parameters, world.node_ranks)) is None:
-            if drift:
-                refuse_copies(flat.parameters, flat.layout, world.ranks.size, drift)
+        # Why copies of the same numbers could drift apart within the node, if each rank exchanged its own copy.
+        drift_reason = ""
+        if method.is_asynchronous:
+            drift_reason = f"{type(method).__name__} is asynchronous"
+        elif world.transport.survive:
+            drift_reason = "nodes may fail"
+        copies = find_copies(flat.parameters, world.node_ranks)
+        if copies is None:
+            if drift_reason:
+                refuse_copies(flat.parameters, flat.layout, world.ranks.size, drift_reason)
             return flat
         # Copies of a shard that cannot drift are each exchanged whole, as in the states that release 0.2 has saved.
-        is_divided = len(copies) > 1 and (bool(drift) or not flat.is_sharded)
+        is_divided = len(copies) > 1 and (bool(drift_reason) or not flat.is_sharded)
         return ModelShare(flat, world.ranks.select(copies)) if is_divided else flat
 
     def _agree_on_plan(self, number: int, device: torch.device, request: Request) -> StreamPlan:
-        if request.nodes != self._world.size:  # of groups of nodes, whose links are not probed
+        """Return the plan of streams for the topology `auto`, the same on all ranks."""
+        if request.nodes != self._world.size:  # a plan among groups of nodes, whose links are not probed
             return request.plan()
         return agree_on_plan(replace(self._world, compute_device=device), f"plan/{number}", request)
 
     def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
-        """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""
+        """Raise ConfigError if the method does not suit a user's loop, `synchronize`, or a restarted rank."""
         if method.liars:
             raise ConfigError(
                 "found an attack, whose liars a training loop would count in its averaged model; leave it out, or "
@@ -225,6 +241,7 @@ class Planner:
             )
 
     def _check_plain(self, method: PlainMethod, flat: FlatModel, synchronize: bool) -> None:
+        """Raise ConfigError if `ddp` is combined with `synchronize=False` or with a model that FSDP divides."""
         if method.name != "ddp":
             return
         if not synchronize:

@@ -1,4 +1,9 @@
-"""Compares the arguments of `decentral.wrap` between ranks: unequal ones are errors, unequal optimizers warnings."""
+"""Checks that the ranks of a job agree, in the arguments of `decentral.wrap` and in their progress.
+
+Unequal models, methods or arguments are errors; unequal optimizers and numbers of steps are warnings. `Session.wrap`
+calls most of these functions, on all ranks together. Their argument `run_number` counts the models that the job has
+wrapped, and keeps their keys in the job's store apart.
+"""
 
 import json
 import warnings
@@ -31,39 +36,46 @@ PROGRESS = (
     ("step", "take the same number of steps on every node"),
     ("learning rate", "give schedulers such as ReduceLROnPlateau a value that all nodes share"),
 )
+"""The name of each number that `compare_progress` compares, and the advice to give if it differs."""
 
 
-def check_own_device(world: World, epoch: int, device: torch.device) -> None:
-    """Raise ConfigError if a device has more than its share of the ranks of this host, which has several devices.
+def check_own_device(world: World, run_number: int, device: torch.device) -> None:
+    """Raise ConfigError if this host has several devices, and more than an even share of its ranks use `device`.
 
     That happens without `torch.cuda.set_device`: every rank then computes on the first GPU.
     """
     if world.returns:  # it was counted when the job began
         return
-    who = name_rank(world.job.rank, world.ranks.size)
+    rank_name = name_rank(world.job.rank, world.ranks.size)
     world = world.job
-    store = world.run_store(epoch, "devices")
+    store = world.run_store(run_number, "devices")
     host = f"host {gethostname()}"
-    count = 1 if device.type == "cpu" else count_devices(device.type)
-    name = (gpu_uuid(device) or f"{host} {device}") if count > 1 else ""
-    for key in filter(None, (host, name, "ranks")):
+    device_count = 1 if device.type == "cpu" else count_devices(device.type)
+    device_key = (gpu_uuid(device) or f"{host} {device}") if device_count > 1 else ""
+    # Count the ranks on this host, on this device, and in all.
+    for key in filter(None, (host, device_key, "ranks")):
         store.add(key, 1)
-    if not name or is_first_to_ask(store, f"first on {name}"):
+    if not device_key or is_first_to_ask(store, f"first on {device_key}"):
         return
     starting = len(world.transport.list_starting_nodes(world.size))
     if not poll(lambda: store.add("ranks", 0) == starting, world.transport.connect_timeout_s):
-        raise LostNeighborError(f"{who} waited in decentral.wrap for all others until the timeout")
-    if store.add(name, 0) > (share := ceil(store.add(host, 0) / count)):
-        number = "decentral.local_rank()" + (f" % {count}" if share > 1 else "")
+        raise LostNeighborError(f"{rank_name} waited in decentral.wrap for all others until the timeout")
+    ranks_on_device = store.add(device_key, 0)
+    even_share = ceil(store.add(host, 0) / device_count)
+    if ranks_on_device > even_share:
+        index = "decentral.local_rank()" + (f" % {device_count}" if even_share > 1 else "")
         raise ConfigError(
-            f"{who} has its model on {device}, like another node, and this host has {count} devices; call "
-            f"torch.{device.type}.set_device({number}) after decentral.init(), before the model is moved"
+            f"{rank_name} has its model on {device}, like another node, and this host has {device_count} devices; call "
+            f"torch.{device.type}.set_device({index}) after decentral.init(), before the model is moved"
         )
 
 
 def compare_within_node(world: World, model: nn.Module, description: str) -> None:
     """Raise ConfigError unless the ranks of this node wrap models of the same shapes, with the same method."""
-    shapes = [(name, tuple(each.shape), each.dtype, each.requires_grad) for name, each in model.named_parameters()]
+    shapes = [
+        (name, tuple(parameter.shape), parameter.dtype, parameter.requires_grad)
+        for name, parameter in model.named_parameters()
+    ]
     (digests,) = world.ranks.agree("decentral.wrap", crc32(repr((shapes, description)).encode()))
     if len({*digests}) > 1:
         raise ConfigError(
@@ -74,7 +86,7 @@ def compare_within_node(world: World, model: nn.Module, description: str) -> Non
 
 def compare_arguments(
     world: World,
-    epoch: int,
+    run_number: int,
     run: int,
     description: str,
     model: nn.Module,
@@ -84,41 +96,42 @@ def compare_arguments(
     """Compare this rank's script and arguments with node 0's, and warn if the optimizers' settings differ.
 
     Args:
-        epoch: number of the wrapped model in this job.
+        run_number: the number of the wrapped model in this job.
         run: digest of the model, algorithm and topology.
         description: description of the algorithm and topology.
-        arguments: descriptions of further arguments that must be equal.
+        arguments: further arguments of `wrap` that must be equal on all ranks, as text by name.
 
     Raises:
-        ConfigError: the arguments differ, or the script in a way that `compare_scripts` refuses.
+        ConfigError: the arguments differ, or the script differs in a way that `compare_scripts` refuses.
         LostNeighborError: node 0 timed out.
     """
-    wrapped = describe_layers(model) | {"the method": description}
-    script = {"code": wrapped | describe_script(), "settings": describe_settings()}
-    own_settings = describe_optimizer(optimizer)
-    own = {"run": str(run), "arguments": arguments, "optimizer": own_settings, **script}
-    first = json.loads(world.broadcast_text(f"wrap/{epoch}", json.dumps(own)))
-    if first["run"] != own["run"]:
-        differences = find_differences(wrapped, first["code"])
-        found = next((text for name, text in differences.items() if name in wrapped), description)
+    model_and_method = describe_layers(model) | {"the method": description}
+    script = {"code": model_and_method | describe_script(), "settings": describe_settings()}
+    optimizer_settings = describe_optimizer(optimizer)
+    own_setup = {"run": str(run), "arguments": arguments, "optimizer": optimizer_settings, **script}
+    first_setup = json.loads(world.broadcast_text(f"wrap/{run_number}", json.dumps(own_setup)))  # node 0's
+    if first_setup["run"] != own_setup["run"]:
+        differences = find_differences(model_and_method, first_setup["code"])
+        difference = next((text for name, text in differences.items() if name in model_and_method), description)
         refuse(
             world,
-            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({found}); "
+            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({difference}); "
             "every rank must call decentral.wrap with the same",
         )
-    if found := _find_difference(arguments, first["arguments"]):
-        refuse(world, f"node {world.rank} calls decentral.wrap with {found}; every rank must give the same")
-    compare_scripts(world, script, first)
-    if found := _find_difference(own_settings, first["optimizer"]):
-        line = f"node {world.rank} has an optimizer with {found}; methods expect the same settings on every node"
+    if difference := _find_difference(arguments, first_setup["arguments"]):
+        refuse(world, f"node {world.rank} calls decentral.wrap with {difference}; every rank must give the same")
+    compare_scripts(world, script, first_setup)
+    if difference := _find_difference(optimizer_settings, first_setup["optimizer"]):
+        line = f"node {world.rank} has an optimizer with {difference}; methods expect the same settings on every node"
         warnings.warn(line, stacklevel=find_stack_level())
+        key = f"optimizer/{difference}"
         announcements = world.open_announcements()
-        announcements.claim(key := f"optimizer/{found}")  # this host has the warning
+        announcements.claim(key)  # this host has shown the warning already
         announcements.post(key, line)
 
 
 def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:
-    """Return the class and the settings of each parameter group by name, as text."""
+    """Return the optimizer's class and the settings of each of its parameter groups, as text by name."""
     settings = {"class": type(optimizer).__name__}
     for number, group in enumerate(optimizer.param_groups):
         suffix = f" of group {number}" if number else ""
@@ -129,15 +142,16 @@ def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:
     return settings
 
 
-def _find_difference(own: dict[str, str], first: dict[str, str]) -> str:
+def _find_difference(settings: dict[str, str], first_settings: dict[str, str]) -> str:
     """Describe the first setting that differs, as `lr=0.2, where node 0 has 0.1`; empty if all are equal."""
-    return next(iter(find_differences(own, first, "=").values()), "")
+    return next(iter(find_differences(settings, first_settings, "=").values()), "")
 
 
-def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: int | None) -> list[int]:
-    """Return the number of training samples by node, or 1 for each if not given; all ranks call this together.
+def gather_sample_counts(world: World, driver: RankDriver, run_number: int, samples: int | None) -> list[int]:
+    """Return each node's number of training samples; 1 for each node if `samples` is None.
 
-    A rank that comes to a running job reads what the others have gathered. Vacant nodes count as average ones.
+    All ranks call this function together. A rank that comes to a running job reads what the others have gathered. A
+    vacant node, which no rank has taken yet, gets the mean of the other nodes' numbers.
     """
     if samples is None:
         return [1] * world.size
@@ -145,20 +159,25 @@ def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: 
     if not world.returns:
         rows = driver.gather({world.rank: [float(samples)]}, world.transport.connect_timeout_s)
         by_node = {node: int(count) for node, (count,) in enumerate(rows) if not isnan(count)}
-        counts = [by_node.get(node, sum(by_node.values()) // len(by_node)) for node in range(world.size)]
-    return list(json.loads(world.broadcast_text(f"samples/{epoch}", json.dumps(counts))))
+        mean_count = sum(by_node.values()) // len(by_node)
+        counts = [by_node.get(node, mean_count) for node in range(world.size)]
+    return list(json.loads(world.broadcast_text(f"samples/{run_number}", json.dumps(counts))))
 
 
 def compare_progress(
     driver: RankDriver, node: int, rounds: RoundProgress, optimizer: Optimizer, patience_s: float
 ) -> None:
-    """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ."""
-    own = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
-    rows = driver.gather({node: own}, patience_s)
+    """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ.
+
+    Only the first living node warns, and it does not under an asynchronous method, whose nodes have their own pace.
+    """
+    progress = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
+    rows = driver.gather({node: progress}, patience_s)
     first, *others = driver.living_nodes
     if node != first or rounds.is_asynchronous or not rounds.ranks.is_first:
         return
     for index, (name, advice) in enumerate(PROGRESS):
-        if (other := next((number for number in others if rows[number][index] != own[index]), None)) is not None:
-            found = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {own[index]:g}"
-            warnings.warn(f"{found}; {advice}", stacklevel=find_stack_level())
+        other = next((number for number in others if rows[number][index] != progress[index]), None)
+        if other is not None:
+            difference = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {progress[index]:g}"
+            warnings.warn(f"{difference}; {advice}", stacklevel=find_stack_level())

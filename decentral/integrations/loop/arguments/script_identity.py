@@ -1,9 +1,8 @@
 """Finds out whether a rank runs the same script as node 0, in the same way, and tells all hosts what differs.
 
-    the script's text, the model's layers        under `survive` the rank is refused
-    its arguments, variables that it names       the same if it comes to a running job that has no secret
-
-Arguments often differ by host. But without a secret, only they tell a rank of another job from one that comes back.
+Under `survive`, a rank whose script text or model layers differ is refused. The command line, and the environment
+variables that the script names, often differ from host to host. A difference in these refuses a rank only if it comes
+to a running job that has no secret: there, nothing else tells a rank of another job from one that comes back.
 """
 
 import os
@@ -22,32 +21,42 @@ from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allo
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import read_secret
 
-_NAME = re.compile(r"""["']([A-Z][A-Z0-9_]+)["']""")
-_OF_HOSTS = re.compile(
+_VARIABLE_NAME = re.compile(r"""["']([A-Z][A-Z0-9_]+)["']""")
+"""A quoted word in capitals, which may be the name of an environment variable that the script reads."""
+_HOST_VARIABLES = re.compile(
     r"(DECENTRAL|MASTER|LOCAL|GROUP|ROLE|NODE|TORCHELASTIC|SLURM|OMPI|PMIX?|MPI|CUDA|GLOO|NCCL|OMP|XDG|HF)_.*"
     r"|RANK|WORLD_SIZE|HOME|HOSTNAME|PATH|PYTHONPATH|PWD|TMPDIR|USER"
 )
+"""Environment variables that are expected to differ between hosts or ranks, and are not compared."""
 _LOCAL_RANK = re.compile(r"--local[-_]rank[= ]\d+ ?")
 _SECRET_OPTION = re.compile(r"(--\S*(?:token|key|secret|password)[= ])(\S+)", re.IGNORECASE)
+"""An option whose value may be a secret, so that only its digest is sent and shown."""
 _NAMED_DIFFERENCES = 3
+"""How many differences a message lists."""
 
 
 def describe_script() -> dict[str, str]:
     """Return a digest of the main script, without its comments and empty lines."""
     lines = (line.rstrip() for line in _read_script().splitlines())
-    return {"the script's digest": _digest("\n".join(line for line in lines if line.lstrip()[:1] not in ("", "#")))}
+    code_lines = [line for line in lines if line.lstrip()[:1] not in ("", "#")]
+    return {"the script's digest": _digest("\n".join(code_lines))}
 
 
 def describe_settings() -> dict[str, str]:
-    """Return the script's arguments, and a digest of each environment variable that is named in its text."""
+    """Return the script's command line, and a digest of each environment variable that the script's text names."""
     arguments = _LOCAL_RANK.sub("", join(sys.argv[1:])).strip()
     arguments = _SECRET_OPTION.sub(lambda match: match[1] + _digest(match[2]), arguments)
-    names = {name for name in _NAME.findall(_read_script()) if name in os.environ and not _OF_HOSTS.fullmatch(name)}
+    names = {
+        name
+        for name in _VARIABLE_NAME.findall(_read_script())
+        if name in os.environ and not _HOST_VARIABLES.fullmatch(name)
+    }
     variables = {f"the digest of ${name}": _digest(os.environ[name]) for name in sorted(names)}
     return {"the command line": f"`{arguments}`" if arguments else "empty", **variables}
 
 
 def _read_script() -> str:
+    """Return the text of the main script; an empty text if it has no readable file."""
     with suppress(AttributeError, OSError, TypeError):  # such as in a notebook
         return Path(sys.modules["__main__"].__file__).read_text("utf-8", "replace")  # type: ignore[arg-type]
     return ""
@@ -58,20 +67,27 @@ def _digest(text: str) -> str:
 
 
 def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: Mapping[str, Mapping[str, str]]) -> None:
-    """Tell all hosts in what this rank differs from node 0; both have the entries `code` and `settings`.
+    """Tell all hosts how this rank's script differs from node 0's, or refuse the rank.
+
+    Args:
+        own: this rank's description, with the entries `code` (see `describe_script`) and `settings` (see
+            `describe_settings`).
+        first: node 0's description, with the same entries.
 
     Raises:
-        ConfigError: the rank must not take a place.
+        ConfigError: the rank differs in a way that keeps it out of a job with `survive`.
     """
     in_code = find_differences(own["code"], first["code"])
     in_settings = find_differences(own["settings"], first["settings"])
+    # Settings that differed between ranks when the job began may also differ for a rank that comes later.
     by_host = world.open_store("settings by host")
     if world.returns:
         in_settings = {name: text for name, text in in_settings.items() if not by_host.check([name])}
     else:
         for name in in_settings:
             by_host.set(name, "1")
-    if not (differences := in_code | in_settings):
+    differences = in_code | in_settings
+    if not differences:
         return
     listed = "; ".join([*differences.values()][:_NAMED_DIFFERENCES])
     if len(differences) > _NAMED_DIFFERENCES:
@@ -80,7 +96,7 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
     if world.transport.survive and (in_code or may_be_another_job) and not allows_changes():
         remedy = f"run the job's script there, or allow the change by {ALLOW_VARIABLE}=1"
         refuse(world, f"node {world.rank} is refused: {listed}; {remedy}")
-    # At the start, one line stands for all nodes that differ in the same.
+    # At the start, one line stands for all nodes that differ in the same entries.
     key = token_hex(8) if world.returns else " ".join(differences)
     announcements = world.open_announcements()
     line = f"node {world.rank} differs: {listed}"
@@ -89,7 +105,7 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
 
 
 def refuse(world: World, line: str) -> NoReturn:
-    """Raise ConfigError; a running job, which goes on without this rank, is told why."""
+    """Raise ConfigError with the message `line`. If this rank came to a running job, tell that job the reason too."""
     if world.returns:
         world.open_announcements().post_event(line)
     raise ConfigError(line)

@@ -1,4 +1,8 @@
-"""Validates the arguments of `init` and `wrap` as sections of an experiment: same names, bounds and messages."""
+"""Builds the transport, the algorithm and the topology from the arguments of `decentral.init` and `decentral.wrap`.
+
+Each argument is validated as the section of the same name in an experiment file, so scripts and files share their
+names, bounds and error messages.
+"""
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -27,11 +31,13 @@ from decentral.topology.topology import Topology
 SectionSpec = str | Mapping[str, Any]
 """A name, or a mapping with `name` and options, as in a section of an experiment file."""
 PATIENCE_S = 1800.0
-"""Seconds that ranks of a user's own loop wait for each other, like those of torch's process groups."""
+"""Default seconds that the ranks of a user's loop wait for each other, as long as in torch's process groups."""
 
 
 def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
-    """Build the transport section; each shorthand that is not None replaces the option of its name.
+    """Validate the argument `transport` of `decentral.init`, and return it as a section.
+
+    Each keyword in `shorthands` that is not None replaces the transport's option of the same name.
 
     Raises:
         ConfigError: a name or an option is unknown, or a value is out of bounds.
@@ -43,11 +49,11 @@ def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
 
 @dataclass(frozen=True)
 class PlainMethod:
-    """An ordinary PyTorch loop: with DDP, or each node alone.
+    """A method that leaves the loop an ordinary PyTorch loop: with DDP, or with each node training alone.
 
     Args:
         name: "ddp" or "none".
-        options: the section of `ddp`.
+        options: the validated options of `ddp`; None for "none".
     """
 
     name: str
@@ -60,12 +66,12 @@ class PlainMethod:
         return f"DDP({', '.join(given)})"
 
     def build(self, local: OptimizerFactory) -> Algorithm:
-        """Build the algorithm whose steps the loop takes with the optimizer `local`."""
+        """Build the algorithm that stands for this method, with `local` as its optimizer."""
         return PlainStep(local=local) if self.options is None else build_algorithm(self.options, local, Path())
 
 
 def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod | None:
-    """Return the method if `wrap` is to leave the loop an ordinary one, by `ddp` or `none`; None for other algorithms.
+    """Return the `PlainMethod` if the argument `algorithm` of `wrap` names `ddp` or `none`; otherwise None.
 
     Raises:
         ConfigError: an option is unknown or out of bounds.
@@ -89,7 +95,8 @@ def resolve_algorithm(
     """Build the algorithm from the argument of `wrap`: a name, a class, or a mapping whose `name` is either.
 
     Args:
-        compression: an option of the algorithm; None to leave it out.
+        local: the optimizer with which the algorithm takes a node's own steps.
+        compression: the value of the algorithm's option `compression`; None to leave the option out.
 
     Raises:
         ConfigError: the algorithm is unknown, cannot run in a user's loop, or does not accept the options.
@@ -119,8 +126,8 @@ def resolve_topology(
     """Build the topology from the argument of `wrap`: a name, path or graph, or a mapping whose `name` is one of these.
 
     Args:
-        algorithm: None for a program, which gossips any tensors.
-        agree: returns the plan of `auto`.
+        algorithm: the method that will use the topology; None for a program, which gossips any tensors.
+        agree: makes the plan of streams for the topology `auto`; by default without asking other ranks.
 
     Raises:
         ConfigError: the graph does not exist, is invalid or is not on the nodes 0..nodes-1, or an option is unknown or
@@ -129,14 +136,17 @@ def resolve_topology(
     options = _to_mapping(topology)
     graph = options.get("name")
     mixes = algorithm is None or algorithm.uses_weights
-    allowed_links = options.pop("graph") if graph == AUTO and isinstance(options.get("graph"), nx.Graph) else None
+    allowed_links = None
+    if graph == AUTO and isinstance(options.get("graph"), nx.Graph):
+        allowed_links = options.pop("graph")
     if isinstance(graph, nx.Graph):
         options["name"] = "graph"
     with prefix_errors_with_key(), _silence_other_ranks():
         section = validate_sections(topology=options).topology
         if algorithm is not None:
             check_mixing_weights(algorithm, section, type(algorithm).__name__)
-        # Agreeing waits for other ranks. Those that are threads would wait for the lock of the context below.
+        # Agree outside of the context below, which holds a lock. Agreeing waits for the other ranks, and ranks that
+        # are threads of this process would wait for that lock.
         plan = agree(gallery.read_request(section, nodes, Path(), allowed_links)) if section.name == AUTO else None
         with rewrite_options_in_warnings(_format_as_argument):
             if isinstance(graph, nx.Graph):
@@ -149,7 +159,7 @@ def resolve_topology(
 
 @contextmanager
 def prefix_errors_with_key() -> Iterator[None]:
-    """Prefix errors within the context with their key path, if they have one."""
+    """Prefix the message of a ConfigError within the context with its key path, such as `algorithm.every`, if any."""
     try:
         yield
     except ConfigError as error:
@@ -176,4 +186,5 @@ def _format_as_argument(key: str, value: str) -> str:
 
 
 def _to_mapping(spec: Any) -> dict[str, Any]:
+    """Return a section as a new dict; a value that is no mapping becomes the entry `name`."""
     return dict(spec) if isinstance(spec, Mapping) else {"name": spec}

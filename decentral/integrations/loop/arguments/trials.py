@@ -1,4 +1,8 @@
-"""Short simulations before training that find mistakes which would end it later, or never show."""
+"""Short simulations before training, which find mistakes that would otherwise end a run late or never show.
+
+`Planner.plan` runs them within `decentral.wrap`. A trial simulates all nodes in this process, and does not step the
+user's optimizer.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,15 +25,16 @@ from decentral.runtime.planning.method_trial_runs import Trial
 from decentral.runtime.planning.node_plan import NodePlan
 
 LAYOUT = (Block("weight", (4, 3), 0), Block("bias", (4,), 12))
-"""A small model in place of the user's, for what does not depend on it."""
+"""The layout of a small model of 16 numbers, for trials that do not need the user's model."""
 
 
 def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
-    """Try the user's own method, and whether a method can work with the user's optimizer.
+    """Simulate a method that the user has written, and check that any method can work with the user's optimizer.
 
     Raises:
-        ConfigError: the method makes a mistake, or needs samples. Or it needs one learning rate, and the optimizer has
-            several; or it steps with another gradient than the node's own, and the optimizer evaluates the loss itself.
+        ConfigError: the user's method makes a mistake or needs samples; the method needs one learning rate, and the
+            optimizer has several; or the method steps with another gradient than the node's own, and the optimizer
+            evaluates the loss itself.
     """
     method = plan.algorithm
 
@@ -45,16 +50,16 @@ def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
     if len(local.list_rates()) == 1 and not local.needs_closure:
         return
     trial = build_trial(*small_model)
-    optimizers = _Recorder(trial.gradients, local.example)
-    trial.run(replace(method, local=optimizers))
-    if optimizers.was_rate_read:
+    recorder = _Recorder(trial.gradients, local.example)
+    trial.run(replace(method, local=recorder))
+    if recorder.was_rate_read:
         local.check_one_rate(type(method).__name__)
-    if optimizers.was_gradient_replaced:
+    if recorder.was_gradient_replaced:
         local.check_no_closure(type(method).__name__)
 
 
 def _check_computations(method: Algorithm, trial: Trial) -> None:
-    """Refuse a method that awaits another computation than a gradient in a trial."""
+    """Run a trial, and raise ConfigError if the method awaits a computation that a user's loop cannot answer."""
     with suppress(DecentralError):  # a method need not work on the small model; `try_method` reports mistakes
         trial.run(method)
     if unanswered := trial.computations - {RepeatedGradient.__name__}:
@@ -62,12 +67,22 @@ def _check_computations(method: Algorithm, trial: Trial) -> None:
 
 
 class _Recorder:
-    """A plain optimizer for each node, which records what a method asks of it."""
+    """Stands in for the user's optimizer in a trial, and records what the method asks of it.
+
+    Args:
+        gradients: the gradients that the trial gives to its nodes.
+        example: the user's optimizer, whose settings a method may read.
+
+    Attributes:
+        was_rate_read: whether the method has read the learning rate, and so needs a single one.
+        was_gradient_replaced: whether the method has stepped with another gradient than the node's own.
+    """
 
     def __init__(self, gradients: Sequence[Tensor], example: torch.optim.Optimizer) -> None:
         self._gradients = gradients
         self.example = example
-        self.was_rate_read = self.was_gradient_replaced = False
+        self.was_rate_read = False
+        self.was_gradient_replaced = False
 
     def bind(self, x: Tensor, layout: Layout) -> "_RecordingOptimizer":  # noqa: ARG002
         return _RecordingOptimizer(x, self)
@@ -81,6 +96,8 @@ class _Recorder:
 
 
 class _RecordingOptimizer:
+    """One node's optimizer in a trial: plain SGD with a rate of 0.1, which reports to a `_Recorder`."""
+
     def __init__(self, x: Tensor, recorder: _Recorder) -> None:
         self._x = x
         self._recorder = recorder
@@ -99,5 +116,6 @@ class _RecordingOptimizer:
         return gradient
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
-        self._recorder.was_gradient_replaced |= alike or not self._recorder.is_own(gradient)
+        if alike or not self._recorder.is_own(gradient):
+            self._recorder.was_gradient_replaced = True
         self._x.sub_(gradient, alpha=0.1)

@@ -1,4 +1,6 @@
-"""The same loop under torch's DDP, or without messages. Begin with `plain_rounds.py`.
+"""A wrapped loop under torch's DDP (`algorithm="ddp"`), or without messages (`"none"`). Begin with `plain_rounds.py`.
 
-`node_gradients.py` is DDP among the ranks of one node, below any other method.
+plain_rounds.py      the rounds of these two methods
+ddp_reducer.py       drives torch's DDP from the forward and backward passes of the user's loop
+node_gradients.py    DDP among the ranks of one node, below any other method
 """

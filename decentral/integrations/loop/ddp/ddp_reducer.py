@@ -1,7 +1,8 @@
-"""torch's DistributedDataParallel (DDP), which averages the gradients of a user's model while they are computed.
+"""Drives torch's DistributedDataParallel (DDP), which averages a model's gradients while they are computed.
 
-DDP prepares for a backward pass in its own forward pass. Here that is the forward pass of a module that holds the model
-and does nothing, so the model itself stays as it is, with its names and all of its functions.
+DDP prepares for a backward pass in its own forward pass. Here DDP wraps a module that holds the user's model and does
+nothing, so the model itself stays as it is, with its names and all of its methods. `PlainRounds` uses the reducer among
+all ranks of the job, and `NodeGradients` among the ranks of one node.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +27,7 @@ from decentral.runtime.node import Node
 from decentral.runtime.transport.store.operations import add_prefix
 
 
-class _Nothing(nn.Module):
+class _ModelHolder(nn.Module):
     """Holds a model, and does nothing in its forward pass."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -34,28 +35,35 @@ class _Nothing(nn.Module):
         self.model = model
 
     def forward(self) -> None:
-        """Return None."""
+        """Do nothing: the call only makes DDP prepare for the next backward pass."""
 
 
 class DDPReducer:
     """Builds DDP for a module, and prepares its reducer for the backward passes of the user's loop.
 
-    A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
-    only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
-    gradients that are not averaged yet are watched, and averaged as soon as the loop uses them, as by clipping.
+    Call `see_forward` at each forward pass, `finish` before the optimizer steps, and `end_step` afterwards.
 
-    DDP awaits a gradient of every parameter that it began with, so those that are unused or frozen by now send zeros.
+    A step may accumulate the gradients of several forward and backward passes. In the first step, DDP averages after
+    every pass. In later steps it averages only the sum, in the last pass, as with DDP's `no_sync`. Which pass is the
+    last is a guess from the step before. So gradients that are not averaged yet are watched, and averaged as soon as
+    the loop uses them, as clipping does.
+
+    DDP waits for a gradient of every parameter that was trainable when DDP was built. Parameters that a pass did not
+    use, or that are frozen by now, therefore send zeros.
 
     Args:
-        node: counts the waits.
-        build_ddp: with `communication`, around a module.
-        groups: of the ranks that average, in this run.
-        always: average after every pass, since their number changes from step to step.
-        on_begin: called when this node begins to communicate.
-        on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
+        node: the node to whose `waited_s` the time of waiting for other ranks is added.
+        communication: the settings and the communication hook of DDP.
+        build_ddp: builds DDP around a module, with the hook of `communication`.
+        module: the user's model.
+        groups: builds process groups of the ranks that average.
+        always: average after every pass, for a loop whose number of passes changes from step to step.
+        on_begin: called when this node begins to communicate for a step.
+        on_wait: called after DDP has waited for the other ranks. With NCCL only the GPU waits, and may still do so.
 
     Attributes:
-        waits_since: `monotonic()` at the latest gradient, until the backward pass ends; the node counts that wait.
+        waits_since: `monotonic()` at the latest gradient, from which on the node may be waiting for other ranks; None
+            once the backward pass has ended.
         has_begun: True if this node has begun to communicate for the next step.
         has_edited_average: True once the loop has changed averaged gradients before a step, as clipping does.
     """
@@ -78,7 +86,7 @@ class DDPReducer:
         self._averager = None if group is None else GradientAverager(group, groups.size, groups.transport.timeout_s)
         self._node = node
         communication.averager = self._averager
-        self._ddp = build_ddp(_Nothing(module))
+        self._ddp = build_ddp(_ModelHolder(module))
         self._keeps_gradients = communication.every > 1  # then the node has zeros in place of no gradient
         self._always = always
         self._on_begin = on_begin
@@ -86,12 +94,15 @@ class DDPReducer:
         self.waits_since: float | None = None
         self.has_begun = False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
-        self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
-        self._is_finishing = False
-        self._passes = 0
-        self._expected_passes = 1
+        self._is_prepared = False  # DDP expects gradients, and averages them as they come
+        self._is_averaged = False  # the parameters' gradients are the average of all ranks
+        self._is_in_backward = False
+        self._has_seen_forward = False  # since the last backward pass
+        self._is_finishing = False  # within the backward pass of zeros that `_average` runs
+        self._passes = 0  # of this step so far
+        self._expected_passes = 1  # as many as the step before had
         self._store = add_prefix(groups.store, "gradients used")
-        self._nodes = groups.size
+        self._rank_count = groups.size
         self._steps = 0
         self._watch = GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
@@ -100,14 +111,19 @@ class DDPReducer:
         self._averaged_version = 0  # of the gradients, when they were averaged
         self._has_error_feedback = communication.has_error_feedback
         self._average_count = 0  # of the averages that have been prepared; the same on all ranks
-        # On the nodes that DDP hooks too. A parameter's own hooks miss a pass if it was frozen after the forward pass.
+        # Hook the nodes of the autograd graph, as DDP does. A hook on the parameter itself would miss a backward pass
+        # if the parameter was frozen after the forward pass.
         self._handles = [
             get_gradient_edge(parameter).node.register_prehook(partial(self._on_gradient, parameter))
             for parameter in self._parameters
         ]
 
     def see_forward(self, *, may_be_last: bool) -> None:
-        """Prepare for the next backward pass, if it is the last before the step."""
+        """Count a forward pass, and prepare DDP if the next backward pass is expected to be the last of the step.
+
+        Args:
+            may_be_last: False within `no_sync`, where the script says that more passes follow.
+        """
         if self._others_are_done:
             raise ConfigError(
                 "found gradients that only some ranks read between two backward passes of one step, where ddp must "
@@ -122,6 +138,7 @@ class DDPReducer:
             self._prepare()
 
     def _prepare(self) -> None:
+        """Run DDP's forward pass, which makes DDP average the gradients of the next backward pass."""
         self._arrived.clear()
         self._average_count += 1
         self._is_prepared = True
@@ -134,11 +151,13 @@ class DDPReducer:
         self._end_wait()
 
     def _begin(self) -> None:
+        """Call `on_begin`, once in each step."""
         if not self.has_begun:
             self.has_begun = True
             self._on_begin()
 
     def _on_gradient(self, parameter: Tensor, _gradients: object) -> None:
+        """Record that a parameter gets a gradient. Autograd calls this hook during the backward pass."""
         self.waits_since = monotonic()
         self._arrived.add(id(parameter))
         if not parameter.requires_grad:
@@ -152,11 +171,14 @@ class DDPReducer:
                 self._begin()
 
     def _await_end(self) -> None:
-        call_after_backward(self._end_backward)  # so that it runs after DDP's, which waits for the other nodes
+        """Queue `_end_backward` behind DDP's own callback, which waits for the other ranks."""
+        call_after_backward(self._end_backward)
 
     def _end_backward(self) -> None:
+        """Record whether the backward pass has averaged all gradients; if it has not, watch for their first use."""
         self._end_wait()
-        self._is_in_backward = self._has_seen_forward = False
+        self._is_in_backward = False
+        self._has_seen_forward = False
         if self._is_prepared and len(self._arrived) == len(self._parameters):
             self._is_prepared = False
             self._is_averaged = True
@@ -171,14 +193,20 @@ class DDPReducer:
             self._watch.start(fill_gradients(self._parameters))
 
     def _average_before_use(self) -> None:
+        """Average the gradients now, because the loop is about to use them.
+
+        If this rank averages earlier than expected, it counts itself in the store. A rank that is not counted there has
+        taken the average for the last one of its step, so `see_forward` refuses a further pass.
+        """
         key = f"{self._steps}/{self._passes}"
         is_early = not self._is_prepared  # otherwise all ranks average after this pass, whether they use it or not
         if is_early:
             self._store.add(key, 1)
         self._average()
-        self._others_are_done = is_early and self._store.add(key, 0) < self._nodes
+        self._others_are_done = is_early and self._store.add(key, 0) < self._rank_count
 
     def _end_wait(self) -> None:
+        """Add the time since `waits_since` to the node's time of waiting."""
         if self.waits_since is not None:
             self._node.waited_s += monotonic() - self.waits_since
             self.waits_since = None
@@ -207,7 +235,7 @@ class DDPReducer:
 
     @property
     def has_sent_gradients(self) -> bool:
-        """True if a backward pass of this step has gone to the other nodes."""
+        """Whether DDP has sent gradients of this step to the other ranks."""
         return self._is_averaged or (self._is_prepared and bool(self._arrived))
 
     def clear_gradients(self) -> None:
@@ -232,11 +260,17 @@ class DDPReducer:
 
     def _note_missing(self, parameters: Sequence[Tensor]) -> None:
         """Remember which of the parameters that a pass left out may have no gradient from an earlier pass either."""
-        self._zeroed.update(id(each) for each in parameters if self._keeps_gradients or each.grad is None)
+        self._zeroed.update(
+            id(parameter) for parameter in parameters if self._keeps_gradients or parameter.grad is None
+        )
 
     @contextmanager
     def _keep_frozen_still(self) -> Iterator[None]:
-        """Clear what error feedback gives frozen parameters within the context, if all ranks have frozen the same."""
+        """Keep an average within the context from giving gradients to parameters that all ranks have frozen.
+
+        Error feedback adds what compression lost in earlier steps, and would so move a frozen parameter. Its gradient
+        is cleared only if all ranks have frozen the same parameters, which they find out by a counter in the store.
+        """
         frozen = {
             index: parameter
             for index, parameter in enumerate(self._parameters)
@@ -248,20 +282,23 @@ class DDPReducer:
         yield
         # Reading the gradients waits for the average, also on a GPU. All ranks have counted themselves before that.
         moved = [parameter for parameter in frozen.values() if _has_nonzero_gradient(parameter)]
-        if moved and self._store.add(key, 0) == self._nodes:
+        if moved and self._store.add(key, 0) == self._rank_count:
             for gradient in fill_gradients(moved):
                 gradient.zero_()
 
     def end_step(self) -> None:
         """Forget the passes of the step that has just been taken."""
         if self._steps == 0 and not self._is_prepared:
-            # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
+            # Ranks agree on new buckets once. DDP would do that in the next forward pass, which a rank that has gone on
+            # to `finish_steps` does not run.
             self.waits_since = monotonic()
             rebuild_buckets(self._ddp)
             self._end_wait()
         self._expected_passes = max(self._passes, 1)
         self._passes = 0
-        self._is_averaged = self.has_begun = self._others_are_done = False
+        self._is_averaged = False
+        self.has_begun = False
+        self._others_are_done = False
         self._steps += 1
 
     def close(self) -> None:

@@ -1,4 +1,8 @@
-"""The ranks of a node average the gradients of a plain model as DDP does, before the method sees them."""
+"""Averages the gradients among the ranks of one node, as DDP does, before the method sees them.
+
+`Session.wrap` uses this module if a node has several ranks that each hold the whole model. To the method, these ranks
+then are one node with a larger batch.
+"""
 
 import warnings
 
@@ -17,12 +21,12 @@ from decentral.runtime.node import Node
 
 
 class NodeGradients(GradientHooks):
-    """torch's DDP among the ranks of one node, over NCCL or shared memory.
+    """Runs torch's DDP among the ranks of one node, over NCCL or shared memory; see `GradientHooks` for the methods.
 
     Args:
-        process_group: torch's, of those ranks.
-        number: of the model among those that the job has wrapped.
-        always: average after every backward pass, since their number changes from step to step.
+        process_group: torch's process group of the node's ranks.
+        number: the run number of the model, which counts the models that the job has wrapped.
+        always: average after every backward pass, for a loop whose number of passes changes from step to step.
     """
 
     def __init__(
@@ -35,7 +39,7 @@ class NodeGradients(GradientHooks):
         groups = world.node_groups.for_run(number, model.x.device)
         self._reducer = DDPReducer(node, communication, communication.build, model.module, groups, always=always)
         self._world = world
-        self._first_norm = 0.0  # of this rank's own first gradient of one parameter
+        self._first_norm = 0.0  # of the last parameter's first gradient on this rank, before it is averaged
         self._first_hook = model.parameters[-1].register_hook(self._see_first_gradient)  # type: ignore[no-untyped-call]
         self._is_first_step = True
 
@@ -56,9 +60,11 @@ class NodeGradients(GradientHooks):
             self._warn_of_same_samples()
 
     def _warn_of_same_samples(self) -> None:
+        """Warn if all ranks of node 0 computed the same first gradient. All ranks of a node call this together."""
         self._first_hook.remove()
         (norms,) = self._world.ranks.agree("a step", self._first_norm)
-        if self._world.speaks_for_job and 0 < min(norms) == max(norms) < float("inf"):
+        are_equal = min(norms) == max(norms)
+        if self._world.speaks_for_job and are_equal and 0 < min(norms) < float("inf"):
             warnings.warn(
                 "the ranks of node 0 computed the same first gradient, so they seem to train on the same samples; give "
                 "each rank its own, such as by DistributedSampler(data), which counts all ranks",

@@ -1,4 +1,8 @@
-"""Rounds of an ordinary PyTorch loop: each node takes its optimizer's step, with torch's DDP or without messages."""
+"""The rounds of `algorithm="ddp"` and `algorithm="none"`, under which the loop stays an ordinary PyTorch loop.
+
+In each round the node takes its optimizer's step, with gradients that torch's DDP has averaged, or without any
+messages. `RoundProgress` describes the methods, and when the wrapped model and optimizer call them.
+"""
 
 import warnings
 from collections.abc import Callable, Collection
@@ -30,10 +34,12 @@ LONE_SKIP = (
 
 
 class PlainRounds(RoundProgress):
-    """The rounds of a `DDPNode` whose requests the user's loop answers; it trains alone until `connect` is called.
+    """Runs the rounds of a `DDPNode` with the gradients of the user's loop.
+
+    The node trains alone, unless `connect` is called to set up DDP.
 
     Attributes:
-        transports: names of what carries the gradients.
+        transports: the names of the transports that carry the gradients.
     """
 
     node: DDPNode
@@ -49,7 +55,13 @@ class PlainRounds(RoundProgress):
         self.transports: frozenset[str] = frozenset()
 
     def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
-        """Average gradients as the section `options` of `ddp` says, for the job's wrapped model of this number."""
+        """Set up DDP among all ranks of the job. All ranks call this method together, before the first round.
+
+        Args:
+            options: the validated options of the algorithm `ddp`.
+            watch: is told of each average, which a GPU may still be waiting for.
+            number: the run number of the model, which counts the models that the job has wrapped.
+        """
         model = self._model
         communication = DDPCommunication(options, model.layout, model.dtype, world.job.size)
         self._reducer = DDPReducer(
@@ -65,10 +77,14 @@ class PlainRounds(RoundProgress):
         self._communication = communication
         self._have_all_skipped = lambda step: have_all_come(world, self._counts, number, f"skip/{step}", step)
         self.transports = frozenset({str(communication.transport)})
-        self.has_one_model = self.needs_one_start = self.needs_equal_models = self.sends_gradients = True
+        self.has_one_model = True
+        self.needs_one_start = True
+        self.needs_equal_models = True
+        self.sends_gradients = True
         self.accumulates = self.node.every > 1
 
     def _publish(self) -> None:
+        """Publish this rank's number of steps, if another rank has asked for it."""
         if self._counts.is_asked:
             self._counts.publish()
 
@@ -86,11 +102,14 @@ class PlainRounds(RoundProgress):
 
     @property
     def committed(self) -> int:
-        return self.round + (self._is_committed or (self._reducer is not None and self._reducer.has_begun))
+        if self._is_committed or (self._reducer is not None and self._reducer.has_begun):
+            return self.round + 1
+        return self.round
 
     @property
     def waits_since(self) -> float | None:
-        return (None if self._reducer is None else self._reducer.waits_since) or self.node.waits_since
+        reducer_waits_since = None if self._reducer is None else self._reducer.waits_since
+        return reducer_waits_since or self.node.waits_since
 
     @waits_since.setter
     def waits_since(self, since: float | None) -> None:
@@ -99,8 +118,10 @@ class PlainRounds(RoundProgress):
     def begin(self) -> None:
         if self.is_suspended or not self.is_running:
             self.check_can_begin()
-            # The other methods check this in each round. DDP does not, and is to be as fast as without this package.
-            if self.round & (self.round - 1) == 0 or self._model.has_thawed_parameter:
+            # Other methods check the model in each round. DDP is to be as fast as without this package, so it checks
+            # only in rounds 0, 1, 2, 4, 8 and so on.
+            is_check_due = self.round & (self.round - 1) == 0
+            if is_check_due or self._model.has_thawed_parameter:
                 self._model.check_unchanged()
             self.observer.before_round()
             self.node.begin()
@@ -142,12 +163,17 @@ class PlainRounds(RoundProgress):
             self._reducer.end_step()
 
     def _end_round(self, step_optimizer: Callable[[], None]) -> None:
+        """Let the node finish its round, in which it calls `step_optimizer`."""
         self.node.answer(BackwardPass(NO_LOSS, step_optimizer))
         self.observer.after_round()
         self.log_round()
 
     def skip_gradient(self) -> None:
-        """Keep all nodes' models equal: step with the others' mean gradient, or leave the step out on all nodes."""
+        """End a round whose pass the script has left without `optimizer.step()`, and keep all nodes' models equal.
+
+        If this rank has sent no gradient yet, it steps with the average that the other ranks' gradients give. If it has
+        sent its gradient, all ranks must skip the step.
+        """
         self.begin_late()
         reducer = self._reducer
         if reducer is None:
@@ -172,6 +198,7 @@ class PlainRounds(RoundProgress):
             self.answer_gradient(None, None, skip=False)
 
     def _check_that_all_skip(self) -> None:
+        """End the rounds with a ConfigError unless all ranks skip this step too."""
         if not self._have_all_skipped(self.step_count):
             self.end("a step was skipped on some ranks only")
             raise ConfigError(
@@ -180,6 +207,11 @@ class PlainRounds(RoundProgress):
             )
 
     def _check_skipped_passes(self) -> None:
+        """End the rounds with a ConfigError if this rank has skipped a pass alone, in a loop that edits the average.
+
+        The other ranks have clipped or scaled the averaged gradient in that pass and this rank has not, so the models
+        would differ.
+        """
         if self._has_stepped_for_others and self._reducer is not None and self._reducer.has_edited_average:
             self.end("a step was skipped on some ranks only")
             raise ConfigError(

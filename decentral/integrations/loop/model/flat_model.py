@@ -1,4 +1,9 @@
-"""A user's module as one flat vector of the parameters that the optimizer trains, in the module's order."""
+"""Presents the trained parameters of a user's module as one flat vector, in the module's order.
+
+Methods work on a single vector `x` of `d` numbers, while the script works on its module. `FlatModel` keeps the two
+equal. Usually the parameters are views of the vector; parameters of 16 bits and the shards of FSDP have memory of their
+own, and are copied.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,14 +29,17 @@ class FlatModel:
     """The trained parameters of a module, moved into one vector; the module and its parameter names do not change.
 
     Args:
-        module: the user's.
-        optimizer: the user's; frozen parameters and those not in the optimizer stay where they are.
+        module: the user's module.
+        optimizer: the user's optimizer. Frozen parameters, and those not in the optimizer, stay out of the vector.
 
     Attributes:
         x: `(d,)`, the vector that holds the parameters between rounds.
-        dtype: of the parameters; of the vector, if they have several.
-        copies: the ranks that have the same parameters, and each exchange a share; see `ModelShare`.
-        left_out: by id, the name of each parameter that no wrapped optimizer trains, and that parameter.
+        parameters: the trained parameters, in the order of the vector.
+        layout: the name, shape and position in the vector of each trained parameter.
+        dtype: the dtype of the parameters; if they have several, the dtype to which torch promotes them.
+        is_sharded: whether FSDP divides the parameters over ranks; the vector then holds this rank's shards.
+        copies: the ranks that hold the same parameters and each exchange a share of them; see `ModelShare`.
+        left_out: `(name, parameter)` by the parameter's id, for the parameters that no wrapped optimizer trains.
 
     Raises:
         ConfigError: the parameters are not the module's, or are on several devices.
@@ -50,7 +58,9 @@ class FlatModel:
             if id(parameter) not in self._ids
         ]
         self.left_out = {
-            id(each): (name, each) for name, each in module.named_parameters() if id(each) not in self._ids
+            id(parameter): (name, parameter)
+            for name, parameter in module.named_parameters()
+            if id(parameter) not in self._ids
         }
         blocks = []
         start = 0
@@ -76,23 +86,27 @@ class FlatModel:
             for name, parameter in owner.named_parameters(recurse=False)
             if id(parameter) in self._ids
         ]
-
         self._children = _list_children(module)
 
     def _build_views(self) -> ParameterHolder:
+        """Return a new holder, which gives the parameters the values of a vector once its `point_at` is called."""
         if any(parameter.dtype != self.dtype for parameter in self.parameters):
             return RoundedParameters.of_several_dtypes(self.parameters, self.layout, self.dtype)
         return ParameterViews(self.parameters, self.layout, separate=True)
 
     @property
     def is_rounded(self) -> bool:
-        """Whether some parameters hold the rounding of a wider vector."""
+        """Whether some parameters have a narrower dtype than `x`, and so hold rounded values."""
         return any(parameter.dtype != self.x.dtype for parameter in self.parameters)
 
     def widen(self, nodes: int) -> None:
-        """Replace a vector of 16 bits by one of float32, for an algorithm of so many nodes."""
+        """Make `x` a float32 vector if the parameters have 16 bits; `nodes` is the number of nodes in the job.
+
+        Call this method before an algorithm is bound to `x`. `rounded_parameters.py` explains why 16 bits are too few.
+        """
         if self.dtype.itemsize < torch.float32.itemsize:
-            self.x, self._views = self.x.float(), RoundedParameters([(self._views, self.layout)])
+            self.x = self.x.float()
+            self._views = RoundedParameters([(self._views, self.layout)])
             self._steps_in_float32 = nodes > 1 and not self.is_sharded  # FSDP owns the memory of its shards
             self.point_at(self.x)
 
@@ -104,7 +118,7 @@ class FlatModel:
 
     @property
     def owners(self) -> list[nn.Module]:
-        """The modules that have a trained parameter of their own, and the whole module."""
+        """The whole module, and every submodule that directly holds a trained parameter."""
         return list(dict.fromkeys([self.module, *(owner for owner, _, _ in self._owned_parameters)]))
 
     def count_trained(self, parameters: Iterable[Tensor]) -> int:
@@ -116,20 +130,26 @@ class FlatModel:
         self._views.point_at(vector)
 
     def point_together_at(self, vector: Tensor) -> None:
-        """Do as `point_at`, at a place where all ranks of the node do."""
+        """Make the parameters hold `vector: (d,)`. All ranks of the node call this method together.
+
+        It differs from `point_at` only in `ModelShare`, where the ranks exchange their shares.
+        """
         self.point_at(vector)
 
     @torch.no_grad()
     def write_weights(self, weights: Tensor) -> None:
-        """Copy `weights: (d,)` to `x`, and make the parameters hold that."""
+        """Copy `weights: (d,)` to `x`, and make the parameters hold `x`."""
         self.point_at(self.x.copy_(weights))
 
     def read_parameters(self) -> None:
-        """Bring the vector up to date after a change of the parameters, if these have memory of their own."""
+        """Copy changes of the parameters to the vector; needed where the parameters have memory of their own."""
         self._views.read()
 
     def load_unrounded(self, saved: Tensor | None) -> None:
-        """Restore the float32 vector `(d,)` of parameters of 16 bits; None if it has no remainders."""
+        """Restore the saved wide vector `(d,)` behind rounded parameters; do nothing if no parameter is rounded.
+
+        `saved` is None if the saved vector held nothing beyond the rounded values.
+        """
         if isinstance(self._views, RoundedParameters):
             self._views.load(saved)
 
@@ -144,7 +164,8 @@ class FlatModel:
     def use_vector(self, vector: Tensor) -> Iterator[None]:
         """Make the parameters hold the values of `vector: (d,)` within the context.
 
-        Unless FSDP owns their memory, they get other memory for it: a `state_dict()` taken within keeps these values.
+        The parameters get other memory within the context, so a `state_dict()` taken there keeps its values afterwards.
+        That does not hold for sharded parameters, whose memory FSDP owns.
         """
         views = self._views
         before = self._views.vector
@@ -152,7 +173,8 @@ class FlatModel:
         memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
         with torch.inference_mode(False):
             if memories:
-                self._views, vector = self._build_views(), vector.to(self.dtype)
+                self._views = self._build_views()
+                vector = vector.to(self.dtype)
             self.point_at(vector)
         try:
             yield
@@ -164,7 +186,7 @@ class FlatModel:
 
     @torch.no_grad()
     def take_parameters(self) -> None:
-        """Copy to x what the parameters hold within `use_vector`."""
+        """Copy the parameters' values to `x`. Call this method within `use_vector`, to keep the values afterwards."""
         for parameter, block in zip(self.parameters, self.layout, strict=True):
             block.of(self.x).copy_(get_shard(parameter))
 
@@ -183,29 +205,34 @@ class FlatModel:
         """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.
 
         Args:
-            may_lack: by parameter, whether a block of zeros stands for no gradient, so that the optimizer skips it.
+            may_lack: for each parameter, whether it may lack a gradient. If so, and its block of `gradient` is all
+                zeros, its `grad` is None during the step, so that the optimizer skips it.
         """
-        own_gradients = [parameter.grad for parameter in self.parameters]
+        original_gradients = [parameter.grad for parameter in self.parameters]
         blocks = [block.of(self.x) for block in self.layout] if self._steps_in_float32 else []
         try:
             with use_float32(self._optimizer, self.parameters, blocks) if blocks else nullcontext():
                 for parameter, block, is_optional in zip(self.parameters, self.layout, may_lack, strict=True):
-                    given = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
-                    parameter.grad = None if is_optional and not given.any() else wrap_shard(given, parameter)
+                    grad = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
+                    parameter.grad = None if is_optional and not grad.any() else wrap_shard(grad, parameter)
                 self._optimizer.step()
         finally:
-            for parameter, own_gradient in zip(self.parameters, own_gradients, strict=True):
-                parameter.grad = own_gradient
+            for parameter, original_gradient in zip(self.parameters, original_gradients, strict=True):
+                parameter.grad = original_gradient
         if not blocks:
             self.read_step()
 
     @property
     def has_thawed_parameter(self) -> bool:
-        """Whether a parameter of the optimizer that was frozen at the time of `wrap` is so no more."""
+        """Whether the script has unfrozen a parameter of the optimizer that was frozen at the time of `wrap`."""
         return any(parameter.requires_grad for parameter in self._frozen)
 
     def check_unchanged(self) -> None:
-        """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""
+        """Raise ConfigError if the script has changed the model since `wrap` in a way that the vector cannot follow.
+
+        Such changes are a parameter that was added, unfrozen, replaced, converted or moved to another device. The
+        vector does follow parameters that only got other memory or other strides.
+        """
         if self.is_sharded:
             reshard(self.module)
         for group in self._optimizer.param_groups:
@@ -231,7 +258,8 @@ class FlatModel:
 
     def _follow_strides(self) -> None:
         """Give the optimizer's state the parameters' strides, if these have changed, as by `to(memory_format=...)`."""
-        if (strides := [parameter.stride() for parameter in self.parameters]) != self._strides:
+        strides = [parameter.stride() for parameter in self.parameters]
+        if strides != self._strides:
             self._strides = strides
             match_state_strides(self._optimizer)
 
@@ -249,6 +277,7 @@ class FlatModel:
         self._children = _list_children(self.module)
 
     def _find_name(self, parameter: nn.Parameter) -> str:
+        """Return a parameter's name for an error message, or its shape if it has no name."""
         names = {id(other): name for name, other in self.module.named_parameters()}
         for block, other in zip(self.layout, self.parameters, strict=True):
             names.setdefault(id(other), block.name)
@@ -256,15 +285,18 @@ class FlatModel:
 
 
 def _list_children(module: nn.Module) -> list[tuple[nn.Module, str, nn.Module | None]]:
+    """Return `(parent, name, child)` for every submodule, by which a replaced layer is noticed."""
     return [(parent, name, child) for parent in module.modules() for name, child in parent._modules.items()]
 
 
 def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    """Return by name the parameters that the optimizer trains; raise ConfigError if they cannot form a vector."""
     named = dict(module.named_parameters())
     optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    if foreign := len(optimized - {id(parameter) for parameter in named.values()}):
+    foreign_count = len(optimized - {id(parameter) for parameter in named.values()})
+    if foreign_count:
         raise ConfigError(
-            f"{foreign} of the optimizer's {len(optimized)} parameters are not the model's; "
+            f"{foreign_count} of the optimizer's {len(optimized)} parameters are not the model's; "
             "make the optimizer from the parameters of the model that is wrapped"
         )
     for name, parameter in named.items():
@@ -278,6 +310,7 @@ def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Par
 
 
 def _check_dtype_and_device(trained: dict[str, nn.Parameter]) -> None:
+    """Raise ConfigError unless the parameters are floating-point, on one real device, and under FSDP of one dtype."""
     dtypes = Counter(str(parameter.dtype).removeprefix("torch.") for parameter in trained.values())
     first = next(iter(trained.values()))
     if len(dtypes) > 1 and is_sharded(first):

@@ -1,4 +1,9 @@
-"""The average of all nodes' models, which a wrapped module holds for an evaluation, or once training has ended."""
+"""The average of all nodes' models, which a wrapped module holds for an evaluation, or once training has ended.
+
+`decentral.evaluate_averaged` and `decentral.unwrap` come here through `WrappedModel`, in the script's thread. While the
+module holds the average, the rounds are suspended and the node's own model waits in the flat vector. Under `survive`, a
+node that cannot average with the others uses its own model in place of the average.
+"""
 
 import logging
 from collections import Counter
@@ -28,25 +33,34 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.merge import merge_models
 
 Buffers = Literal["local", "average"]
+"""Whether each node keeps its own buffers in the averaged model, or the floating-point buffers are averaged too."""
 ALLOWED_LAG_S = 5.0
-"""Seconds that ranks may be apart before an average asks whether they take different numbers of steps."""
+"""Seconds that a rank waits for the others at an average before it checks whether they take more steps than it does."""
 _PLACE = "decentral.evaluate_averaged"
 
 
 class LastAverage(NamedTuple):
-    """An average that all living nodes have seen to its end."""
+    """The latest average whose evaluation all living nodes have finished."""
 
-    vector: Tensor | None  # (d,) in main memory; only at the first of them, if that is not node 0
-    step_count: int
+    vector: Tensor | None  # (d,) in main memory; kept only by the first living node, and only if that is not node 0
+    step_count: int  # this node's steps at the time of the average
+
+
+class _Average(NamedTuple):
+    """The values that the module holds in place of the node's own."""
+
+    vector: Tensor  # (d,) the parameters
+    buffers: list[Tensor]  # the module's buffers that get other values
+    buffer_values: list[Tensor]  # the value for each of these buffers
 
 
 @dataclass(eq=False)
 class ModelAverage:
-    """The averages of one wrapped model on this node; see `WrappedModel` for the arguments.
+    """Puts the average of all nodes' models into one wrapped module; see `WrappedModel` for the arguments.
 
     Attributes:
-        merges: their share of the statistics.
-        is_held: whether the module has the average outside of any context.
+        merges: what the averages add to `decentral.stats`. They count only for a method that ends with a merge.
+        is_held: whether the module holds the average after `hold`, outside of a `use` context.
         node_count: how many nodes the latest average covers; 0 before the first.
     """
 
@@ -58,20 +72,28 @@ class ModelAverage:
     buffers: Buffers
     run_number: int
     counts: StepCounts
-    matching: WeightMatching | None  # that `wrap` was given
+    matching: WeightMatching | None  # the argument `weight_matching` of `wrap`
     merges: dict[str, Any] = field(default_factory=Counter)
     is_held: bool = False
     node_count: int = 0
     _average_count: int = 0
-    _was_alone: bool = False  # the last time; a script that comes back passes through many averages
+    _was_alone: bool = False  # at the last average; so a script that comes back warns once, not at each average
     _last: LastAverage | None = None
-    _merged_bytes: int = 0  # by this rank
+    _merged_bytes: int = 0  # sent by this rank in merges
     _exit: ExitStack = field(default_factory=ExitStack)
-    _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)  # by id, each and its own value
+    # By id, each buffer that holds an averaged value, and a copy of the node's own value.
+    _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     @contextmanager
     def use(self, patience_s: float, matching: WeightMatching | None = None) -> Iterator[nn.Module]:
-        """Make the module the average within the context, unless it is; all ranks enter and exit it together.
+        """Make the module hold the average within the context. All ranks enter and exit the context together.
+
+        If the module holds the average already, the context changes nothing, unless `matching` asks for a new average
+        after `hold`.
+
+        Args:
+            patience_s: extra time to wait at the exit for ranks that evaluate longer.
+            matching: replaces the weight matching that `wrap` was given.
 
         Raises:
             LostNeighborError: a rank failed or did not enter in time.
@@ -90,23 +112,24 @@ class ModelAverage:
         if not is_alone:
             with suppress(ExcludedNodeError, LostMeetingError):  # the node trains on, or comes back
                 compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
-                takes_charge = self.world.transport.survive and self.driver.living_nodes[0] == self.world.rank > 0
-                self._last = LastAverage(average.cpu() if takes_charge else None, self.rounds.step_count)
+                rank = self.world.rank
+                replaces_node_0 = self.world.transport.survive and rank > 0 and self.driver.living_nodes[0] == rank
+                self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.rounds.step_count)
 
     @property
     def last(self) -> LastAverage | None:
-        """The average of the latest `use`, if that has ended with a meeting, and no step has followed."""
+        """The average of the latest `use`; None unless all living nodes met at its exit and no step has followed."""
         return self._last if self._last is not None and self._last.step_count == self.rounds.step_count else None
 
     def hold(self) -> None:
-        """Make the module the average until `keep`; the node's own model can still be saved."""
+        """Make the module hold the average until `keep` is called. The node's own model can still be saved."""
         if not self.rounds.is_suspended:
             self._enter(None)
             self.is_held = True
 
     @torch.no_grad()
     def keep(self) -> None:
-        """Make the node's own model what the module has now, which is the held average or weights loaded since."""
+        """Replace the node's own model by what the module holds now: the held average, or weights loaded since."""
         self.driver.finish_exchanges()  # of a round that has begun, and may be sending the node's own model
         self.model.take_parameters()
         self._own_buffers.clear()
@@ -116,15 +139,20 @@ class ModelAverage:
     def read_own_buffers(self) -> dict[str, Tensor]:
         """Return the node's own buffers by name, also while the module has the average."""
         named = self.model.module.named_buffers()
-        return {name: self._own_buffers.get(id(buffer), (buffer, buffer))[1] for name, buffer in named}
+        own_values = {key: value for key, (_, value) in self._own_buffers.items()}
+        return {name: own_values.get(id(buffer), buffer) for name, buffer in named}
 
     def _enter(self, matching: WeightMatching | None) -> bool:
-        """Return whether the node has had to take its own model for the average."""
+        """Compute the average, put it into the module, and suspend the rounds until `_leave`.
+
+        Returns:
+            Whether this node could not average with the others, and so uses its own model.
+        """
         matching = fit_matching(matching, self.model) or self.matching
         self.optimizer.loop.check_outside(_PLACE)
         self.world.ranks.agree(_PLACE)
         self._last = None
-        nodes: tuple[int, ...] | None = ()  # None if no nodes have met
+        nodes: tuple[int, ...] | None = ()  # that the average covers: empty if this node is alone, None if no nodes met
         try:
             self.optimizer.loop.finish_left_loop()
             self.rounds.drain()
@@ -136,10 +164,11 @@ class ModelAverage:
                 self.driver.report_activity(Activity.WAITING),
                 self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError),
             ):
-                average, buffers, means = self._read_own_model() if is_alone else self._compute_average(matching)
+                average = self._read_own_model() if is_alone else self._compute_average(matching)
             nodes = () if is_alone else self.driver.living_nodes
         except (ExcludedNodeError, LostMeetingError) as error:
-            is_alone, (average, buffers, means) = True, self._read_own_model()
+            is_alone = True
+            average = self._read_own_model()
             nodes = None if isinstance(error, LostMeetingError) else ()
         self.node_count = len(nodes) if nodes else 1
         self._was_alone = is_alone
@@ -147,55 +176,58 @@ class ModelAverage:
             self.driver.health.see_average(nodes)
         self._count_merge()
         self._exit.enter_context(self.driver.report_activity(Activity.EVALUATING))
-        self._exit.enter_context(self.model.use_vector(average))
+        self._exit.enter_context(self.model.use_vector(average.vector))
         self._exit.enter_context(self.rounds.suspend())
         with torch.no_grad():
-            self._own_buffers = {id(buffer): (buffer, buffer.clone()) for buffer in buffers}
-            for buffer, mean in zip(buffers, means, strict=True):
-                buffer.copy_(mean)
+            self._own_buffers = {id(buffer): (buffer, buffer.clone()) for buffer in average.buffers}
+            for buffer, value in zip(average.buffers, average.buffer_values, strict=True):
+                buffer.copy_(value)
         torch.clear_autocast_cache()  # it holds casts of the node's own parameters
         return is_alone
 
     @torch.no_grad()
     def _leave(self) -> None:
-        for buffer, own in self._own_buffers.values():
-            buffer.copy_(own)
+        """Give the module the node's own parameters and buffers back, and let the rounds go on."""
+        for buffer, own_value in self._own_buffers.values():
+            buffer.copy_(own_value)
         self._own_buffers = {}
         self.is_held = False
         self._exit.close()
         torch.clear_autocast_cache()
 
-    def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+    def _read_own_model(self) -> _Average:
+        """Return a copy of the node's own model in place of the average, and warn the user of that."""
         line = f"node {self.world.rank} cannot average with the others here, so it evaluates its own model"
         if self.world.ranks.is_first and not (self._was_alone or self.optimizer.loop.is_over):
             log_event(logging.WARNING, "not_averaged", line, node=self.world.rank)
         self.model.read_parameters()
         with torch.inference_mode(False):
-            return self.model.x.clone(), [], []
+            return _Average(self.model.x.clone(), [], [])
 
-    def _compute_average(self, matching: WeightMatching | None) -> tuple[Tensor, list[Tensor], list[Tensor]]:
-        """Return the mean `(d,)` of the living nodes' models, the buffers that it changes, and their values."""
-        if not self.world.transport.survive:  # whose collectives wait for the living themselves
+    def _compute_average(self, matching: WeightMatching | None) -> _Average:
+        """Compute the mean of the living nodes' models. All ranks call this method together."""
+        if not self.world.transport.survive:  # under `survive`, the collectives themselves wait for the living nodes
             self._wait_for_all()
         check_same_matching(matching, self.driver)
         self.model.check_unchanged()
         self.model.read_parameters()
         with torch.inference_mode(False), torch.no_grad():
             summand, weight = self.rounds.averaging_weight()
-            values = buffers = dict(self.model.module.named_buffers())
+            buffers = dict(self.model.module.named_buffers())
+            values = buffers
             if matching is not None:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)
             average = self._merge(summand, weight)
             if self.buffers == "average":
-                # A hub has seen no sample, and so has no statistics.
-                share = max(self.rounds.answer_total, 1e-6) if self.rounds.works_on_request else None
+                # Weight each node by its number of gradients: a hub has seen no sample, and so has no statistics.
+                buffer_weight = max(self.rounds.answer_total, 1e-6) if self.rounds.works_on_request else None
                 floating = {name: value for name, value in values.items() if value.is_floating_point()}
-                values = {name: self._average_buffer(b, share) for name, b in floating.items()}
+                values = {name: self._average_buffer(value, buffer_weight) for name, value in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
-            return average, [buffers[n] for n in changed], [values[n] for n in changed]
+            return _Average(average, [buffers[name] for name in changed], [values[name] for name in changed])
 
     def _merge(self, summand: Tensor, weight: float | None) -> Tensor:
-        """Return the averaged parameters `(d,)`; count the cost in the statistics, if it is a part of the method."""
+        """Return the averaged parameters `(d,)`. If the method ends with a merge, count the time and bytes for it."""
         dtype = self.model.x.dtype if self.model.is_sharded else self.model.dtype  # as `use_vector` holds them
         if not self.rounds.node.algorithm.ends_with_merge:
             return self.compute_mean(summand, weight).to(dtype)
@@ -209,9 +241,11 @@ class ModelAverage:
 
     def _count_merge(self) -> None:
         """Count the bytes that all ranks of the node have sent in merges."""
-        self.merges["bytes_sent"] = int(sum(self.world.ranks.agree(_PLACE, self._merged_bytes)[0]))
+        bytes_by_rank = self.world.ranks.agree(_PLACE, self._merged_bytes)[0]
+        self.merges["bytes_sent"] = int(sum(bytes_by_rank))
 
     def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
+        """Return the mean of a buffer over all nodes; `weight` is this node's, or None for equal weights."""
         vector = to_summation_dtype(buffer.reshape(-1))
         return self.compute_mean(vector * (weight or 1), weight).to(buffer.dtype).view(buffer.shape)
 
@@ -245,7 +279,11 @@ class ModelAverage:
                     )
 
     def compute_mean(self, x: Tensor, weight: float | None = None) -> Tensor:
-        """Return the mean over all nodes, weighted if weights are given; the sum is computed in float32 at least."""
+        """Return the mean of `x` over all nodes, summed in float32 at least. All ranks call this method together.
+
+        With a `weight`, `x` must be multiplied by it already: the result is the sum of all `x` over the sum of all
+        weights.
+        """
         node = self.world.rank
         wide = to_summation_dtype(x).contiguous()
         return average_vectors(self.driver, {node: wide}, None if weight is None else {node: weight}).to(x.dtype)

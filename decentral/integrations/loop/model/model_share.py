@@ -1,4 +1,8 @@
-"""One rank's share of a model of which several ranks have copies: a plain model, or the same shards under HSDP."""
+"""One rank's share of a model of which several ranks of a node have copies.
+
+The ranks hold the same plain model, or the same shards under HSDP (FSDP with replicas). Each rank exchanges only its
+share, a slice of the flat vector, with the other nodes, and gets the other slices from the other ranks of its node.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -12,20 +16,22 @@ from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 class ModelShare(FlatModel):
-    """Stands for a model, and has only this rank's share in `x`, `layout` and all vectors that it takes or returns.
+    """A `FlatModel` whose `x`, `layout` and all vectors that it takes or returns cover only this rank's share.
 
-    The user's optimizer still steps the whole model. `point_at` changes this rank's copy, and the other ranks follow
-    with the next `point_together_at`. All ranks call that together, and so `use_vector` and `step_with`.
+    The user's optimizer still steps the whole model. `point_at` changes only this rank's copy of the model, and the
+    other ranks get the change in the next `point_together_at`. All ranks that have copies must call
+    `point_together_at`, `use_vector` and `step_with` together. See `FlatModel` for what each method does.
 
     Args:
-        whole: this rank's copy.
-        ranks: those that have copies.
+        whole: this rank's copy of the whole model.
+        ranks: the ranks that have copies, this rank included.
     """
 
     def __init__(self, whole: FlatModel, ranks: NodeRanks) -> None:
         self._whole = whole
         self.share = Share(ranks, whole.layout)
-        self.x = self._held = whole.x[self.share.part].clone()
+        self.x = whole.x[self.share.part].clone()
+        self._held = self.x
         self.layout = self.share.layout
         self.copies = ranks
         self.module = whole.module
@@ -75,6 +81,7 @@ class ModelShare(FlatModel):
         self._read_share()
 
     def _read_share(self) -> None:
+        """Copy this rank's slice of the whole model to the held vector."""
         self.share.read(self._whole.held_vector, self._held)
 
     def load_unrounded(self, saved: Tensor | None) -> None:
@@ -107,4 +114,4 @@ class ModelShare(FlatModel):
     def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
         self._whole.step_with(self.share.assemble(gradient), may_lack)
         self._read_share()
-        self.share.mark_changed()  # ranks may differ in `may_lack`, which each has found in its share
+        self.share.mark_changed()  # the copies may differ now: each rank derives `may_lack` from its own share

@@ -1,8 +1,9 @@
-"""Parameters of 16 bits, or of several dtypes, as the rounding of a wider vector, on which the algorithm works.
+"""Keeps a wider vector, on which the algorithm works, behind parameters of 16 bits or of several dtypes.
 
-A mean that is rounded to 16 bits loses the step of one node among several, since its share is less than half the gap
-between two numbers. The vector keeps such remainders until they add up. With the node's own gradient, the user's
-optimizer steps the parameters in their dtype, as it does without messages, and the vector takes over the change.
+A mean that is rounded to 16 bits loses the step of one node among several, since that node's part of the mean is less
+than half the gap between two 16-bit numbers. The wide vector keeps such remainders until they add up, and the
+parameters hold its rounded values. With the node's own gradient, the user's optimizer steps the parameters in their
+dtype, as it does without messages, and the change is then added to the vector. `FlatModel` uses this module.
 """
 
 from collections.abc import Iterator, Sequence
@@ -34,20 +35,20 @@ class ParameterHolder(Protocol):
 
 
 class _Part(NamedTuple):
-    """The parameters of one dtype."""
+    """The parameters of one dtype that is narrower than the wide vector's."""
 
     holder: ParameterHolder
-    rounded: Tensor  # (n,) at which the holder points
-    spans: list[tuple[slice, Tensor]]  # places in the wide vector, and the views of `rounded` that belong to them
+    rounded: Tensor  # (n,) the vector of the narrow dtype at which the holder points
+    spans: list[tuple[slice, Tensor]]  # slices of the wide vector, each with the matching view of `rounded`
 
 
 class RoundedParameters:
-    """Makes parameters hold the rounding of a wider vector `(d,)`.
+    """Makes parameters hold the rounded values of a wider vector `(d,)`.
 
     Args:
-        parts: for each narrower dtype, a holder that points at a vector of its parameters, and their blocks in the wide
-            one.
-        exact: holder of the parameters that have the wide vector's dtype.
+        parts: a pair for each narrower dtype: a holder that points at a vector of the parameters of that dtype, and the
+            blocks of these parameters in the wide vector.
+        exact: the holder of the parameters that have the wide vector's dtype, if there are any.
     """
 
     def __init__(self, parts: Sequence[tuple[ParameterHolder, Layout]], exact: ParameterHolder | None = None) -> None:
@@ -55,23 +56,27 @@ class RoundedParameters:
         self._exact = [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
-        self._loaded: Tensor | None = None  # (d,) in main memory
+        self._loaded: Tensor | None = None  # (d,) in main memory: the argument of `load`, until the vector changes
 
     @classmethod
     def of_several_dtypes(cls, parameters: Sequence[nn.Parameter], layout: Layout, dtype: torch.dtype) -> Self:
-        """Return the holder of parameters whose vector has a dtype; their values are lost until `point_at`."""
+        """Build the holder for parameters of several dtypes, whose wide vector has `dtype`.
+
+        The parameters get new memory, and have no valid values until `point_at` is called.
+        """
         parts = []
         exact = None
-        for own_dtype in dict.fromkeys(parameter.dtype for parameter in parameters):
-            own, blocks = zip(
-                *(pair for pair in zip(parameters, layout, strict=True) if pair[0].dtype == own_dtype), strict=True
-            )
-            if own_dtype == dtype:
-                exact = ParameterViews(own, blocks, separate=True)
+        for part_dtype in dict.fromkeys(parameter.dtype for parameter in parameters):
+            pairs = zip(parameters, layout, strict=True)
+            selected = [(parameter, block) for parameter, block in pairs if parameter.dtype == part_dtype]
+            members, blocks = zip(*selected, strict=True)
+            if part_dtype == dtype:
+                exact = ParameterViews(members, blocks, separate=True)
                 continue
-            starts = [0, *accumulate(parameter.numel() for parameter in own)]
+            starts = [0, *accumulate(parameter.numel() for parameter in members)]
             packed = [block._replace(start=start) for block, start in zip(blocks, starts, strict=False)]
-            (holder := ParameterViews(own, packed, separate=True)).point_at(own[0].new_empty(starts[-1]))
+            holder = ParameterViews(members, packed, separate=True)
+            holder.point_at(members[0].new_empty(starts[-1]))
             parts.append((holder, blocks))
         return cls(parts, exact)
 
@@ -89,7 +94,11 @@ class RoundedParameters:
             self._loaded = None
 
     def load(self, saved: Tensor | None) -> None:
-        """Restore the vector `(d,)` wherever the parameters hold its rounding, now or once they are loaded too."""
+        """Restore the wide vector from `saved: (d,)`, wherever the parameters equal the rounded values of `saved`.
+
+        Elsewhere the vector takes the parameters' values. The script may load the parameters before or after this call,
+        since `read` repeats the comparison. With None, the vector just takes the parameters' values.
+        """
         assert self.vector is not None
         self._loaded = torch.zeros(()).expand_as(self.vector) if saved is None else saved.to("cpu", copy=True)
         self.read()
@@ -97,7 +106,7 @@ class RoundedParameters:
     def read(self) -> None:
         """Copy to the vector those numbers that the user has changed, as by loading weights or by pruning."""
         assert self.vector is not None
-        vector = self.vector.data  # which keeps the vector's version, as a write to a view does
+        vector = self.vector.data  # a write to `data` keeps the vector's version, as a write to a parameter does
         for span, rounded in self._read_spans():
             if self._loaded is not None:
                 vector[span].copy_(self._loaded[span])
@@ -110,6 +119,7 @@ class RoundedParameters:
             adopt_step_(self.vector[span], rounded)
 
     def _read_spans(self) -> list[tuple[slice, Tensor]]:
+        """Bring the narrow vectors up to date with the parameters, and return the spans of all parts."""
         for holder in self._list_holders():
             holder.read()
         return [span for part in self._parts for span in part.spans]
@@ -118,12 +128,12 @@ class RoundedParameters:
         return [*self._exact, *(part.holder for part in self._parts)]
 
     def adopt_moved(self) -> str | None:
-        """See `ParameterViews.adopt_moved`."""
+        """Take back parameters that got other memory. Return the name of one that no longer fits the vector, if any."""
         return next(filter(None, (holder.adopt_moved() for holder in self._list_holders())), None)
 
 
 def _build_part(holder: ParameterHolder, blocks: Layout) -> _Part:
-    """Join blocks that follow each other to spans."""
+    """Build the part of one dtype. Blocks that are adjacent in the wide vector form one span, for fewer copies."""
     assert holder.vector is not None
     runs: list[range] = []
     for block in blocks:
@@ -136,15 +146,17 @@ def _build_part(holder: ParameterHolder, blocks: Layout) -> _Part:
 
 @contextmanager
 def use_float32(optimizer: Optimizer, parameters: Sequence[nn.Parameter], blocks: Sequence[Tensor]) -> Iterator[None]:
-    """Let an optimizer step the blocks of the float32 vector within the context; its state keeps 16 bits outside.
+    """Within the context, let the optimizer step `blocks`, the parameters' views of the float32 vector.
 
-    For steps with a mean of several nodes' gradients, which is smaller than they are: 16 bits would lose more of it.
+    Use this context for a step with the mean of several nodes' gradients. The mean is smaller than the single
+    gradients, so a step in 16 bits would lose more of it. The optimizer's state is float32 within the context, and has
+    16 bits again afterwards.
     """
     memories = [parameter.data for parameter in parameters]
     dtype = parameters[0].dtype
     dtypes = {id(tensor): (tensor, tensor.dtype) for tensor in iterate_state_tensors(optimizer)}
-    for tensor, before in dtypes.values():
-        if before == dtype:
+    for tensor, original_dtype in dtypes.values():
+        if original_dtype == dtype:
             tensor.data = tensor.float()
     for parameter, block in zip(parameters, blocks, strict=True):
         parameter.data = match_strides(block, parameter)
@@ -158,5 +170,5 @@ def use_float32(optimizer: Optimizer, parameters: Sequence[nn.Parameter], blocks
             is_moment = tensor.dim() > 0 or (owner.dim() == 0 and key != "step")
             if id(tensor) in dtypes:
                 tensor.data = tensor.to(dtypes[id(tensor)][1])
-            elif is_moment and tensor.dtype == torch.float32:
+            elif is_moment and tensor.dtype == torch.float32:  # a state that this step has created
                 tensor.data = tensor.to(dtype)

@@ -1,7 +1,8 @@
-"""Models that FSDP2 divides over the ranks of a node. Each rank exchanges its shards with its counterparts elsewhere.
+"""Support for models that FSDP2 divides over a node's ranks, each of which mixes its shards with its counterparts.
 
 Mixing works on each number by itself, so nodes that mix their shards one by one have mixed the whole model. FSDP owns
-the memory of the shards, so the flat vector is a copy of them, and both are brought up to date.
+the memory of the shards, so the flat vector is a copy of them, and `ShardCopies` keeps the two equal. A rank's
+counterparts are the ranks of the same index in the other nodes.
 """
 
 from collections.abc import Sequence
@@ -15,12 +16,8 @@ from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_co
 
 
 def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
-    """Check that all parameters are divided over the ranks of this node, and over no others.
-
-    Raises:
-        ConfigError: a parameter is not.
-    """
-    own = set(node_ranks)
+    """Raise ConfigError unless FSDP divides every parameter, and only over `node_ranks`, the ranks of this node."""
+    allowed = set(node_ranks)
     for name, parameter in model.named_parameters():
         mesh = getattr(parameter, "device_mesh", None)
         if mesh is None:
@@ -28,31 +25,38 @@ def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
                 f"found parameter {name}, which is not divided over ranks, beside some that are; call fully_shard on "
                 "the whole model before decentral.wrap"
             )
-        if not (ranks := set(mesh.mesh.flatten().tolist())) <= own:
+        ranks = set(mesh.mesh.flatten().tolist())
+        if not ranks <= allowed:
             raise ConfigError(
                 f"parameter {name} is divided over ranks {min(ranks)} to {max(ranks)}; required: over ranks of one "
-                f"node, here {min(own)} to {max(own)}; give fully_shard mesh=decentral.node_mesh()"
+                f"node, here {min(allowed)} to {max(allowed)}; give fully_shard mesh=decentral.node_mesh()"
             )
 
 
 def find_copies(parameters: Sequence[nn.Parameter], node_ranks: range) -> tuple[int, ...] | None:
-    """Return the indices of the node's ranks that have the same numbers as this one, which is among them.
+    """Find the ranks of this node that hold the same parameters, or the same shards, as this rank.
 
     Returns:
-        None if that differs by parameter, as under tensor parallelism, or if the mesh lacks some of the ranks.
+        Their indices within the node, this rank's included. None if those ranks differ from parameter to parameter,
+        as under tensor parallelism, or if the mesh lacks some of the node's ranks.
     """
     if not is_sharded(parameters[0]):
         return tuple(range(len(node_ranks)))
-    found = {(list_copies(parameter), count_parts(parameter)) for parameter in parameters}
-    ranks, parts = found.pop()
-    is_even = not found and len(ranks) * parts == len(node_ranks)
+    divisions = {(list_copies(parameter), count_parts(parameter)) for parameter in parameters}
+    ranks, parts = divisions.pop()
+    is_even = not divisions and len(ranks) * parts == len(node_ranks)
     return tuple(rank - node_ranks.start for rank in ranks) if is_even else None
 
 
 def refuse_copies(parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int, reason: str) -> None:
-    """Raise ConfigError if several ranks would exchange the same numbers, and let them drift apart for some reason."""
+    """Raise ConfigError if several ranks of a node hold the same shard of a parameter.
+
+    Call this function where each rank would exchange its copy by itself, and the copies could drift apart. `reason`
+    tells the user why they could.
+    """
     for parameter, block in zip(parameters, layout, strict=True):
-        if (copies := ranks_per_node // count_parts(parameter)) > 1:
+        copies = ranks_per_node // count_parts(parameter)
+        if copies > 1:
             raise ConfigError(
                 f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {reason}; "
                 "divide all parameters alike, with fully_shard over all ranks of a node, or use a method in rounds "
@@ -85,16 +89,16 @@ class ShardCopies:
         self._copied = _identify(vector)
 
     def read(self) -> None:
-        """Copy the shards to the vector: torch does not tell of all changes by an optimizer or the user."""
+        """Copy the shards to the vector, in any case: torch does not report all changes by an optimizer or the user."""
         reshard(self._module)
         if self.vector is not None:
-            self._copies.read(self.vector.data)  # which keeps the version of a vector that has been posted
+            self._copies.read(self.vector.data)  # `data` keeps the version of a vector that is being sent
             self._copied = _identify(self.vector)
 
     def adopt_moved(self) -> None:
-        """Return None: a change of the shards' memory is FSDP's own."""
+        """Do nothing, and report no moved parameter: only FSDP changes the memory of the shards."""
 
 
 def _identify(vector: Tensor) -> tuple[int, int]:
-    """Return what changes when a vector is written, or is moved by mixing."""
+    """Return a vector's version and address. A write changes the version, and mixing may change the address."""
     return vector._version, vector.data_ptr()

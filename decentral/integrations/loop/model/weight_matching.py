@@ -1,4 +1,8 @@
-"""Weight matching for a wrapped model: the check of the argument, and the node's part of a matched average."""
+"""Weight matching for a wrapped model: checks the argument, and computes this node's part of a matched average.
+
+Weight matching permutes the hidden units of a model into the order of another model, so that an average joins units
+that do the same. `Session.wrap` and `ModelAverage` use this module.
+"""
 
 from zlib import crc32
 
@@ -12,10 +16,10 @@ from decentral.runtime.matched_models import match_models
 
 
 def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
-    """Return the argument `weight_matching` for the parameters that nodes exchange.
+    """Check the user's argument `weight_matching`, and adapt it to the layout of the vector that nodes exchange.
 
     Raises:
-        ConfigError: it is neither None nor a WeightMatching of this model, or the model is divided over ranks.
+        ConfigError: `matching` is neither None nor a WeightMatching of this model, or the model is divided over ranks.
     """
     if matching is None:
         return None
@@ -32,10 +36,14 @@ def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
 
 
 def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> None:
-    """Raise ConfigError if ranks differ in their matching, and would so enter different collectives."""
+    """Raise ConfigError if the ranks differ in their matching. All ranks call this function together.
+
+    Ranks with different matchings would enter different collectives.
+    """
     digests = driver.gather({driver.hosted_nodes[0]: [float(crc32(repr(matching).encode()))]})
     first, *rest = driver.living_nodes
-    if others := [node for node in rest if digests[node] != digests[first]]:
+    others = [node for node in rest if digests[node] != digests[first]]
+    if others:
         raise ConfigError(
             f"found another weight_matching at rank {others[0]} than at rank {first}; give decentral.evaluate_averaged "
             "the same on every rank"
@@ -45,9 +53,13 @@ def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> 
 def match_summand(
     matching: WeightMatching, flat: FlatModel, driver: RankDriver, summand: Tensor, weight: float | None
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Return this node's summand of the average `(d,)` and its buffers, in the order of node 0's units."""
+    """Return this node's summand of the average `(d,)` and its buffers, permuted into the order of node 0's units.
+
+    All ranks call this function together. `summand` and `weight` are the results of `RoundProgress.averaging_weight`.
+    """
     (node,) = driver.hosted_nodes
     shares = {} if weight is None else {node: (summand, weight)}
     matched = match_models(matching, flat.layout, driver, {node: flat.x}, shares)
     buffers = matching.permute(dict(flat.module.named_buffers()), matched.permutations[node])
-    return matched.shares[node][0] if shares else matched.models[node], buffers
+    matched_summand = matched.shares[node][0] if shares else matched.models[node]
+    return matched_summand, buffers

@@ -1,4 +1,8 @@
-"""The closure of `optimizer.step`, which gives a method the gradient of the same minibatch at other weights."""
+"""Repeats the closure of `optimizer.step`, for methods that need the same minibatch's gradient at other weights.
+
+A closure is the user's function that computes the loss and its gradients. A repetition draws the same random numbers as
+the first call, and leaves no trace in the gradients, the buffers or the random generators.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +16,11 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 
 class RepeatableClosure:
-    """A closure, with the state that torch's generators had before its first call; the model is on `device`."""
+    """A closure that can be called again with the same random numbers, such as those of dropout.
+
+    Create it right before the closure's first call: it saves the states of torch's generators for the CPU and for
+    `device`, on which the model is.
+    """
 
     def __init__(self, closure: Callable[[], Any], device: torch.device) -> None:
         self._closure = closure
@@ -23,35 +31,40 @@ class RepeatableClosure:
         return self._closure()
 
     def repeat(self) -> Any:
-        """Call the closure with the dropout of its first call, and leave the generators as they are."""
-        now = self._read_generators()
+        """Call the closure with the random numbers of its first call, and restore the generators afterwards."""
+        current_state = self._read_generators()
         self._set_generators(self._random_state)
         try:
             return self._closure()
         finally:
-            self._set_generators(now)
+            self._set_generators(current_state)
 
     def _read_generators(self) -> tuple[Tensor, Tensor | None]:
+        """Return the states of the CPU's generator and of the device's, which is None if the device has none."""
         read = getattr(torch.get_device_module(self._device), "get_rng_state", None)
         with GLOBAL_GENERATOR_LOCK:
             return torch.get_rng_state(), None if read is None else read(self._device)
 
     def _set_generators(self, states: tuple[Tensor, Tensor | None]) -> None:
+        cpu_state, device_state = states
         with GLOBAL_GENERATOR_LOCK:
-            torch.set_rng_state(states[0])
-            if states[1] is not None:
-                torch.get_device_module(self._device).set_rng_state(states[1], self._device)
+            torch.set_rng_state(cpu_state)
+            if device_state is not None:
+                torch.get_device_module(self._device).set_rng_state(device_state, self._device)
 
 
 def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, finish: Callable[[], None]) -> Tensor:
-    """Write the closure's gradient to `out: (d,)` and return its loss `()`; gradients and buffers stay as they are.
+    """Repeat a closure at the model's present weights, write its gradient to `out: (d,)`, and return its loss `()`.
+
+    The parameters' `grad` and the module's buffers are the same afterwards as before.
 
     Args:
-        finish: completes the parameters' gradients after the closure, by those of the node's other ranks.
+        closure: a `RepeatableClosure`.
+        finish: called after the closure, to average the gradients with those of the node's other ranks.
     """
     assert isinstance(closure, RepeatableClosure)
     gradients = [parameter.grad for parameter in model.parameters]
-    statistics = copy_buffers(model.module)
+    buffers = copy_buffers(model.module)
     for parameter in model.parameters:
         parameter.grad = None
     torch.clear_autocast_cache()  # it holds casts of the other weights
@@ -61,5 +74,5 @@ def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, fi
     model.write_gradient(out)
     for parameter, gradient in zip(model.parameters, gradients, strict=True):
         parameter.grad = gradient
-    restore_buffers(model.module, statistics)
+    restore_buffers(model.module, buffers)
     return out.new_zeros(()) if loss is None else torch.as_tensor(loss).detach()

@@ -1,4 +1,8 @@
-"""Optimizers that consist of others: those of other packages, such as Lookahead, and a list of optimizers as one."""
+"""Optimizers that consist of other optimizers.
+
+Some optimizers of other packages, such as Lookahead, hold another optimizer as an attribute. `JointOptimizer` makes one
+optimizer of the list that a user may give `decentral.wrap`.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -10,15 +14,21 @@ from decentral.errors import ConfigError
 
 
 def list_nested_optimizers(optimizer: object) -> list[Optimizer]:
-    """Return an optimizer and all that it holds as attributes, the outermost first."""
+    """Return an optimizer and all optimizers within its attributes, at any depth, the outermost first.
+
+    The list is empty if the argument is no optimizer.
+    """
     nested = [optimizer] if isinstance(optimizer, Optimizer) else []
-    for outer in nested:
+    for outer in nested:  # the loop also visits the optimizers that it appends
         nested += [value for value in vars(outer).values() if isinstance(value, Optimizer) and value not in nested]
     return nested
 
 
 def find_base_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Return the outermost optimizer that calls torch's hooks; one around another often omits `Optimizer.__init__`."""
+    """Return the outermost of the nested optimizers on which torch's hooks can be registered.
+
+    An optimizer that wraps another often does not call `Optimizer.__init__`, and so has no hooks.
+    """
     for nested in list_nested_optimizers(optimizer):
         if "_optimizer_load_state_dict_post_hooks" in vars(nested):
             return nested
@@ -26,10 +36,10 @@ def find_base_optimizer(optimizer: Optimizer) -> Optimizer:
 
 
 class JointOptimizer(Optimizer):
-    """Steps several optimizers of separate parameters in turn, and has the groups and the state of all.
+    """Presents several optimizers of separate parameters as one, with the groups and the state of all of them.
 
     Raises:
-        ConfigError: they share a parameter, or one holds another or has a state of another form than torch's.
+        ConfigError: the optimizers share a parameter, or one of them holds another optimizer or overrides `state_dict`.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -41,8 +51,10 @@ class JointOptimizer(Optimizer):
                 )
         self.optimizers = [*optimizers]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
-        if shared := len(parameters) - len({*parameters}):
-            raise ConfigError(f"found {shared} parameters in more than one of the optimizers; give each to one")
+        shared_count = len(parameters) - len({*parameters})
+        if shared_count:
+            raise ConfigError(f"found {shared_count} parameters in more than one of the optimizers; give each to one")
+        # This sets up the hooks. `Optimizer.__init__` would also assign `param_groups` and `state`, properties here.
         super().__setstate__({"defaults": {}})
 
     @property
@@ -54,7 +66,7 @@ class JointOptimizer(Optimizer):
         return {parameter: state for optimizer in self.optimizers for parameter, state in optimizer.state.items()}
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step each optimizer with the same gradients."""
+        """Evaluate the closure once, if there is one, and then step each optimizer in turn."""
         loss = None if closure is None else closure()
         for optimizer in self.optimizers:
             optimizer.step()
@@ -64,9 +76,10 @@ class JointOptimizer(Optimizer):
         raise ConfigError("found a parameter group added to a list of optimizers; add it to one of them")
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Hand out what `load_state_dict` has loaded."""
+        """Give each optimizer its groups and their state. torch's `load_state_dict` calls this method."""
         groups = iter(state["param_groups"])
         for optimizer in self.optimizers:
-            own = [next(groups) for _ in optimizer.param_groups]
-            states = {key: state["state"][key] for group in own for key in group["params"] if key in state["state"]}
-            optimizer.__setstate__({"state": defaultdict(dict, states), "param_groups": own})
+            loaded_groups = [next(groups) for _ in optimizer.param_groups]
+            parameters = [parameter for group in loaded_groups for parameter in group["params"]]
+            states = {parameter: state["state"][parameter] for parameter in parameters if parameter in state["state"]}
+            optimizer.__setstate__({"state": defaultdict(dict, states), "param_groups": loaded_groups})

@@ -1,4 +1,8 @@
-"""Refuses steps of other optimizers on a wrapped model, which would train the node alone, without the algorithm."""
+"""Refuses steps of other optimizers on a wrapped model, which would train the node alone, without the algorithm.
+
+The usual mistake is to step the optimizer that was given to `decentral.wrap` in place of the one that it returned. Each
+wrapped model has a `StepGuard`, whose check runs in whichever thread steps an optimizer.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -18,7 +22,13 @@ from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_
 
 
 class StepGuard:
-    """Checks every optimizer of the process before it steps: only `optimizer` may change the trained parameters."""
+    """Checks every optimizer of the process before it steps, from construction until `remove` is called.
+
+    Args:
+        model: the model whose trained parameters are guarded.
+        optimizer: the only optimizer that may change these parameters.
+        nodes: the number of nodes in the job.
+    """
 
     def __init__(self, model: FlatModel, optimizer: GossipOptimizer, nodes: int) -> None:
         self._model = model
@@ -28,40 +38,47 @@ class StepGuard:
         _HOOK.add(self._check)
 
     def remove(self) -> None:
+        """Stop checking the steps of optimizers."""
         _HOOK.discard(self._check)
 
     def _check(self, optimizer: Optimizer) -> None:
         """Raise ConfigError if a step of `optimizer` would change the model outside of a round."""
-        own = self._optimizer
-        if optimizer is own or own.is_stepping_locally or getattr(optimizer, "has_ended", False):  # which says so
+        wrapped = self._optimizer
+        # A wrapped optimizer whose rounds have ended raises an error of its own.
+        if optimizer is wrapped or wrapped.is_stepping_locally or getattr(optimizer, "has_ended", False):
             return
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        shared = self._model.count_trained(parameters)
+        shared_count = self._model.count_trained(parameters)
         name = type(optimizer).__name__
-        if not shared and self._is_one_of_many:
+        if not shared_count and self._is_one_of_many:
             self._warn_of_unfrozen(parameters, name)
-        if not shared or own in list_nested_optimizers(optimizer):
+        if not shared_count or wrapped in list_nested_optimizers(optimizer):
             return
         usage = "model, optimizer = decentral.wrap(model, optimizer)"
-        if optimizer in list_nested_optimizers(own.inner)[1:]:
+        if optimizer in list_nested_optimizers(wrapped.inner)[1:]:
             raise ConfigError(
-                f"found a step of the {name} within the wrapped {type(own.inner).__name__}, with which this node would "
-                "train alone; call step() of the wrapped optimizer, with a closure if it needs two gradients"
+                f"found a step of the {name} within the wrapped {type(wrapped.inner).__name__}, with which this node "
+                "would train alone; call step() of the wrapped optimizer, with a closure if it needs two gradients"
             )
-        if optimizer is own.inner:
+        if optimizer is wrapped.inner:
             raise ConfigError(
                 f"found a step of the {name} that was given to decentral.wrap, with which this node would train alone; "
                 f"step the optimizer that it returned: {usage}"
             )
         raise ConfigError(
-            f"found a step of another optimizer, {name}, over {shared} parameters of a wrapped model, with which this "
-            f"node would train alone; give decentral.wrap that optimizer, and step the one that it returns: {usage}"
+            f"found a step of another optimizer, {name}, over {shared_count} parameters of a wrapped model, with "
+            "which this node would train alone; give decentral.wrap that optimizer, and step the one that it returns: "
+            f"{usage}"
         )
 
     def _warn_of_unfrozen(self, parameters: list[Tensor], name: str) -> None:
-        unfrozen = [id(each) for each in parameters if id(each) in self._frozen and each.grad is not None]
+        """Warn once if the optimizer called `name` trains parameters that were frozen at the time of `wrap`."""
+        unfrozen = [
+            id(parameter) for parameter in parameters if id(parameter) in self._frozen and parameter.grad is not None
+        ]
         self._frozen -= {*unfrozen}
-        if names := [self._model.left_out[key][0] for key in unfrozen if key in self._model.left_out]:
+        names = [self._model.left_out[key][0] for key in unfrozen if key in self._model.left_out]
+        if names:
             warnings.warn(
                 f"another optimizer, {name}, trains {len(names)} parameters that were unfrozen after decentral.wrap, "
                 f"such as {names[0]}, and that nodes do not exchange; wrap it too: decentral.wrap(model, optimizer)",
@@ -70,9 +87,10 @@ class StepGuard:
 
 
 class _SharedHook:
-    """One global hook of torch for all guards, which it does not keep alive.
+    """A single global step hook of torch that runs the checks of all guards, without keeping the guards alive.
 
-    torch iterates over its hooks without a lock, so none may be added while another thread steps.
+    The guards share a hook because torch iterates over its hooks without a lock, so no hook may be added while another
+    thread steps.
     """
 
     def __init__(self) -> None:
@@ -94,7 +112,7 @@ class _SharedHook:
                 self._handle = None
 
     def _list_others(self, check: Callable[[Optimizer], None]) -> tuple[WeakMethod[Callable[[Optimizer], None]], ...]:
-        """Return the other checks whose guards still exist."""
+        """Return the checks other than `check` whose guards still exist."""
         return tuple(other for other in self._checks if other() not in (None, check))
 
     def _run(self, optimizer: Optimizer, *_: Any) -> None:

@@ -1,4 +1,8 @@
-"""The user's optimizer as the local optimizer of an algorithm."""
+"""Lets an algorithm take its local steps with the user's optimizer.
+
+An algorithm steps a flat vector with a flat gradient, through the protocols `OptimizerFactory` and `NodeOptimizer`.
+`UserOptimizer` implements both, and turns each such step into a `step()` of the user's torch optimizer.
+"""
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
@@ -24,30 +28,32 @@ Closure = Callable[[], Tensor]
 
 @dataclass(frozen=True, slots=True)
 class GradientAnswer:
-    """The latest gradients of the user's loop, which are also still in the parameters' `grad`."""
+    """The gradient that the user's loop has given the algorithm. It is also still in the parameters' `grad`."""
 
     gradient: Tensor  # (d,), the copy that the algorithm received; a stand-in if it reads none
     version: int  # of that copy; a higher one means that the algorithm has changed the copy
-    has_overflowed: bool  # under GradScaler, so that there is no gradient for a step
-    loss: Tensor | None  # that the closure returned, if there is one
+    has_overflowed: bool  # GradScaler found inf or NaN, so this gradient is not to be used
+    loss: Tensor | None  # what the closure returned, if the user gave a closure
     closure: Closure | None
 
 
 class UserOptimizer:
     """Steps the user's optimizer, with its own state, groups and hooks, on the parameters in the vector.
 
-    For a step with the unchanged gradient of the user's loop, `grad` stays as it is: a parameter without a gradient has
-    none. For a step with another gradient, the parameters get that gradient during the step.
+    If the algorithm steps with the unchanged gradient of the user's loop, the parameters' `grad` is used as it is, so
+    the optimizer skips parameters without a gradient. Any other gradient replaces `grad` during the step.
 
     Args:
         rate_factor: all steps use the groups' learning rates times this factor, whatever a scheduler sets.
 
     Attributes:
-        model: whose vector the algorithm works on; it may be replaced by a share of it before `bind`.
-        answer: the latest gradients of the user's loop, until the algorithm has finished its round.
+        model: the model on whose vector the algorithm works. Before `bind`, it may be replaced by this rank's share.
+        example: the user's optimizer, whose class and settings methods may read.
+        needs_closure: whether the optimizer's `step` requires a closure, as that of LBFGS does.
+        answer: the latest gradient of the user's loop, until the algorithm has finished its round.
         is_stepping: True while the user's optimizer steps for the algorithm.
-        gather: returns the numbers of all nodes, which call it together.
-        ranks: that take the same steps, and so get the same loss from a closure: the mean of theirs.
+        gather: takes this node's numbers, and returns the numbers of each node. All nodes call it together.
+        ranks: the ranks that must take the same steps. A closure returns the mean of their losses to each of them.
     """
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
@@ -65,17 +71,18 @@ class UserOptimizer:
         self._never_used: list[bool] | None = None
 
     def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
+        """Return this object as the node's optimizer; `x` and `layout` must be those of `model`."""
         assert x is self.model.x
         assert layout is self.model.layout
         return self
 
     def list_rates(self) -> list[float]:
-        """Return the learning rates of the optimizer's groups, each once."""
+        """Return the distinct learning rates of the optimizer's groups, times the rate factor, in ascending order."""
         return sorted({self._rate_factor * float(group["lr"]) for group in self._optimizer.param_groups})
 
     @property
     def first_rate(self) -> float:
-        """Learning rate of the first group, or 0.1 if the optimizer has none."""
+        """The first group's learning rate times the rate factor; 0.1 is assumed if the optimizer has no rate."""
         return self._rate_factor * float(self._optimizer.param_groups[0].get("lr", 0.1))
 
     @property
@@ -112,7 +119,7 @@ class UserOptimizer:
         return describe_beyond_sgd(self._optimizer)
 
     def decay_(self, gradient: Tensor) -> Tensor:
-        """Add each group's weight decay; as in torch, not to parameters without a gradient."""
+        """Add each group's weight decay to `gradient: (d,)` in place; as torch does, skip parameters without `grad`."""
         is_foreign = self.answer is None  # a hub steps with the gradients of others
         blocks = {
             id(parameter): block for parameter, block in zip(self.model.parameters, self.model.layout, strict=True)
@@ -165,6 +172,7 @@ class UserOptimizer:
         answer = self.answer
         model = self.model
         model.point_together_at(model.x)
+        # The usual case: the algorithm steps with the loop's own gradient, and has not changed it.
         if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
             if not answer.has_overflowed:
                 self._step_optimizer(answer.loss, answer.closure)
@@ -176,14 +184,13 @@ class UserOptimizer:
         model.step_with(gradient, self._list_never_used(gradient) if alike else may_lack)
 
     def _list_never_used(self, gradient: Tensor) -> list[bool]:
-        """Return for each parameter whether no node has had a gradient of it; all nodes get the same answer."""
+        """Return for each parameter whether no node has had a gradient for it so far; all nodes get the same list."""
         parameters = self.model.parameters
         layout = self.model.layout
         if self._never_used is None:
             is_used = [parameter.grad is not None or parameter in self._optimizer.state for parameter in parameters]
-            self._never_used = [
-                not any(by_node) for by_node in zip(*self.gather(list(map(float, is_used))), strict=True)
-            ]
+            flags_by_node = self.gather([float(flag) for flag in is_used])
+            self._never_used = [not any(flags) for flags in zip(*flags_by_node, strict=True)]
         self._never_used = [
             is_unused and not block.of(gradient).any()
             for is_unused, block in zip(self._never_used, layout, strict=True)
@@ -191,21 +198,37 @@ class UserOptimizer:
         return self._never_used
 
     def _step_optimizer(self, loss: Tensor | None, closure: Closure | None) -> None:
+        """Call `step` of the user's optimizer, with the closure if the user gave one and the optimizer takes it.
+
+        The user's loop has evaluated the closure once already. So the optimizer's first evaluation gets that `loss`,
+        unless the optimizer has changed the parameters or their gradients before.
+        """
         if closure is None or not self._takes_closure:
             self._optimizer.step()
             return
-        evaluated = [self._observe_parameters()]  # the user's loop has already made the first evaluation
+        versions_at_loss = self._observe_parameters()
+        is_first_call = True
 
-        def again() -> Tensor | None:
-            own = loss if evaluated and evaluated.pop() == self._observe_parameters() else closure()
-            if self.ranks.size == 1 or own is None:
-                return own
-            (losses,) = self.ranks.agree("a closure", float(own.detach() if isinstance(own, Tensor) else own))
-            return torch.as_tensor(own).new_tensor(sum(losses) / len(losses))
+        def evaluate() -> Tensor | None:
+            nonlocal is_first_call
+            is_loss_current = is_first_call and versions_at_loss == self._observe_parameters()
+            is_first_call = False
+            rank_loss = loss if is_loss_current else closure()
+            if self.ranks.size == 1 or rank_loss is None:
+                return rank_loss
+            number = float(rank_loss.detach() if isinstance(rank_loss, Tensor) else rank_loss)
+            (losses,) = self.ranks.agree("a closure", number)
+            return torch.as_tensor(rank_loss).new_tensor(sum(losses) / len(losses))
 
         with torch.enable_grad():
-            self._optimizer.step(again)  # type: ignore[arg-type]
+            self._optimizer.step(evaluate)  # type: ignore[arg-type]
 
     def _observe_parameters(self) -> list[tuple[int, int]]:
-        """Return what differs once an optimizer has moved the parameters or cleared their gradients, as SAM does."""
-        return [(each._version, -1 if each.grad is None else each.grad._version) for each in self.model.parameters]
+        """Return the version of each parameter and of its gradient, which is -1 for a missing gradient.
+
+        The versions change if an optimizer moves the parameters or clears their gradients, as SAM does.
+        """
+        return [
+            (parameter._version, -1 if parameter.grad is None else parameter.grad._version)
+            for parameter in self.model.parameters
+        ]
