@@ -1,7 +1,7 @@
 """Environment variables that replace what a script gives `decentral.wrap`, so that one script runs in several ways.
 
-The user sets them in the shell, and `decentral compare` sets them for each of its runs. The values of the algorithm and the
-topology are YAML, as in an experiment file.
+The user sets them in the shell, and `decentral compare` sets them for each of its runs. The values of the algorithm
+and the topology are YAML, as in an experiment file.
 """
 
 import json
