@@ -1,6 +1,7 @@
-"""What a node that comes back takes from a neighbor: model, local optimizer, round, and state that all nodes share.
+"""The state that a node takes from a neighbor when it comes back: model, local optimizer, round and shared state.
 
-The rest of a State is of the neighbor's own edges, and starts anew. The bytes are safetensors, with the structure of
+Shared state is what is registered under the same names at all nodes, such as a scheduler. The rest of a method's
+`State` belongs to the neighbor's own edges, so it starts anew. The bytes are safetensors, with the structure of
 `state_serialization` in their header: nothing that a neighbor sends becomes code.
 """
 
@@ -22,11 +23,12 @@ from decentral.runtime.transport.groups.node_ranks import NodeRanks
 UNTRAINED = "model"
 """Name of the shared state with a model's buffers and frozen parameters."""
 OPTIMIZER = "optimizer"
+"""Name of the shared state with an optimizer that is not part of the method's `State`."""
 OF_EACH_RANK = (UNTRAINED, OPTIMIZER)
-"""The shared state that each rank of a node takes from its counterpart. Its first rank takes the rest for all."""
+"""The shared state that each rank of a node takes from its counterpart. The first rank takes the rest for all."""
 _INITIAL_X = "initial x"
 _X = "state.x"
-_STATE_OF_PARAMETER = re.compile(r".*\.state\.\d+\.")  # as torch's optimizers number it
+_STATE_OF_PARAMETER = re.compile(r".*\.state\.\d+\.")  # torch's optimizers number their parameters
 
 
 @runtime_checkable
@@ -54,23 +56,32 @@ class Handover:
         elapsed_s: float,
         shared: Mapping[str, Stateful],
     ) -> "Handover":
-        """Describe a node between two steps; the tensors share its memory."""
+        """Build the handover of a node between two steps. Its tensors share the node's memory.
+
+        Args:
+            initial_x: `(d,)`, the model that the method started from; None if the method does not need it.
+            origin: the round in which the method last started anew.
+            elapsed_s: the seconds for which the node has trained.
+            shared: the holders of the shared state, by name.
+        """
         model_tree, tensors = pack(_select_model(state), "state")
         document = {"model": model_tree, "progress": [round, origin, elapsed_s], "shared": {}}
         for name, holder in shared.items():
-            document["shared"][name], more = pack_shared(name, holder, state.x)
-            tensors |= more
+            tree, shared_tensors = pack_shared(name, holder, state.x)
+            document["shared"][name] = tree
+            tensors |= shared_tensors
         return cls(document, tensors if initial_x is None else tensors | {_INITIAL_X: initial_x})
 
     def list_constants(self) -> list[str]:
-        """Return the names of the tensors that steps leave alone, and that a node which comes back may have."""
+        """Return the names of the tensors that steps do not change, which a node that comes back may have already."""
         return [name for name in self.tensors if name == _INITIAL_X or name.startswith(f"shared.{UNTRAINED}.")]
 
     def list_separable(self) -> list[list[str]]:
-        """Return the names of tensors that may be of another step or neighbor than the rest, in groups that may not.
+        """Return groups of tensor names. A group must come from one step of one neighbor; different groups need not.
 
-        One group is the model. The others are the optimizer's state of one parameter each: Adam's first moment must not
-        meet a second moment that has not seen the same gradients. Of a module's weights alone, each is a group.
+        One group is the model. Each other group is the optimizer's state of one parameter: Adam's first moment must not
+        meet a second moment that has not seen the same gradients. If the handover holds only a module's weights, and no
+        flat model, each tensor is a group.
         """
         groups = defaultdict(list)
         for name in self.tensors:
@@ -79,7 +90,7 @@ class Handover:
         return [[_X], *groups.values()] if _X in self.tensors else [[name] for name in self.tensors]
 
     def to_bytes(self) -> bytes:
-        """Return everything, for another process."""
+        """Return the document and all tensors as bytes, to be sent to another process."""
         return write_bytes(self.document, self.tensors)
 
     @classmethod
@@ -88,29 +99,37 @@ class Handover:
         return cls(*read_bytes(content))
 
     def with_first_ranks_state(self, ranks: NodeRanks, names: Collection[str]) -> "Handover":
-        """Return this with the progress and the rest of the shared state that the node's first rank has got.
+        """Return a copy with the progress and the node-wide shared state that the node's first rank has received.
+
+        All ranks of a node call this together. Shared state is node-wide unless it is in `OF_EACH_RANK`.
 
         Args:
-            names: of the shared state that this rank has.
+            names: the names of the shared state that this rank has registered.
         """
-        own_prefixes = tuple(f"shared.{name}." for name in OF_EACH_RANK)
-        for_all = [name for name in self.tensors if name.startswith("shared.") and not name.startswith(own_prefixes)]
-        content = write_bytes(self.document, {name: self.tensors[name] for name in for_all})
-        first, tensors = read_bytes(ranks.broadcast_bytes("its return to the job", content))
-        shared = {name: tree for name, tree in first["shared"].items() if name in names} | self.document["shared"]
-        return Handover(self.document | {"progress": first["progress"], "shared": shared}, {**self.tensors, **tensors})
+        per_rank = tuple(f"shared.{name}." for name in OF_EACH_RANK)
+        node_wide = [name for name in self.tensors if name.startswith("shared.") and not name.startswith(per_rank)]
+        content = write_bytes(self.document, {name: self.tensors[name] for name in node_wide})
+        first_document, first_tensors = read_bytes(ranks.broadcast_bytes("its return to the job", content))
+        first_shared = {name: tree for name, tree in first_document["shared"].items() if name in names}
+        changes = {"progress": first_document["progress"], "shared": first_shared | self.document["shared"]}
+        return Handover(self.document | changes, {**self.tensors, **first_tensors})
 
     def read_initial_x(self, own: Tensor | None) -> Tensor | None:
-        """Return the neighbor's initial model `(d,)` if the method needs that, or else this node's own."""
+        """Return the neighbor's initial model `(d,)`, or `own` if the neighbor has sent none.
+
+        Args:
+            own: this node's initial model; None if the method needs none, and then the result is None too.
+        """
         return own if own is None or _INITIAL_X not in self.tensors else self.tensors[_INITIAL_X].to(own.device)
 
     def restore(self, state: State, shared: Mapping[str, Stateful]) -> tuple[int, int, float]:
-        """Load a new State and the shared state in place; return the neighbor's round, origin and seconds.
+        """Load this handover into a new State and the shared state; return the neighbor's round, origin and seconds.
 
         Raises:
             ConfigError: the neighbor shares other state than this node.
         """
-        if shared.keys() != (trees := self.document["shared"]).keys():
+        trees = self.document["shared"]
+        if shared.keys() != trees.keys():
             raise ConfigError(
                 f"found the shared state {sorted(shared)} at a node that comes back, and {sorted(trees)} at its "
                 "neighbor; register the same on every rank, before the first step"
@@ -124,7 +143,11 @@ class Handover:
 
 
 def pack_shared(name: str, holder: Stateful, x: Tensor) -> tuple[Any, dict[str, Tensor]]:
-    """Return the tree and the tensors of a state dict, beside the model `x`; ConfigError if it cannot be sent."""
+    """Return the JSON tree and the tensors of a holder's state dict. Of the model `x`, only the device is used.
+
+    Raises:
+        ConfigError: the state dict holds a value that cannot be sent.
+    """
     return pack(to_plain(holder.state_dict()), f"shared.{name}", x.device)
 
 
@@ -146,7 +169,7 @@ def to_plain(value: Any) -> Any:
 
 
 def _restore_types(value: Any, like: Any) -> Any:
-    """Give dicts and tuples the classes that they have in this process."""
+    """Undo `to_plain`: give the containers in `value` the classes of their counterparts in `like`."""
     if isinstance(value, dict) and isinstance(like, dict):
         restored = like.copy()
         restored.clear()
@@ -155,5 +178,6 @@ def _restore_types(value: Any, like: Any) -> Any:
         return restored
     if isinstance(value, list | tuple) and isinstance(like, list | tuple) and len(value) == len(like):
         items = map(_restore_types, value, like)
-        return getattr(like, "_make", type(like))(items)
+        build = getattr(like, "_make", type(like))  # a named tuple is built from an iterable by `_make`
+        return build(items)
     return value

@@ -1,7 +1,10 @@
-"""How the nodes of a running job are, and what they tell each other and the user of it. Begin with `node_health`.
+"""The health of a running job: what its nodes report, and what is done about a bad step or a partition.
 
-a node's state         reports, reporter, status
-a step that is wrong   spike_guard, change_meter, corroboration
-who is the job         quorum, own_trouble
-lines for the user     announcements, progress_lines
+Begin with `node_health.py`, which joins the parts for one rank.
+
+reports, reporter, status                   each node's report, the thread that sends it, and `decentral status`
+spike_guard, change_meter, corroboration    keep one node's bad step from reaching the other nodes
+quorum                                      which side of a partition has the job's model
+own_trouble                                 errors of one host, such as a full disk
+announcements, progress_lines               lines for the user
 """

@@ -1,4 +1,7 @@
-"""Lines that the user of each host is to read once, whichever of the job's processes knows of them."""
+"""Prints a line once in each terminal or log file, however many of the job's processes want to print it.
+
+The processes agree through the job's store. A process can also post a line there, for all hosts to print.
+"""
 
 import json
 import os
@@ -20,18 +23,20 @@ def name_output() -> str:
     if "SLURM_STEP_ID" in os.environ:
         return f"srun {os.environ.get('SLURM_JOB_ID')} {os.environ['SLURM_STEP_ID']}"
     try:
-        file = os.fstat(2)
+        stderr = os.fstat(2)
     except OSError:
         return gethostname()
-    return f"{gethostname()} {file.st_dev} {file.st_ino}"
+    return f"{gethostname()} {stderr.st_dev} {stderr.st_ino}"
 
 
 class Announcements:
-    """One process's part. Each line has a key; the methods raise RuntimeError if the store is gone.
+    """Prints and posts lines for one process. The methods raise RuntimeError if the store is gone.
+
+    Each line has a key. Lines with the same key count as the same line.
 
     Args:
-        store: which all ranks of the job share.
-        notify: prints a line; None in a rank that leaves that to the first one of its node.
+        store: the store that all ranks of the job share.
+        notify: prints a line; None in a process that prints nothing, such as a rank that is not its node's first.
     """
 
     def __init__(self, store: Store, notify: Callable[[str], None] | None) -> None:
@@ -40,11 +45,11 @@ class Announcements:
         self._read_keys: set[str] = set()
 
     def claim(self, key: str) -> bool:
-        """Return whether this process is to print a line, since no other one with the same output has."""
+        """Return whether this process is to print a line: it is the first with its output to ask for the key."""
         return self._notify is not None and is_first_to_ask(self._store, f"told/{name_output()}/{key}")
 
     def tell(self, key: str, line: str) -> None:
-        """Print a line on this host, unless it is there already."""
+        """Print a line, unless a process with the same output has printed a line with this key."""
         if self._notify is not None and self.claim(key):
             self._notify(line)
 
@@ -53,7 +58,7 @@ class Announcements:
         self._store.append(_POSTS, json.dumps([key, line]) + "\n")  # type: ignore[attr-defined]
 
     def post_event(self, line: str) -> None:
-        """Have all hosts print a line, even if they have printed the same before."""
+        """Post a line under a new key, so that all hosts print it even if they have printed the same text before."""
         self.post(token_hex(8), line)
 
     def tell_news(self) -> None:
@@ -62,7 +67,7 @@ class Announcements:
             self.tell(key, line)
 
     def pop_news(self) -> dict[str, str]:
-        """Return the lines by key that this process has not read yet."""
+        """Return the posted lines that this process has not read yet, by key, and mark them as read."""
         posts = self._store.get(_POSTS).splitlines() if self._store.check([_POSTS]) else []
         news = {key: line for key, line in map(json.loads, posts) if key not in self._read_keys}
         self._read_keys.update(news)

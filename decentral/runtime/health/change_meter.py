@@ -1,4 +1,7 @@
-"""Measures how far a vector has moved, from a few numbers that stand for it and without a copy of it."""
+"""Measures how far a vector has moved without copying the vector, for the guard against spikes.
+
+The vector is reduced to a sketch: a much shorter vector that changes when the whole one does.
+"""
 
 from collections.abc import Sequence
 from functools import cache
@@ -9,16 +12,17 @@ from torch import Tensor
 from decentral.interface.distance_meter import WHOLE_SIZE, CoordinateSample
 
 ROW = 1021
-"""Numbers that one number of a sketch stands for; a prime, so that rows do not line up with those of a matrix."""
+"""How many numbers a thorough sketch adds up into one. It is prime, so as not to line up with a matrix's rows."""
 
 
 class ChangeMeter:
-    """Takes sketches of vectors `(d,)`; the distance between two sketches follows that between their vectors.
+    """Takes sketches of vectors `(d,)`. The distance between two sketches grows with the distance between the vectors.
 
     Args:
-        sizes: of the parameter tensors in a vector.
-        is_thorough: whether a sketch reads every number, as sums with random signs. Otherwise it is a sample, which
-            costs microseconds at any size, and misses a change of a few numbers.
+        sizes: the number of elements of each parameter tensor in a vector.
+        is_thorough: whether a sketch reads every number of the vector; a large vector is then reduced to sums with
+            random signs. Otherwise the sketch is a sample of the coordinates. A sample costs microseconds at any size,
+            but misses a change of only a few numbers.
     """
 
     def __init__(self, sizes: Sequence[int], device: torch.device, *, is_thorough: bool) -> None:
@@ -30,6 +34,7 @@ class ChangeMeter:
         return sketch if sketch.element_size() >= 4 else sketch.float()
 
     def _add_rows(self, x: Tensor) -> Tensor:
+        """Return the sums, with random signs, of each `ROW` numbers of `x`, followed by the numbers left over."""
         rows, rest = divmod(len(x), ROW)
         sketch = x.new_empty(rows + rest)
         # With `out`, autocast leaves the product alone.
@@ -40,6 +45,7 @@ class ChangeMeter:
 
 @cache
 def _draw_signs(dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return `ROW` random signs, which are the same in every process."""
     generator = torch.Generator().manual_seed(0)
     signs = torch.randint(2, (ROW,), generator=generator, device="cpu") * 2 - 1
     return signs.to(device, dtype)

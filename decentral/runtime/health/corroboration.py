@@ -1,4 +1,8 @@
-"""Finds out from their reports whether the other nodes have made a jump too, as after a restart of the schedule."""
+"""Finds out whether the other nodes have made a jump like this node's, by reading their reports.
+
+A jump is a change far larger than a node's earlier ones. If most nodes jump, as after a restart of the learning rate's
+schedule, the jump is corroborated. Otherwise it is a spike, which `spike_guard` acts on.
+"""
 
 from collections.abc import Callable, Collection
 from math import inf
@@ -9,23 +13,24 @@ from decentral.runtime.health.reports import Activity, Jump, Report, Reports
 SIMILAR = 10.0
 """Factor by which the jumps of two nodes may differ if they have the same cause."""
 STEPS_TO_FOLLOW = 2
-"""Steps that another node of an asynchronous method may take until it jumps too."""
+"""In an asynchronous run, a node that takes this many further steps without a jump counts as not jumping."""
 LONG_WAIT_S = 1.0
-"""A node that has waited so long is taken to wait for the one that asks."""
+"""A node that has waited for this many seconds is assumed to be waiting for the node that has jumped."""
 LONGEST_S = 60.0
 """Seconds after which nodes that have neither jumped nor gone on are left out of the count."""
 
 
 class Corroboration:
-    """The question of one node after a jump.
+    """Counts the nodes that share one jump of this node. Call `decide` until it gives an answer.
 
     Args:
-        quantity: that has jumped.
-        place: the round in which it has, and how often that had communicated; None in an asynchronous run.
-        list_others: returns the other nodes that train with this one.
+        quantity: what has jumped, `spike_guard.MODEL` or `spike_guard.GRADIENT`.
+        place: the round of the jump, and how often the node had communicated in that round; None in an asynchronous
+            run.
+        list_others: returns the other nodes that train with this node.
 
     Attributes:
-        is_first: whether no other node is known to have made a recent jump before this one.
+        is_first: whether no other node is known to have made a recent jump before this node did.
     """
 
     def __init__(
@@ -42,15 +47,15 @@ class Corroboration:
         self._place = place
         self._list_others = list_others
         self._deadline_s = monotonic() + LONGEST_S
-        self._old_numbers: dict[int, int] = {}  # by node, of the report that was there before the jump
-        self._first_steps: dict[int, int] = {}  # by node, in its first report after that
+        self._old_numbers: dict[int, int] = {}  # by node, the number of the first report read, which may be old
+        self._first_steps: dict[int, int] = {}  # by node, the steps in its first newer report
         self.is_first = True
 
     def decide(self, *, is_final: bool = False) -> bool | None:
-        """Return whether most nodes show as much, this one included; None if that is not known yet.
+        """Return whether most nodes, this node included, show such a jump; None if that is not known yet.
 
         Args:
-            is_final: whether nodes that have not jumped so far count as such that will not.
+            is_final: whether to decide now, and count the undecided nodes as not jumping.
         """
         answers = [self._read_answer(node) for node in self._list_others()]
         showing = 1 + answers.count(True)
@@ -63,17 +68,20 @@ class Corroboration:
         return showing > denying if monotonic() > self._deadline_s else None
 
     def _read_answer(self, node: int) -> bool | None:
+        """Return whether a node shows a similar jump, or such changes are usual for it; None if it may yet jump."""
         report = self._reports.read(node)
         if report is None:
             return None
         jump = report.jumps.get(self._quantity)
         if jump is not None and jump.number < self._jump.number:
             self.is_first = False
-        if report.usual.get(self._quantity, 0.0) >= self._jump.size or (jump is not None and self._is_similar(jump)):
+        is_usual_there = report.usual.get(self._quantity, 0.0) >= self._jump.size
+        if is_usual_there or (jump is not None and self._is_similar(jump)):
             return True
         if report.activity == Activity.ENDED:
             return False
-        if self._old_numbers.setdefault(node, report.number) == report.number:
+        old_number = self._old_numbers.setdefault(node, report.number)
+        if report.number == old_number:  # the report may be from before the jump
             return None
         return False if self._has_gone_on(node, report) else None
 
@@ -82,10 +90,14 @@ class Corroboration:
         return smaller == inf or larger <= SIMILAR * smaller
 
     def _has_gone_on(self, node: int, report: Report) -> bool:
-        """Whether a node is past the place at which it would have jumped."""
+        """Whether a node is past the point of its training at which it would have jumped."""
         waits = report.activity == Activity.WAITING and report.activity_s >= LONG_WAIT_S
         if self._place is not None:
             round, effects = self._place
-            waits_further_on = waits and not 0 < report.effects <= effects  # without effects, as for an average
+            # A node that waits with no effect counted is outside of a step, such as in an average of the models.
+            waits_further_on = waits and not 0 < report.effects <= effects
             return report.steps > round or (report.steps == round and waits_further_on)
-        return waits or report.steps >= self._first_steps.setdefault(node, report.steps) + STEPS_TO_FOLLOW
+        if waits:
+            return True
+        first_steps = self._first_steps.setdefault(node, report.steps)
+        return report.steps >= first_steps + STEPS_TO_FOLLOW

@@ -1,4 +1,8 @@
-"""What one rank knows and tells of its node's place in a run. It refers to no model, so its driver may keep it."""
+"""Joins the parts of `runtime.health` for one rank: its report, its lines for the user, and the quorum.
+
+The training thread calls the public methods, and the reporter's thread does the periodic work. Nothing here refers to a
+model, so the rank's driver may keep a `NodeHealth` without keeping the model alive.
+"""
 
 from collections import deque
 from collections.abc import Callable, Collection
@@ -12,17 +16,22 @@ from decentral.runtime.health.reporter import Reporter
 from decentral.runtime.health.reports import Activity
 from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 
+_MAX_NAMED_NODES = 8  # in one line for the user
+
 
 class NodeHealth:
-    """The report, the announcements and the quorum of one rank in one run.
+    """What one rank knows about its node's part in one run, and what it tells the other nodes and the user.
 
     Args:
-        neighbors: of the node in the graph.
-        membership: None unless the run survives failures.
+        neighbors: the node's neighbors in the graph.
+        membership: knows which nodes take part; None unless the run survives failures.
 
     Attributes:
-        companions: the nodes with which this one has last stepped or averaged, itself included; none if the others
-            have done that without it.
+        survives: whether the run goes on without failed nodes.
+        has_guard: whether the settings and the number of nodes allow a guard against spikes.
+        max_refusals: how many spikes in a row the node may have before it counts as diverged.
+        companions: the nodes with which this node has last stepped or averaged, itself included; empty if the other
+            nodes have stepped or averaged without it.
     """
 
     def __init__(
@@ -43,12 +52,13 @@ class NodeHealth:
         self._quorum = quorum
         self._neighbors = {*neighbors}
         self._membership = membership
-        self._questions = deque[tuple[Corroboration, str]]()
-        self._lines = deque[Callable[[], None]]()  # for the reporter's thread, since a claim may wait for the store
+        self._undecided_jumps = deque[tuple[Corroboration, str]]()  # each with its description
+        # The reporter's thread makes these calls, since printing a line only once may wait for the store.
+        self._pending_lines = deque[Callable[[], None]]()
         reporter.report.neighbors = sorted(neighbors)
         reporter.periodic_tasks += [
             self._follow_membership,
-            self._answer_questions,
+            self._warn_of_spikes,
             self._tell_lines,
             announcements.tell_news,
         ]
@@ -57,7 +67,7 @@ class NodeHealth:
         return tuple(range(self.reporter.reports.nodes)) if membership is None else membership.find_cohort()
 
     def list_others(self) -> list[int]:
-        """Return the other nodes that train with this one now."""
+        """Return the other nodes that train with this node now."""
         return [node for node in self._find_cohort(self._membership) if node != self.reporter.node]
 
     def is_left_out(self) -> bool:
@@ -65,29 +75,32 @@ class NodeHealth:
         return self._membership is not None and self._membership.is_left_out
 
     def warn_unless_corroborated(self, question: Corroboration, what: str) -> None:
-        """Have all hosts warn of a jump, once it is known that this node alone has made it."""
-        self._questions.append((question, what))
+        """Have all hosts warn of a jump, once it is known that most nodes have not made it; `what` describes it."""
+        self._undecided_jumps.append((question, what))
 
     @property
     def stands_for_job(self) -> bool:
-        """Whether the model of this node and its companions is the job's."""
+        """Whether this node and its companions have the quorum, so that their model counts as the job's.
+
+        If the store is gone, any node that is not left out counts.
+        """
         with suppress(RuntimeError):
             return self._quorum.is_reached(self.companions)
         return bool(self.companions)
 
     @property
     def is_first_living(self) -> bool:
-        """Whether this node is the first of those that stand for the job."""
+        """Whether this node has the lowest number among its companions, and they stand for the job."""
         return self.companions[:1] == (self.reporter.node,) and self.stands_for_job
 
     def see_average(self, nodes: tuple[int, ...]) -> None:
-        """Note which nodes an average covers, and say so if some are missing."""
+        """Record which nodes an average of the models covers, and tell the user if some are missing."""
         self.companions = nodes
         if self.survives and nodes:
-            self._lines.append(lambda: self._tell_coverage(nodes))
+            self._pending_lines.append(lambda: self._tell_coverage(nodes))
 
     def describe_minority(self) -> str:
-        """Say with how few nodes this one is, as `with 1 of 3 nodes`."""
+        """Return words for how few companions this node has, such as `with 1 of 3 nodes`."""
         count = len(self.companions)
         with suppress(RuntimeError):
             if count:
@@ -97,17 +110,22 @@ class NodeHealth:
     def _tell_coverage(self, nodes: tuple[int, ...]) -> None:
         if not (missing := self._quorum.list_missing(nodes)):
             return
-        names = f"node{'s' * (len(missing) > 1)} {', '.join(map(str, missing[:8]))}{', ...' * (len(missing) > 8)}"
+        noun = "nodes" if len(missing) > 1 else "node"
+        names = f"{noun} {', '.join(map(str, missing[:_MAX_NAMED_NODES]))}"
+        if len(missing) > _MAX_NAMED_NODES:
+            names += ", ..."
         line = f"the average covers {len(nodes)} of {len(nodes) + len(missing)} nodes, without {names}"
         if not self._quorum.is_reached(nodes):
             line += "; those may train on beyond a partition, so it is not the job's model"
         self.announcements.tell(line, line)
 
     def _tell_lines(self) -> None:
-        while self._lines:
-            self._lines.popleft()()
+        while self._pending_lines:
+            tell_line = self._pending_lines.popleft()
+            tell_line()
 
     def _follow_membership(self) -> None:
+        """Copy the present neighbors into the report. The first node of a cohort also updates the voters."""
         if self._membership is None or self.reporter.report.activity == Activity.ENDED:
             return
         lost = self._neighbors if self.is_left_out() else self._membership.lost.copy()
@@ -117,11 +135,16 @@ class NodeHealth:
         if cohort[0] == self.reporter.node and not self.is_left_out():
             self._quorum.follow(cohort)
 
-    def _answer_questions(self) -> None:
+    def _warn_of_spikes(self) -> None:
+        """Decide the waiting jumps in their order, and post a warning for each spike that began at this node."""
         is_final = self.reporter.report.activity == Activity.ENDED
-        while self._questions and (answer := self._questions[0][0].decide(is_final=is_final)) is not None:
-            question, what = self._questions.popleft()
-            if not answer and question.is_first:
+        while self._undecided_jumps:
+            corroboration, what = self._undecided_jumps[0]
+            is_corroborated = corroboration.decide(is_final=is_final)
+            if is_corroborated is None:
+                return
+            self._undecided_jumps.popleft()
+            if not is_corroborated and corroboration.is_first:
                 line = (
                     f"node {self.reporter.node} has had a spike, which may have spoiled all models: {what}, and most "
                     "others show nothing like it; with `survive` such a step is refused"

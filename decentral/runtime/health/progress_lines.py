@@ -10,10 +10,12 @@ LINE_EVERY_S = 10.0
 
 
 class ProgressLines:
-    """Prints how much of an action is done, once that has taken some seconds, in the first rank of each host.
+    """Logs how much of an action is done, at most every `LINE_EVERY_S` seconds, in the first rank of each host.
+
+    An action that takes less time than that logs nothing.
 
     Args:
-        action: such as `averaging the models`.
+        action: the words that begin each line, such as `averaging the models`.
     """
 
     def __init__(self, action: str) -> None:
@@ -21,9 +23,10 @@ class ProgressLines:
         self._began_s = self._told_s = monotonic()
 
     def show(self, done: float) -> None:
-        """Note the share of the action that is done, from 0 to 1."""
+        """Log a line if one is due; `done` is the finished fraction of the action, from 0 to 1."""
         now_s = monotonic()
-        if now_s < self._told_s + LINE_EVERY_S or not 0 < done < 1 or os.environ.get("LOCAL_RANK", "0") != "0":
+        is_too_soon = now_s < self._told_s + LINE_EVERY_S
+        if is_too_soon or not 0 < done < 1 or os.environ.get("LOCAL_RANK", "0") != "0":
             return
         self._told_s = now_s
         left_s = (now_s - self._began_s) * (1 - done) / done

@@ -1,8 +1,8 @@
-"""Whether some nodes may stand for the job, although others may train elsewhere, beyond a partition.
+"""Decides whether a set of nodes stands for the job, although other nodes may train on beyond a partition.
 
-They may if they are at least half of the voters. Those are the nodes that have trained together, without the ones whose
-process is known to have ended. Once such a half has been by itself for a while, it alone votes; so a job can lose its
-hosts one by one (dynamic voting; Jajodia and Mutchler, 1990).
+A set does if it holds at least half of the voters. The voters are the nodes that have trained together, except those
+whose process is known to have ended. Once a set with the quorum has been by itself for `SETTLED_S`, only its members
+vote. So a job can lose its hosts one by one (dynamic voting; Jajodia and Mutchler, 1990).
 """
 
 import json
@@ -19,11 +19,11 @@ _VOTERS = "voters"
 
 
 class Quorum:
-    """One rank's view; the methods raise RuntimeError if the store is gone.
+    """Reads and updates the voters in the store. The methods raise RuntimeError if the store is gone.
 
     Args:
-        store: of the job, or of the ranks that have this one's index in their nodes.
-        starting: the nodes that start the job.
+        store: the job's store; if nodes have several ranks, the part for the ranks with this rank's index.
+        starting: the nodes that start the job. They are the first voters.
     """
 
     def __init__(self, store: Store, starting: Collection[int]) -> None:
@@ -33,17 +33,20 @@ class Quorum:
         self._cohort_since_s = monotonic()
 
     def list_missing(self, nodes: Collection[int]) -> list[int]:
-        """Return the nodes besides some that have started the job, or vote."""
+        """Return the nodes that have started the job or are voters, and are not among `nodes`."""
         return sorted({*self._starting, *self._read_voters()}.difference(nodes))
 
     def is_reached(self, nodes: Collection[int]) -> bool:
-        """Whether some nodes are at least half of the voters."""
+        """Whether `nodes` are at least as many as the other voters whose processes may still run."""
         liveness = Liveness(self._store)
         elsewhere = [node for node in self._read_voters().difference(nodes) if not liveness.has_ended(node)]
         return bool(nodes) and len(nodes) >= len(elsewhere)
 
     def follow(self, cohort: Collection[int]) -> None:
-        """Give newcomers a vote, and take it from nodes that have long been absent; a cohort's first node calls it."""
+        """Give newcomers a vote, and take the vote from nodes that have long been absent.
+
+        The first node of a cohort, the nodes that train together, calls this about once a second.
+        """
         if cohort != self._cohort:
             self._cohort = cohort
             self._cohort_since_s = monotonic()
@@ -54,4 +57,6 @@ class Quorum:
             self._store.set(_VOTERS, json.dumps(sorted(new_voters)))
 
     def _read_voters(self) -> set[int]:
-        return {*(json.loads(self._store.get(_VOTERS)) if self._store.check([_VOTERS]) else self._starting)}
+        if self._store.check([_VOTERS]):
+            return set(json.loads(self._store.get(_VOTERS)))
+        return set(self._starting)

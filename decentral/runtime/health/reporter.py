@@ -1,4 +1,7 @@
-"""A thread that sends one rank's report, so that no step waits for the store."""
+"""Writes one rank's report to the job's store about once a second, in a thread, so that no step waits for it.
+
+The training thread updates the report's fields as it steps. The reporter's thread adds the node's speed.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -13,25 +16,27 @@ from decentral.runtime.health.reports import Activity, Report, Reports
 
 REPORT_EVERY_S = 1.0
 SPEED_READINGS = 10
-"""Reports with a new step over which the speed is measured."""
+"""The speed is measured over this many reports; only reports with a new step count."""
 CLOSING_S = 2.0
-"""Seconds that the last report may take; the store's host may be gone."""
-_LIMIT = "limited_by_"
+"""Seconds that `close` waits for the last report, since the store's host may be gone."""
+_LIMIT_PREFIX = "limited_by_"
 
 
 class _Reading(NamedTuple):
-    time_s: float  # of the end of a step
-    steps: int  # of this process
-    waited_s: float
+    """A node's totals at the end of a step. Two readings give its speed."""
+
+    time_s: float  # by the monotonic clock
+    steps: int  # taken by this process
+    waited_s: float  # spent in communication
 
 
 class Reporter:
-    """Sends the report of a node from `start` to `close`.
+    """Sends the report of a node periodically, from `start` until `close`.
 
     Attributes:
-        report: which the node's own thread keeps up to date.
-        periodic_tasks: are called in the thread before each report; they may use the store.
-        wants_statistics: whether `take_statistics` is due.
+        report: the node's present state, which the training thread keeps up to date.
+        periodic_tasks: functions that the reporter's thread calls before each periodic report; they may use the store.
+        wants_statistics: whether the training thread should call `take_statistics`; set again for each report.
     """
 
     def __init__(self, reports: Reports, node: int) -> None:
@@ -48,33 +53,37 @@ class Reporter:
         self._thread = Thread(target=self._run, name="decentral reporter", daemon=True)
 
     def start(self) -> None:
-        """Begin to send, unless that has begun."""
+        """Start the reporter's thread, unless it has been started before."""
         if self._thread.ident is None:
             self._thread.start()
 
     def count_step(self, steps: int, waited_s: float) -> None:
-        """Note the end of a step, with the node's steps and its seconds in communication so far."""
+        """Record the end of a step, with the node's totals of steps and of seconds spent in communication."""
         self.report.steps = steps
         self.report.effects = 0
         self.set_activity(Activity.TRAINING)
         self._latest = _Reading(self._active_since_s, self._latest.steps + 1, waited_s)
 
     def take_statistics(self, statistics: Mapping[str, int | float]) -> None:
-        """Note what the method tells of its passes, by the keys of `decentral.stats`."""
+        """Copy into the report how many steps a pass of the streams over the model takes, and what limits it.
+
+        Args:
+            statistics: the method's statistics, with the keys of `decentral.stats`.
+        """
         self.wants_statistics = False
         steps = statistics.get("pass_steps")
         self.report.pass_steps = None if steps is None else round(steps, 1)
-        limits = (key.removeprefix(_LIMIT) for key, holds in statistics.items() if key.startswith(_LIMIT) and holds)
-        self.report.pass_limit = next(limits, None)
+        limits = [key for key, holds in statistics.items() if key.startswith(_LIMIT_PREFIX) and holds]
+        self.report.pass_limit = limits[0].removeprefix(_LIMIT_PREFIX) if limits else None
 
     def set_activity(self, activity: str) -> None:
-        """Note what the node does from now on."""
+        """Record what the node does from now on, as a value of `Activity`."""
         self._active_since_s = monotonic()
         self.report.activity = activity
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
-        """Report an activity within the context."""
+        """Report an activity within a `with` block, and the previous activity afterwards."""
         before = self.report.activity
         self.set_activity(activity)
         try:
@@ -85,10 +94,10 @@ class Reporter:
     def send(self) -> None:
         """Send the report now; raises RuntimeError if the store is gone."""
         with self._sending:
-            own = replace(self.report, usual=self.report.usual.copy(), jumps=self.report.jumps.copy())
-            own.number = monotonic_ns()
-            own.activity_s = round(monotonic() - self._active_since_s, 1)
-            self.reports.write(self.node, own)
+            snapshot = replace(self.report, usual=self.report.usual.copy(), jumps=self.report.jumps.copy())
+            snapshot.number = monotonic_ns()
+            snapshot.activity_s = round(monotonic() - self._active_since_s, 1)
+            self.reports.write(self.node, snapshot)
 
     def _measure_speed(self) -> None:
         latest = self._latest
@@ -115,12 +124,12 @@ class Reporter:
                 self.send()
 
     def stop(self) -> None:
-        """Let the thread do the periodic_tasks and send the report a last time."""
+        """Mark the node as ended, and let the thread run the periodic tasks and send the report a last time."""
         self.set_activity(Activity.ENDED)
         self._is_closed.set()
 
     def close(self) -> None:
-        """Call `stop`, and wait for the thread."""
+        """Call `stop`, and wait up to `CLOSING_S` for the last report to be sent."""
         self.stop()
         if self._thread.is_alive():
             self._thread.join(CLOSING_S)

@@ -1,4 +1,7 @@
-"""What each rank writes of itself to the job's store, about once a second."""
+"""The report that each rank writes about itself to the job's store, about once a second.
+
+`decentral status` shows the reports, and nodes read each other's to tell a spike from a jump that all have made.
+"""
 
 import json
 from dataclasses import asdict, dataclass, field
@@ -11,7 +14,7 @@ _LATEST_RUN = "reports/latest run"
 
 
 class Activity(StrEnum):
-    """What a node does."""
+    """What a node is doing at present."""
 
     STARTING = "starting"
     TRAINING = "training"
@@ -25,44 +28,47 @@ class Jump(NamedTuple):
     """A change that is far larger than a node's earlier ones."""
 
     size: float
-    number: int  # among the jumps of the run, in the order in which they were reported
+    number: int  # counts the jumps of all nodes in the run, in the order in which they were reported
 
 
 @dataclass
 class Report:
-    """The state of one rank. Its own thread sets the fields, and its `Reporter` sends them."""
+    """The state of one rank. The training thread sets most fields, and the rank's `Reporter` sends them."""
 
     host: str
-    number: int = 0  # differs from that of the report before
+    number: int = 0  # changes with every report, so that a reader can tell a new one
     activity: str = Activity.STARTING
-    activity_s: float = 0.0  # for which the node has done that without a step
-    steps: int = 0  # the node's own
+    activity_s: float = 0.0  # time since the activity began or a step ended
+    steps: int = 0  # the node's own count
     effects: int = 0  # how often the step under way has begun to communicate
-    job_step: int | None = None  # if that is another number
+    job_step: int | None = None  # the step of the job, where that differs from `steps`
     steps_per_s: float = 0.0
-    waiting_share: float = 0.0  # of the recent time
-    neighbors: list[int] = field(default_factory=list)  # with which the node is linked
+    waiting_share: float = 0.0  # the fraction of the recent time that was spent in communication
+    neighbors: list[int] = field(default_factory=list)  # the nodes with which this node is linked now
     lost_neighbors: list[int] = field(default_factory=list)
-    pass_steps: float | None = None  # of free-running streams
-    pass_limit: str | None = None
-    usual: dict[str, float] = field(default_factory=dict)  # by quantity, the largest change that is like the node's own
-    jumps: dict[str, Jump] = field(default_factory=dict)  # by quantity, a recent one
+    pass_steps: float | None = None  # steps that free-running streams take for a pass over the model
+    pass_limit: str | None = None  # what keeps those passes from being faster
+    # The keys of these two are the quantities that `spike_guard` measures.
+    usual: dict[str, float] = field(default_factory=dict)  # the largest change that is ordinary for this node
+    jumps: dict[str, Jump] = field(default_factory=dict)  # the node's latest jump, while that is recent
 
     @classmethod
     def from_text(cls, text: bytes) -> Self:
-        """Read a report as it is stored."""
+        """Parse a report from the JSON that `Reports.write` has stored."""
         fields = json.loads(text)
-        return cls(**fields | {"jumps": {name: Jump(*jump) for name, jump in fields["jumps"].items()}})
+        fields["jumps"] = {quantity: Jump(*jump) for quantity, jump in fields["jumps"].items()}
+        return cls(**fields)
 
 
 @dataclass(frozen=True)
 class Reports:
-    """The reports of one run, by the ranks that have one index in their nodes; raises RuntimeError as a store does.
+    """Reads and writes the reports of one run in the store. The methods raise RuntimeError if the store is gone.
 
     Args:
-        store: which all ranks of the job, and their supervisors, share.
-        run: number of the run in the job.
-        nodes: the job's number, with the vacant ones.
+        store: the store that all ranks of the job and their supervisors share.
+        run: the number of the run in the job.
+        nodes: the number of the job's nodes, vacant nodes included.
+        index: if nodes have several ranks, which rank of each node these reports are from.
     """
 
     store: Store
@@ -72,8 +78,11 @@ class Reports:
 
     @classmethod
     def find_latest(cls, store: Store) -> Self | None:
-        """Return those of the first ranks in the run that has begun last; None before any."""
-        return cls(store, *json.loads(store.get(_LATEST_RUN))) if store.check([_LATEST_RUN]) else None
+        """Return the reports of the nodes' first ranks in the run that has begun last; None before any run."""
+        if not store.check([_LATEST_RUN]):
+            return None
+        run, nodes = json.loads(store.get(_LATEST_RUN))
+        return cls(store, run, nodes)
 
     def announce_run(self) -> None:
         """Make this the run that `find_latest` finds."""
@@ -89,7 +98,7 @@ class Reports:
         return Report.from_text(self.store.get(key)) if self.store.check([key]) else None
 
     def count_jump(self) -> int:
-        """Return the number of a new jump."""
+        """Count one more jump in the run, and return its `Jump.number`."""
         return int(self.store.add(self._name_key("jumps"), 1))
 
     def _name_key(self, name: int | str) -> str:

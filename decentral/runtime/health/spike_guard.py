@@ -1,9 +1,12 @@
-"""Keeps one node's bad step from reaching the others, whatever has made it: a gradient, the optimizer or the script.
+"""Keeps one node's bad step from reaching the other nodes, whether a gradient, the optimizer or the script made it.
 
-Before a node sends anything, it measures how far its model has moved by itself; what mixing adds does not count. A
-method that does more with its gradient than step has that measured too. A change is a jump if it is far larger than the
-node's recent ones, and larger than any so far. A jump stands if most nodes show as much. Otherwise it is a spike: under
-`survive` the node leaves before it sends, and comes back with a neighbor's model. Without, there is only a warning.
+Before a node sends anything, its guard measures how far the model has moved by the node's own doing; changes by mixing
+do not count. If the method does more with its gradient than take a step, the gradient is measured too. A change is a
+jump if it is far larger than the node's recent changes, and larger than any so far.
+
+A jump is accepted if most nodes show a similar one. Otherwise it is a spike. Under `survive`, the node then leaves
+before it sends, and comes back with a neighbor's model. Without `survive`, there is only a warning. `Node` calls the
+guard in the training thread.
 """
 
 from collections import deque
@@ -13,7 +16,7 @@ from dataclasses import dataclass, field
 from math import inf, isfinite, prod
 from statistics import median_high
 from time import sleep
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -28,29 +31,34 @@ from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.reports import Activity, Jump
 
 OVER_RECENT = 30.0
-"""Factor over the largest recent change from which on one is a jump; about a hundred times the typical change."""
+"""A jump exceeds the largest recent change by this factor, which makes it about a hundred times the typical change."""
 OVER_ALL = 3.0
-"""The same over the largest change so far. Near a perfect fit most steps are tiny, and some are as large as ever."""
-BLOCK, BLOCKS = 16, 4
-"""The recent changes are so many whole blocks. The latest ones do not count yet, so a fast growth is a jump too."""
+"""A jump also exceeds the largest change so far by this factor. Near a perfect fit, most steps are tiny, but some are
+as large as ever."""
+BLOCK = 16
+"""Changes in one block of a `History`. An unfinished block does not count yet, so fast growth is a jump too."""
+BLOCKS = 4
+"""The recent changes are those in this many finished blocks."""
 FIRST_CHANGES = 3
-"""Changes of a new start that are measured by an earlier limit, or that of the others; at a job's start by none."""
+"""A `History` sets its own limit once it has this many changes. Until then, it uses `History.inherited`."""
 MODEL = "step"
+"""The quantity for the node's own change of its model. Messages to the user contain the names of quantities."""
 GRADIENT = "gradient"
+"""The quantity for the norm of the gradient."""
 MIXING = "mixing"
-"""A change of the model by the method, which is never a jump, and counts among the usual ones."""
-_LOOK_S = 0.02
+"""The quantity for a change of the model by the method. It is never a jump, and counts as a usual `MODEL` change."""
+_LOOK_S = 0.02  # between two readings of the other nodes' reports
 
 
 @dataclass
 class History:
-    """The sizes of one quantity's changes at a node."""
+    """The sizes of one quantity's changes at a node, kept as the largest size in each block of `BLOCK` changes."""
 
     count: int = 0
-    latest: float = 0.0  # the largest of the block that is not whole yet
-    blocks: deque[float] = field(default_factory=lambda: deque(maxlen=BLOCKS))  # the largest of each
-    largest: float = 0.0  # of all whole blocks
-    inherited: float = inf  # the limit until there are own changes
+    latest: float = 0.0  # the largest change in the unfinished block
+    blocks: deque[float] = field(default_factory=lambda: deque(maxlen=BLOCKS))  # the largest change of each
+    largest: float = 0.0  # the largest change in all finished blocks
+    inherited: float = inf  # the first limit, from an earlier history or other nodes; none at a job's start
 
     def add(self, size: float) -> None:
         """Record a change that is no jump."""
@@ -74,8 +82,16 @@ class History:
         return max(OVER_RECENT * self.recent, OVER_ALL * self.largest)
 
 
+class _PendingSize(NamedTuple):
+    """The size of a change, on its way from a GPU to the host."""
+
+    quantity: str
+    size: Tensor  # (), in main memory; valid once `copied` has happened
+    copied: Any  # a CUDA event
+
+
 class NoGuard:
-    """Is told of the course of a node's steps; this one does nothing."""
+    """The calls that a `Node` makes to its guard. This class ignores them, and `SpikeGuard` acts on them."""
 
     def watch(self) -> None:
         """Count all further changes of the model as the node's own."""
@@ -91,21 +107,22 @@ class NoGuard:
         """Call `check`, and count no change until the next `watch`, since the node is about to communicate."""
 
     def check_gradient(self, gradient: Tensor) -> None:
-        """Check a gradient `(d,)` before the method gets it, as `check` does."""
+        """Check a gradient `(d,)` before the method gets it. A spike has the same consequences as in `check`."""
 
     def follow_return(self) -> None:
-        """Go on from a neighbor's model."""
+        """Note that the node has come back with a neighbor's model, and inherit the other nodes' median limits."""
 
     def forget(self) -> None:
-        """Take other weights for no change, since all nodes have got them."""
+        """Start measuring anew, since all nodes get other weights, as from a checkpoint; that is no jump."""
 
 
 class SpikeGuard(NoGuard):
-    """The guard of one rank.
+    """Measures the changes of one rank's model, and acts on spikes. `NoGuard` documents the methods.
 
     Args:
-        x: `(d,)`, the model, which stays the same tensor.
-        withdraw: makes the node leave, for a reason.
+        x: `(d,)`, the model's flat parameters, which the node changes in place.
+        layout: the shapes of the parameter tensors in `x`.
+        withdraw: makes the node leave the run; called with the reason.
     """
 
     def __init__(
@@ -122,9 +139,9 @@ class SpikeGuard(NoGuard):
         self._paused_at: Tensor | None = None  # the sketch at `pause`, for such a method
         self._sketch: Tensor | None = None  # None while changes do not count
         self._histories = {MODEL: History(), GRADIENT: History()}
-        self._arriving = deque[tuple[str, Tensor, Any]]()  # sizes on their way from a GPU, with their CUDA events
-        self._spikes = 0  # without a block of ordinary changes between them
-        self._count_at_spike = 0
+        self._pending_sizes = deque[_PendingSize]()
+        self._spikes = 0  # in a row, with less than a block of ordinary changes between any two
+        self._count_at_spike = 0  # ordinary changes before the latest spike
 
     def watch(self) -> None:
         if self._sketch is not None:
@@ -153,28 +170,33 @@ class SpikeGuard(NoGuard):
 
     def follow_return(self) -> None:
         self._sketch = self._paused_at = None
-        with suppress(RuntimeError):
-            reports = [*filter(None, map(self._health.reporter.reports.read, self._health.list_others()))]
+        with suppress(RuntimeError):  # without the store, the limits stay as they are
+            answers = map(self._health.reporter.reports.read, self._health.list_others())
+            reports = [report for report in answers if report is not None]
             for quantity, history in self._histories.items():
                 limits = [report.usual[quantity] for report in reports if quantity in report.usual]
                 history.inherited = median_high(limits or [inf])
 
     def forget(self) -> None:
         self._sketch = self._paused_at = None
-        self._arriving.clear()
+        self._pending_sizes.clear()
         self._histories = {quantity: History(inherited=old.limit) for quantity, old in self._histories.items()}
 
     def _take_size(self, quantity: str, size: Tensor) -> None:
-        """Judge the size `()` of a change. For a mere warning, the host does not wait for its GPU."""
+        """Judge the size `()` of a change.
+
+        Without `survive` a spike only leads to a warning, so a size on a GPU is judged later, without waiting for it.
+        """
         if self._health.survives or not size.is_cuda:
             self._judge(quantity, size.item())
             return
-        self._arriving.append((quantity, *start_copy_to_host(size)))
-        while self._arriving and self._arriving[0][2].query():
-            quantity, size, _ = self._arriving.popleft()
-            self._judge(quantity, size.item())
+        self._pending_sizes.append(_PendingSize(quantity, *start_copy_to_host(size)))
+        while self._pending_sizes and self._pending_sizes[0].copied.query():
+            arrived = self._pending_sizes.popleft()
+            self._judge(arrived.quantity, arrived.size.item())
 
     def _judge(self, quantity: str, size: float) -> None:
+        """Add an ordinary change to its history, or handle it as a jump."""
         if size == 0 or self._health.is_left_out() or (quantity == MIXING and not isfinite(size)):
             return
         is_checked = quantity != MIXING
@@ -184,38 +206,43 @@ class SpikeGuard(NoGuard):
             history.add(size)
             if history.count >= FIRST_CHANGES:
                 self._report.usual[quantity] = max(history.limit, SIMILAR * history.latest)
-            if history.count == BLOCK * BLOCKS:  # by now, each node that was to jump has
+            if history.count == BLOCK * BLOCKS:  # the other nodes have had time to see the last jump
                 self._report.jumps.pop(quantity, None)
-        elif isfinite(size) or history.count or self._health.survives:  # or each step after a NaN would be a jump
+        elif isfinite(size) or history.count or self._health.survives:
+            # Without `survive`, a model stays NaN, and the condition keeps each further step from being a jump.
             with suppress(RuntimeError):  # without the store, nobody can be asked
                 self._handle_jump(quantity, size if isfinite(size) else inf)
 
     def _handle_jump(self, quantity: str, size: float) -> None:
+        """Report a jump, and ask whether the other nodes share it. Only under `survive` does the node wait for that."""
         health = self._health
         history = self._histories[quantity]
-        jump = self._report.jumps[quantity] = Jump(size, health.reporter.reports.count_jump())
+        jump = Jump(size, health.reporter.reports.count_jump())
+        self._report.jumps[quantity] = jump
         health.reporter.send()
         place = (self._report.steps, self._report.effects) if self._has_rounds else None
-        question = Corroboration(health.reporter.reports, quantity, jump, place, health.list_others)
+        corroboration = Corroboration(health.reporter.reports, quantity, jump, place, health.list_others)
         what = _describe_jump(quantity, size, history)
         if not health.survives:
-            health.warn_unless_corroborated(question, what)
-        elif not self._await_answer(question):
+            health.warn_unless_corroborated(corroboration, what)
+        elif not self._await_answer(corroboration):
             del self._report.jumps[quantity]
             health.reporter.send()
             self._refuse(what)
             return
         self._histories[quantity] = History(inherited=OVER_RECENT * size)
 
-    def _await_answer(self, question: Corroboration) -> bool:
+    def _await_answer(self, corroboration: Corroboration) -> bool:
         with self._health.reporter.during(Activity.WAITING):
-            while (answer := question.decide()) is None:
+            while (answer := corroboration.decide()) is None:
                 sleep(_LOOK_S)
         return answer
 
     def _refuse(self, what: str) -> None:
+        """Leave the run because of the spike that `what` describes; raise DivergedError after too many in a row."""
         count = max(history.count for history in self._histories.values())
-        self._spikes = 1 + self._spikes * (count < self._count_at_spike + BLOCK)
+        is_in_a_row = count < self._count_at_spike + BLOCK
+        self._spikes = self._spikes + 1 if is_in_a_row else 1
         self._count_at_spike = count
         self._withdraw(f"{what}, and most others show nothing like it")
         if self._spikes > self._health.max_refusals:

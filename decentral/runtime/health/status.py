@@ -10,14 +10,16 @@ from decentral.runtime.health.reports import Activity, Report, Reports
 SILENT_S = 5.0
 """Seconds without a report after which a node counts as silent."""
 Status = dict[str, Any]
-"""`nodes` has an entry for each place of the job, and is empty before the first run. JSON can write it."""
+"""A job's status, fit for JSON. The list `nodes` describes each node, vacant or not; it is empty before any run."""
 
 
 class StatusBoard:
-    """Follows the reports of a job. Hosts' clocks may differ, so it notes itself when each report has come.
+    """Keeps the latest report of each node of a job, and turns the reports into a `Status`.
+
+    The clocks of hosts may differ, so the age of a report counts from the moment at which the board first read it.
 
     Args:
-        store: which all ranks of the job share.
+        store: the store that all ranks of the job share.
     """
 
     def __init__(self, store: Store) -> None:
@@ -32,8 +34,8 @@ class StatusBoard:
         self._nodes = reports.nodes
         for node in range(reports.nodes):
             report = reports.read(node)
-            known = self._latest.get(node)
-            if report is not None and (known is None or known[0].number != report.number):
+            previous, _ = self._latest.get(node, (None, 0.0))
+            if report is not None and (previous is None or previous.number != report.number):
                 self._latest[node] = report, monotonic()
 
     def describe(self) -> Status:
@@ -43,19 +45,27 @@ class StatusBoard:
     def _describe_node(self, node: int) -> dict[str, Any]:
         report, read_s = self._latest.get(node, (None, 0.0))
         if report is None:
-            return dict.fromkeys(_describe_report(Report(""), 0.0)) | {"node": node, "state": "vacant"}
+            empty_fields = dict.fromkeys(_describe_report(Report(""), 0.0))
+            return empty_fields | {"node": node, "state": "vacant"}
         return _describe_report(report, monotonic() - read_s) | {"node": node}
 
 
+def _describe_state(report: Report, age_s: float) -> str:
+    if age_s > SILENT_S and report.activity != Activity.ENDED:
+        return "silent"
+    if report.activity == Activity.WAITING and report.activity_s < 1:  # every step communicates for a moment
+        return Activity.TRAINING.value
+    return report.activity
+
+
 def _describe_report(report: Report, age_s: float) -> dict[str, Any]:
-    is_silent = age_s > SILENT_S and report.activity != Activity.ENDED
-    # Every step communicates for a moment.
-    is_short_wait = report.activity == Activity.WAITING and report.activity_s < 1
+    """Return a node's entry in a `Status`; the caller fills in `node`."""
     has_pass = report.pass_steps is not None and report.steps_per_s > 0
+    mostly_waits = report.waiting_share > 0.5
     return {
         "node": None,
         "host": report.host,
-        "state": "silent" if is_silent else Activity.TRAINING.value if is_short_wait else report.activity,
+        "state": _describe_state(report, age_s),
         "step": report.steps if report.job_step is None else report.job_step,
         "own_steps": report.steps,
         "steps_per_s": report.steps_per_s,
@@ -64,5 +74,5 @@ def _describe_report(report: Report, age_s: float) -> dict[str, Any]:
         "lost_neighbors": report.lost_neighbors,
         "pass_steps": report.pass_steps,
         "pass_s": round((report.pass_steps or 0) / report.steps_per_s, 3) if has_pass else None,
-        "limited_by": report.pass_limit or ("neighbors" if report.waiting_share > 0.5 else None),
+        "limited_by": report.pass_limit or ("neighbors" if mostly_waits else None),
     }

@@ -1,9 +1,11 @@
-"""Whether a process belongs to a job: it has the same secret, experiment and release as node 0.
+"""Checks that a process belongs to a job: it must have the same secret, experiment and release as node 0.
 
-Under `survive`, TLS proves the secret. Other jobs with a secret use only a signed part of torch's store. A process
-finds out there whether it has the secret, before it links with anybody: a mistake is named at once, and disturbs
-nobody. Links check the secret once more. The part's name is drawn anew for each store, but it is signed by the secret
-alone: whoever has read an earlier job with the same secret can write that job's name and values again.
+Under `survive`, TLS proves the secret. Other jobs with a secret use only a part of torch's store whose values are
+signed. A process finds out there whether it has the right secret, before it links with any other: so a mistake is named
+at once, and disturbs nobody. Links check the secret once more.
+
+The name of the job's part is drawn anew for each store, but it is signed by the secret alone. So whoever has read an
+earlier job with the same secret can write that job's name and values again.
 """
 
 import json
@@ -25,24 +27,24 @@ from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import wait_for_keys
 
 Settings = Mapping[str, str]
-"""Of an experiment, by key; they name what differs if the digests do."""
+"""The settings of an experiment, by key. If two digests differ, the settings let the error name the difference."""
 NOTICE_S = 30.0
 """Seconds after which a line says for whom a process waits."""
-_FITS = "1"
-_PART = "decentral/part"
-_HAS_SECRET = "decentral/has secret"  # not signed; it only chooses words for the user
+_FITS = "1"  # the verdict on a rank that is admitted; any other verdict is the text of an error
+_PART = "decentral/part"  # holds the name of the job's part of the store
+_HAS_SECRET = "decentral/has secret"  # not signed; it only chooses the text of an error
 
 
 def prepare_store(store: Store) -> Store:
-    """Return the job's part of a store, which others can enter from now on."""
-    gate = _sign(store)
-    name = gate.compare_set(_PART, "", token_hex(16)).decode()
+    """Create the job's part of a store, and return it. Node 0 calls this, and the other ranks call `enter_store`."""
+    signed_store = _sign(store)
+    name = signed_store.compare_set(_PART, "", token_hex(16)).decode()
     store.set(_HAS_SECRET, "no" if read_secret() is None else "yes")
-    return select_part(gate, name)
+    return select_part(signed_store, name)
 
 
 def is_prepared(store: Store) -> bool:
-    """Whether a store is that of some job."""
+    """Whether some job has called `prepare_store` on a store."""
     return bool(store.check([_HAS_SECRET]))
 
 
@@ -50,25 +52,38 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
     """Return the job's part of a store, once node 0 has prepared it.
 
     Args:
+        who: names this process in errors, such as `node 3`.
         is_public: whether the store has run before node 0 came, so that a stranger may have prepared it for itself.
 
     Raises:
-        ConfigError: this process has not the secret of the job.
+        ConfigError: this process does not have the job's secret.
         LostNeighborError: node 0 did not come in time.
     """
-    gate = _sign(store)
-    waits = is_public and gate is not store
-    if wait_for_keys(gate, [_PART], timeout_s, lambda: not waits and is_prepared(store)) or gate.check([_PART]):
-        return select_part(gate, gate.get(_PART).decode())
+    signed_store = _sign(store)
+    has_secret = signed_store is not store
+    may_be_another_job = is_public and has_secret
+
+    def can_stop_waiting() -> bool:
+        return not may_be_another_job and is_prepared(store)
+
+    if wait_for_keys(signed_store, [_PART], timeout_s, can_stop_waiting) or signed_store.check([_PART]):
+        return select_part(signed_store, signed_store.get(_PART).decode())
     if not is_prepared(store):
         raise _explain_absence(who, "node 0")
-    fault = "another secret than the job" if store.get(_HAS_SECRET) == b"yes" else "a secret, and the job has none"
-    fault = "no secret, and the job has one" if gate is store else fault
+    job_has_secret = store.get(_HAS_SECRET) == b"yes"
+    if not has_secret:
+        fault = "no secret, and the job has one"
+    elif job_has_secret:
+        fault = "another secret than the job"
+    else:
+        fault = "a secret, and the job has none"
     raise ConfigError(f"{who} is refused: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
 
 
 def _sign(store: Store) -> Store:
-    return store if (secret := read_secret()) is None else SignedStore(store, secret)
+    """Return a view of a store that signs its values with this process's secret; without a secret, the store itself."""
+    secret = read_secret()
+    return store if secret is None else SignedStore(store, secret)
 
 
 def publish_experiment(store: Store, digest: int, settings: Settings | None = None) -> None:
@@ -78,41 +93,45 @@ def publish_experiment(store: Store, digest: int, settings: Settings | None = No
 
 
 def runs_experiment(store: Store, who: str, digest: int) -> bool:
-    """Whether the job runs the experiment of a digest; raises LostNeighborError if node 0 does not say in time."""
+    """Whether the job's experiment has this digest. Raises LostNeighborError if node 0 does not publish it in time."""
     return _read(store, "experiment", who, "node 0") == str(digest)
 
 
 def check_experiment(store: Store, who: str, digest: int, settings: Settings | None = None) -> None:
-    """Raise ConfigError if the job runs another experiment or release; if it has begun, its hosts are told."""
+    """Raise ConfigError if the job runs another experiment or release, and post the refusal to the job's hosts."""
     if fault := _find_fault(store, who, digest, settings):
         Announcements(store, None).post_event(fault)
         raise ConfigError(fault)
 
 
 def _find_fault(store: Store, who: str, digest: int, settings: Settings | None) -> str:
+    """Return the reason for which the job refuses this process; empty if the process fits."""
     is_same = runs_experiment(store, who, digest)
-    first = json.loads(_read(store, "settings", who, "node 0"))
-    if first["release"] != __version__ and not allows_changes():
+    published = json.loads(_read(store, "settings", who, "node 0"))
+    if published["release"] != __version__ and not allows_changes():
         return (
-            f"{who} is refused: it has decentral {__version__}, where node 0 has {first['release']}; install the same "
-            f"on all hosts, or allow it by {ALLOW_VARIABLE}=1"
+            f"{who} is refused: it has decentral {__version__}, where node 0 has {published['release']}; install the "
+            f"same on all hosts, or allow it by {ALLOW_VARIABLE}=1"
         )
     if is_same:
         return ""
-    differences = find_differences(settings, first["settings"]) if settings and first["settings"] else {}
-    found = "".join(f": {difference}" for difference in [*differences.values()][:1])
-    return f"{who} reads another experiment than node 0{found}; give every rank the same file and -s options"
+    differences = find_differences(settings, published["settings"]) if settings and published["settings"] else {}
+    detail = f": {next(iter(differences.values()))}" if differences else ""
+    return f"{who} reads another experiment than node 0{detail}; give every rank the same file and -s options"
 
 
 def admit(store: Store, rank: int, starting: Sequence[int], digest: int, settings: Settings | None = None) -> None:
-    """Check the experiment and the release of a rank; one that comes to a running job changes nothing for the others.
+    """Check that a rank has the experiment and the release of node 0.
+
+    At the start of a job, all ranks fail if one does not fit. A rank that comes to a running job fails alone.
 
     Args:
-        store: the job's part of one.
+        store: the job's part of the store.
         starting: the ranks that start the job, which call this together.
+        digest: a hash of this rank's experiment.
 
     Raises:
-        ConfigError: this rank does not fit, or another one that starts the job.
+        ConfigError: this rank does not fit, or another rank that starts the job does not.
         LostNeighborError: a rank did not come in time.
     """
     who = f"node {rank}"
@@ -127,14 +146,16 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
             raise ConfigError(fault)
         if rank == 0:
             verdicts = [_read(store, f"rank {other}", who, f"node {other}") for other in starting]
-            store.set("admission/all", next((each for each in verdicts if each != _FITS), _FITS))
+            refusals = [verdict for verdict in verdicts if verdict != _FITS]
+            store.set("admission/all", refusals[0] if refusals else _FITS)
     if (verdict := _read(store, "all", who, "the others")) != _FITS:
         error = ConfigError(verdict)
-        error.echo = True
+        error.echo = True  # the rank that does not fit prints the same error
         raise error
 
 
 def _read(store: Store, key: str, who: str, awaited: str) -> str:
+    """Wait for a key of the admission, and return its value. After `NOTICE_S`, warn that `who` waits for `awaited`."""
     line = f"{who} waits for {awaited}; all must run, with the same release of decentral and the same {SECRET_VARIABLE}"
     notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line))
     notice.daemon = True
