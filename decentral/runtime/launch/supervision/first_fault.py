@@ -1,4 +1,7 @@
-"""The first error with which a node ended a run, kept in the job's store so that all name the same cause."""
+"""Keeps the first error that ends a run in the job's store, so that all ranks and supervisors name the same cause.
+
+In these functions, `epoch` is the number of the run in the job.
+"""
 
 import os
 import sys
@@ -13,7 +16,7 @@ from decentral.runtime.transport.gpu.transfer_watch import Explain
 from decentral.runtime.transport.survival.liveness import Liveness, name_record
 
 STORE_PATIENCE_S = 2.0
-"""Seconds that a rank that has to end waits for the store, whose host may be the node that does not answer."""
+"""Seconds that `end_rank` waits for the store, whose host may be the very node that does not answer."""
 
 
 def report_fault(store: Store, epoch: int, rank: int, error: DecentralError) -> None:
@@ -25,19 +28,24 @@ def report_fault(store: Store, epoch: int, rank: int, error: DecentralError) -> 
 
 
 def write_first_fault(store: Store, epoch: int, exit_code: int, text: str) -> None:
-    """Store an error that ends the run, unless another one was first."""
+    """Store an error that ends the run, unless an earlier error is stored."""
     store.compare_set(f"run/{epoch}/fault/first", "", f"{exit_code} {text}")
 
 
 def end_rank(store: Store, epoch: int, rank: int, error: LostNeighborError, explain: Explain) -> NoReturn:
-    """End this process with an error, from another thread than the one that trains, which cannot be interrupted."""
+    """Report an error and end this process, from another thread, since the training thread cannot be interrupted.
+
+    Args:
+        explain: returns the error with what the store knows about its cause.
+    """
     from decentral.runtime.launch.launchers.torchrun import write_error_file  # which imports torch's launcher
 
     def consult_store() -> None:
         nonlocal error
         error = explain(error)
         if (first := read_first_fault(store, epoch)) is not None:
-            error = LostNeighborError(f"{error}; before that: {first[1]}")
+            _, first_text = first
+            error = LostNeighborError(f"{error}; before that: {first_text}")
         report_fault(store, epoch, rank, error)
 
     thread = Thread(target=consult_store, name="decentral last report", daemon=True)
@@ -53,14 +61,15 @@ def end_rank(store: Store, epoch: int, rank: int, error: LostNeighborError, expl
 
 
 def has_reported(store: Store, rank: int, exit_code: int) -> bool:
-    """Whether a rank reported such an error while it took part; its neighbors declare it dead soon afterwards."""
+    """Whether a rank reported an error with this exit code while it took part; it is declared dead soon after."""
     return bool(store.check([f"{name_record(store, 'fault of', rank)}/{exit_code}"]))
 
 
 def read_first_fault(store: Store, epoch: int) -> tuple[int, str] | None:
     """Return exit code and text of the first error that a node reported in a run; None without errors."""
-    with suppress(RuntimeError):
-        if store.check([key := f"run/{epoch}/fault/first"]):
+    key = f"run/{epoch}/fault/first"
+    with suppress(RuntimeError):  # the store is gone
+        if store.check([key]):
             code, _, text = store.get(key).decode().partition(" ")
             return int(code), text
     return None

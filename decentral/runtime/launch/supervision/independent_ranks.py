@@ -1,15 +1,14 @@
-"""Run ranks as children of a supervisor, so that the failure of one stops no other, and start them again.
+"""Runs ranks as children of a supervisor, so that the failure of one rank stops no other, and starts them again.
 
-`decentral train` and `decentral supervise` supervise all ranks. Under another launcher, each process that it starts
-supervises one, so the launcher sees no failure; and so does `decentral join`. torchrun's launcher stops all ranks of a
-host when one fails, so each rank gets its own context of that launcher.
+`decentral train` and `decentral supervise` supervise all ranks. Under another launcher, each launched process
+supervises one rank, so the launcher sees no failure; `decentral join` does the same. torchrun's launcher stops all
+ranks of a host when one fails, so each rank gets its own context of that launcher.
 """
 
-import os
 import signal
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 from socket import gethostname
@@ -17,7 +16,6 @@ from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, SignalException, start_processes
-from torch.distributed.elastic.multiprocessing.api import RunProcsResult
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from decentral.errors import DivergedError, LostNeighborError, PreemptedError
@@ -26,7 +24,15 @@ from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.launch.nodes.counting import list_ranks, name_rank
 from decentral.runtime.launch.nodes.lifeline import ENDED_WITH_NODE
-from decentral.runtime.launch.process_settings import collect_signals, use_environment
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.supervision.child_processes import (
+    END_S,
+    describe_signal,
+    end_processes,
+    poll_rank,
+    signal_rank,
+    undo_shell_code,
+)
 from decentral.runtime.launch.supervision.first_fault import has_reported
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import Claims, count_places
@@ -34,14 +40,13 @@ from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import Address
 
-LOOK_EVERY_S, FOLLOW_EVERY_S = 0.05, 0.25
-"""Seconds between two looks at the own ranks, and at what the other supervisors say."""
+LOOK_EVERY_S = 0.05
+"""Seconds between two polls of this supervisor's ranks."""
+FOLLOW_EVERY_S = 0.25
+"""Seconds between two readings of what the other supervisors have written to the store."""
 REFUSALS_EVERY_S = 60.0
-"""Seconds between two lines about strangers, who could otherwise fill the log."""
-END_S = 30
-"""Time that ranks have to exit after a signal."""
+"""Seconds between two lines about processes without the job's secret, which could otherwise fill the log."""
 NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
-_CAUGHT_BY_TORCH = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
 _TOO_EARLY = "before all nodes were linked, so the others were stopped"
 _WITH_NODE = "ended with another rank of its node"
 _LOSSES = {
@@ -49,8 +54,7 @@ _LOSSES = {
     LostNeighborError.exit_code: "could not come back",
     ENDED_WITH_NODE: _WITH_NODE,
 }
-_SIGNALS_BEHIND_SHELL = {128 + number: number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT)}
-"""By the exit code with which a shell script says that the signal has ended its program."""
+"""Words for the exit codes after which a rank may be started again, as it may after a signal."""
 
 Notify = Callable[[str], None]
 Disturb = Callable[[Mapping[int, int]], None]
@@ -58,21 +62,21 @@ Disturb = Callable[[Mapping[int, int]], None]
 
 
 class Supervisor:
-    """Runs some ranks of a job, which end independently of each other.
+    """Runs some ranks of a job, which end independently of each other. Call `claim` for each rank, and then `run`.
 
     Args:
         size: number of ranks that the launcher or the experiment declares.
         notify: called with a line for each node that is lost or started again.
-        restarts: how often the process of each node is started again.
-        disturb: called many times a second, to injure the job on purpose.
-        stays: whether to wait for the job's outcome after the loss of all own ranks, since a launcher would take a
-            failure for that of the job. The first supervisor waits too, unless its host is in trouble.
-        advice: how the user can bring back a lost node, said at once; empty if that is not possible.
+        restarts: how often the process of each rank may be started again.
+        disturb: called many times a second, to inject faults into the job on purpose.
+        stays: whether to wait for the job's outcome after all of this supervisor's ranks are lost, since a launcher
+            would take its failure for the job's. The first supervisor waits too, unless its host is in trouble.
+        advice: tells the user how to bring back a lost node; empty if that is not possible.
         on_end: called with the outcome as soon as it is known.
 
     Attributes:
         on_linked: called once all ranks are linked, with addresses at which the job answers.
-        finished_host: one on which a rank has trained to the end; empty as long as none is known.
+        finished_host: a host on which a rank has trained to the end; empty as long as none is known.
     """
 
     def __init__(
@@ -92,7 +96,7 @@ class Supervisor:
         self._declared = size
         self._notify = notify
         self._claims = Claims(job)
-        self._ends_job = job.is_first  # until its host has trouble
+        self._ends_job = job.is_first  # whether it tells all the outcome; not once its host has trouble
         self._max_restarts = restarts
         self._disturb = disturb
         self._stays = stays
@@ -100,18 +104,18 @@ class Supervisor:
         self._liveness = Liveness(job.store)
         self._roster = Roster(job.store)
         self._on_end = on_end
-        self._restarts: dict[int, int] = {}  # left, for each own rank
+        self._restarts: dict[int, int] = {}  # by claimed rank, the restarts that are left
         self._variables: dict[int, Mapping[str, str]] = {}
-        self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its version before that
+        self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its `Liveness` version then
         self._running: dict[int, PContext] = {}
         self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
-        self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
+        self._causes: dict[int, ProcessFailure] = {}  # by lost rank that has exited with an error of its own
         self._are_linked = False
         self._refusals = 0
         self.finished_host = ""
         self.on_linked: Callable[[list[Address]], None] = lambda _: None
         self._followed_at = -inf
-        self._over_at = inf
+        self._over_at = inf  # when only ranks that take no part were left
         self._refusals_due_at = -inf
 
     @property
@@ -123,14 +127,15 @@ class Supervisor:
         return self._claims.was_claimed(rank)
 
     def claim(self, ranks: Collection[int], local_rank: Callable[[int], int | None] = lambda rank: rank) -> int | None:
-        """Take on one of some ranks that nobody runs, and return it; None if there is none.
+        """Claim the first of `ranks` that no supervisor runs, and return it; None if all are taken.
 
         Args:
-            local_rank: returns its number on this host, if that is known.
+            local_rank: returns a rank's number on this host, or None if that is not known.
         """
         if (rank := self._claims.claim(ranks)) is not None:
             self._restarts[rank] = self._max_restarts
-            self._variables[rank] = {} if (number := local_rank(rank)) is None else {"LOCAL_RANK": str(number)}
+            number = local_rank(rank)
+            self._variables[rank] = {} if number is None else {"LOCAL_RANK": str(number)}
         return rank
 
     def run(self, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
@@ -146,34 +151,35 @@ class Supervisor:
                 with self.run_ranks(command, Path(logs)):
                     return self.wait()
             except SignalException as error:
-                return _describe_signal(error.sigval)
+                return describe_signal(error.sigval)
 
     @contextmanager
     def run_ranks(self, command: Sequence[str], logs: Path) -> Iterator[None]:
-        """Run a command on all ranks; at the end of the block, stop the rest with the signal that ended it, if any."""
+        """Start the claimed ranks. After the block, stop those that still run: by the signal that came, or SIGTERM."""
         self._began = monotonic()
         self._command = command
         self._logs = logs
-        number = signal.SIGTERM
+        signal_number = signal.SIGTERM
         leaving: list[int] = []
         try:
             for rank in self._restarts:
                 self._begin(rank)
             yield
         except SignalException as error:
-            number = error.sigval
-            is_own_affair = number == signal.SIGINT and not self._job.endpoint.place.loopback
-            if self._job.is_first and not is_own_affair:
-                self._roster.end_job(_describe_signal(number))
+            signal_number = error.sigval
+            ends_only_this_host = signal_number == signal.SIGINT and not self._job.endpoint.place.loopback
+            if self._job.is_first and not ends_only_this_host:
+                self._roster.end_job(describe_signal(signal_number))
             leaving = [*self._running]
-            self._on_end(_describe_signal(number))
+            self._on_end(describe_signal(signal_number))
             raise
         finally:
-            self._end([*self._running], number)
+            self._end([*self._running], signal_number)
             for rank in leaving:
                 self._liveness.declare_dead(rank)
 
     def _begin(self, rank: int) -> None:
+        """Start a process for a rank. A rank that has been linked before counts as dead until it is back."""
         if was_linked(self._store, rank):
             self._liveness.declare_dead(rank)
             self._replaced[rank] = self._liveness.read_version(rank)
@@ -189,7 +195,7 @@ class Supervisor:
         return start_processes("decentral", command[0], {0: tuple(command[1:])}, {0: variables}, logs)
 
     def wait(self) -> JobOutcome:
-        """Wait for the ranks. The job succeeds if at least one rank does, and it could go on without the others."""
+        """Wait for the job's outcome. It is success if some rank finishes, and the job could go on without the rest."""
         while (outcome := self._look()) is None:
             if self._disturb is not None:
                 self._disturb(self._list_members())
@@ -197,19 +203,21 @@ class Supervisor:
         if self._ends_job:
             self._roster.end_job(outcome)
         self._on_end(outcome)
-        for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
-            self._tell(rank, f"{how}; the others went on")
+        if outcome.code == 0:
+            for rank, how in sorted(self._lost.items()):
+                self._tell(rank, f"{how}; the others went on")
         return outcome
 
     def _look(self) -> JobOutcome | None:
         """Handle what has happened since the last call; return the outcome once this supervisor is done."""
-        if monotonic() > self._followed_at + FOLLOW_EVERY_S and (outcome := self._follow_job()):
+        is_due = monotonic() > self._followed_at + FOLLOW_EVERY_S
+        if is_due and (outcome := self._follow_job()):
             return outcome
         for rank, context in [*self._running.items()]:
-            if (result := _poll_rank(context)) is not None:
+            if (result := poll_rank(context)) is not None:
                 del self._running[rank]
                 if result.failures:  # its data loaders would keep its links open
-                    _signal_rank(context, signal.SIGKILL)
+                    signal_rank(context, signal.SIGKILL)
                 else:
                     self.finished_host = gethostname()
                 if outcome := self._handle_exit(rank, result.failures.get(0)):
@@ -217,17 +225,18 @@ class Supervisor:
         return None if self._running else self._conclude()
 
     def _follow_job(self) -> JobOutcome | None:
-        """End the own ranks that are of no more use, and return the job's outcome if it has one."""
+        """Read the store, end ranks that were taken over or are too late, and return the job's outcome if any."""
         self._followed_at = monotonic()
         self._give_up([*self._running.keys() & self._claims.pop_taken()], "was taken over by another process")
         if not self._are_linked and are_all_linked(self._store, self._size):
             self._are_linked = True
             self.on_linked(self._job.list_addresses())
-        if (refusals := self._job.endpoint.refusals) > self._refusals and monotonic() > self._refusals_due_at:
+        refusals = self._job.endpoint.refusals
+        if refusals > self._refusals and monotonic() > self._refusals_due_at:
             self._refusals = refusals
             self._refusals_due_at = monotonic() + REFUSALS_EVERY_S
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
-        outcome = self._roster.read_outcome()  # first: the end of a late rank lets the first supervisor report success
+        outcome = self._roster.read_outcome()  # read first: ending a late rank lets the first supervisor report success
         if self._roster.has_finished():
             self.finished_host = self._roster.read_finished_host()
             self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
@@ -239,12 +248,12 @@ class Supervisor:
         is_dead = self._liveness.is_dead
         if all(map(is_dead, self._running)) and all(map(is_dead, self._claims.list_held(self._size))):
             self._over_at = min(self._over_at, monotonic())
-            is_overdue = monotonic() > self._over_at + END_S  # one that was left out at the end may be saving its model
+            is_overdue = monotonic() > self._over_at + END_S  # a rank left out at the end may be saving its model
             late = [rank for rank in self._running if is_overdue or self._is_arriving(rank)]
             self._give_up(late, "was not back")
 
     def _conclude(self) -> JobOutcome | None:
-        """Return the outcome when no own rank runs; None while there are ranks of others to wait for."""
+        """Return the outcome once this supervisor's ranks have ended; None while it has to wait for other ranks."""
         if not self._ends_job and not self._lost:
             return self._await_saver()
         if not self._ends_job and not self._stays:
@@ -258,7 +267,7 @@ class Supervisor:
         return self._await_saver()
 
     def _await_saver(self) -> JobOutcome | None:
-        """Return success, unless one rank alone is left to save the model: None while it runs, and then its outcome."""
+        """Return success, unless the one rank that is to save the model still runs (None) or was lost (an error)."""
         held = self._claims.list_held(self._size)  # first: a supervisor reports a rank's end before it releases it
         if (saver := self._roster.find_unfinished_saver()) is None:
             return JobOutcome(0)
@@ -284,9 +293,9 @@ class Supervisor:
     def _handle_exit(self, rank: int, failure: ProcessFailure | None) -> JobOutcome | None:
         """Return the job's outcome if the end of a rank ends it; None if it goes on."""
         outcome = None
-        excuse = self._roster.read_leave_reason(rank)
-        if excuse:
-            outcome = self._handle_leave(rank, excuse, has_failed=failure is not None)
+        reason = self._roster.read_leave_reason(rank)
+        if reason:
+            outcome = self._handle_leave(rank, reason, has_failed=failure is not None)
         elif failure is None:
             self._roster.report_finished(rank)
         else:
@@ -297,9 +306,9 @@ class Supervisor:
             self._release(rank)
         return outcome
 
-    def _handle_leave(self, rank: int, excuse: str, *, has_failed: bool) -> JobOutcome | None:
-        """Go on without a rank whose host is in trouble, or that has ended in a minority; it is not started again."""
-        self._note_loss(rank, excuse)
+    def _handle_leave(self, rank: int, reason: str, *, has_failed: bool) -> JobOutcome | None:
+        """Go on without a rank that leaves with a reason, such as a full disk or a minority. It is not restarted."""
+        self._note_loss(rank, reason)
         if not are_all_linked(self._store, self._size):
             return self._explain_loss(_TOO_EARLY)
         self._liveness.declare_dead(rank)
@@ -310,8 +319,9 @@ class Supervisor:
         return None
 
     def _has_node_left(self, rank: int) -> bool:
-        count = read_ranks_per_node(self._store)
-        return any(map(self._roster.read_leave_reason, list_ranks([rank // count], count)))
+        ranks_per_node = read_ranks_per_node(self._store)
+        node_ranks = list_ranks([rank // ranks_per_node], ranks_per_node)
+        return any(map(self._roster.read_leave_reason, node_ranks))
 
     def _release(self, rank: int) -> None:
         if rank in self._replaced:
@@ -319,9 +329,11 @@ class Supervisor:
         self._claims.release(rank)
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
+        """Start a failed rank again, or go on without it; return the job's outcome if neither is possible."""
         if failure.exitcode == PreemptedError.exit_code and Path(failure.error_file).exists():
             failure.exitcode = -signal.SIGTERM  # after a checkpoint
-        code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
+        failure.exitcode = undo_shell_code(failure.exitcode)
+        code = failure.exitcode  # negative if a signal has ended the process
         self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
         if code > 0 and code != ENDED_WITH_NODE:
             self._causes[rank] = failure
@@ -336,7 +348,8 @@ class Supervisor:
         self._liveness.declare_dead(rank)
         is_over = self._roster.has_finished() or self._roster.read_outcome() is not None
         can_return = not is_over and not all(map(self._liveness.is_dead, range(self._size)))
-        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES) and not self._has_node_left(rank):
+        is_restartable = code < 0 or code in _LOSSES
+        if self._restarts[rank] and can_return and is_restartable and not self._has_node_left(rank):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
             self._tell(rank, f"{self._lost.pop(rank)}, and is started again")
@@ -356,7 +369,7 @@ class Supervisor:
         return name_rank(rank, read_ranks_per_node(self._store))
 
     def _tell(self, rank: int, news: str) -> None:
-        """Tell the user what has become of a rank, unless it has only followed another one."""
+        """Tell the user what has become of a rank, unless it has only ended with another rank of its node."""
         if not news.startswith(_WITH_NODE):
             self._notify(f"{self._name(rank)} {news}")
 
@@ -364,6 +377,7 @@ class Supervisor:
         self._lost[rank] = f"{how} after {monotonic() - self._began:.1f} s"
 
     def _explain_loss(self, consequence: str) -> JobOutcome:
+        """Return a failed outcome: the ranks' own errors if there are any, or else the first loss and its result."""
         causes = {rank: cause for rank, cause in self._causes.items() if cause.exitcode != LostNeighborError.exit_code}
         if causes:
             return explain_failures(causes)
@@ -375,37 +389,8 @@ class Supervisor:
             self._note_loss(rank, how)
         self._end(ranks, signal.SIGKILL)
 
-    def _end(self, ranks: Sequence[int], number: int) -> None:
+    def _end(self, ranks: Sequence[int], signal_number: int) -> None:
         contexts = [self._running.pop(rank) for rank in ranks]
-        for context in contexts:  # all at once, and only once: a second signal would disturb their exit
-            _signal_rank(context, number)
-            _signal_rank(context, signal.SIGCONT)  # a stopped process would not see the first
-        deadline = monotonic() + END_S
-        while contexts and monotonic() < deadline:
-            with suppress(SignalException):  # the launcher may end the job at the same time
-                contexts = [context for context in contexts if _poll_rank(context) is None]
-                sleep(LOOK_EVERY_S)
-        for context in contexts:
-            context.close(signal.SIGKILL)
+        end_processes(contexts, signal_number, LOOK_EVERY_S)
         for rank in ranks:
             self._release(rank)
-
-
-def _poll_rank(context: PContext) -> RunProcsResult | None:
-    """Return how a rank has ended, or None if it runs."""
-    with collect_signals(_CAUGHT_BY_TORCH) as received:  # an exception within `Popen.poll` can leave it locked for ever
-        result = context.wait(0)
-    for number in received:
-        signal.raise_signal(number)
-    return result
-
-
-def _signal_rank(context: PContext, number: int) -> None:
-    """Send a signal to a rank's process and to all that it has started."""
-    for pid in context.pids().values():
-        with suppress(ProcessLookupError, PermissionError):  # macOS raises the second for a process that has ended
-            os.killpg(pid, number)
-
-
-def _describe_signal(number: int) -> JobOutcome:
-    return JobOutcome(128 + number, f"ended by {signal.Signals(number).name}", is_reported=False)

@@ -1,7 +1,8 @@
-"""A process's part in a job that survives failures: its one port, and its replica of the job's store.
+"""Connects a process to a job that survives failures: through one port, with a replica of the job's store.
 
-Each supervisor has one, which outlives its ranks; a rank without a supervisor has its own. The first one begins the
-job. The others join through any that runs, so no host is needed after the start.
+Each supervisor has a `JobStore`, which outlives its ranks; a rank without a supervisor has its own. The first
+`JobStore` begins the job. The others join through any member that runs, so no particular host is needed after the
+start.
 """
 
 import atexit
@@ -22,23 +23,24 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place, 
 from decentral.runtime.transport.tcp.calls import Calls
 from decentral.runtime.transport.tcp.endpoint import Endpoint, WrongSecretError, describe_failure
 
-_ADDRESSES_OF_EACH = 2
+_ADDRESSES_PER_ENDPOINT = 2
 
 
 class JobStore:
-    """An endpoint with its replica, which belongs to no job until `begin` or `join`.
+    """An endpoint with its replica of the store. It belongs to no job until `begin` or `join` is called.
 
     Args:
+        place: where the endpoint listens.
         timeout_s: how long the store waits for a key.
 
     Attributes:
-        store: the job's.
-        calls: the port, as nodes use it.
+        store: the job's store, served from this process's replica.
+        calls: lets nodes call each other through the endpoint.
         is_first: whether this process has begun the job.
-        follows_another: whether the launcher has started all ranks before.
+        follows_another: whether the launcher has started all ranks before, so that this job follows an earlier one.
 
     Raises:
-        MissingEnvironmentError: the port cannot be had.
+        MissingEnvironmentError: the port cannot be opened.
     """
 
     def __init__(self, place: Place, timeout_s: float) -> None:
@@ -53,7 +55,7 @@ class JobStore:
         self._rank_server: RankServer | None = None
         self._script_store: ScriptStore | None = None
         serve_status(self.endpoint, self.store)
-        atexit.register(self.close)  # so that the others get this process's last words
+        atexit.register(self.close)  # so that the others get this process's last writes
 
     @classmethod
     def keep(cls, interface: str, timeout_s: float) -> "JobStore":
@@ -86,11 +88,15 @@ class JobStore:
         self.mesh.begin_job(token_hex(16))
 
     def join(self, addresses: Iterable[Address], who: str, peer: str = "") -> None:
-        """Join the job at the first of some addresses that answers, and that has the endpoint `peer`, if one is named.
+        """Join the job through the first of `addresses` that answers.
+
+        Args:
+            who: names this process in errors.
+            peer: if given, only the endpoint with this id is accepted.
 
         Raises:
-            ConfigError: the job has another secret; `who` names this process.
-            ConnectionError: none answers; the message names them.
+            ConfigError: the job has another secret.
+            ConnectionError: no address answers; the message lists the addresses.
         """
         failures: list[tuple[Address, OSError]] = []
         for address in addresses:
@@ -108,32 +114,33 @@ class JobStore:
 
     @property
     def address(self) -> Address:
-        """Where this process has found the job; its own address if it is the first."""
+        """The address at which this process has joined the job; its own address if it has begun the job."""
         return self._joined_at or self.endpoint.list_addresses()[0]
 
     def use_interface(self, interface: str) -> None:
-        """Allow further links only on an interface, of which this process has learned from the job."""
+        """Allow further links only on one network interface, which this process has learned from the job."""
         self.endpoint.place = replace(self.endpoint.place, interface=interface)
 
     def list_addresses(self) -> list[Address]:
         """Return addresses of the job's endpoints that can be reached, the oldest first."""
         cards = sorted(card for endpoint, card in self.mesh.cards.copy().items() if endpoint in self.mesh.reachable)
-        return [address for card in cards for address in card.addresses[:_ADDRESSES_OF_EACH]]
+        return [address for card in cards for address in card.addresses[:_ADDRESSES_PER_ENDPOINT]]
 
     def describe_host(self) -> tuple[str, bool]:
-        """Return the address over which this host has met the job, and whether other hosts are kept out.
+        """Return this host's address in the job, and whether other hosts are kept out.
 
-        The address is empty on loopback. A process that has met the first one on its own host takes that one's.
+        The address is the one over which this host has met the job, and is empty if the endpoint listens on loopback. A
+        process that has met the first endpoint on its own host takes the first endpoint's address.
         """
         if self.endpoint.place.loopback:
             return "", True
-        met_at = [session.own_host for session in [*self.endpoint.sessions]]
-        told = [address.host for address in (*self.list_addresses(), *self.endpoint.list_addresses())]
-        own = {address for _, address in list_addresses()}
-        return next((host for host in (*met_at, *told) if host in own), ""), False
+        session_hosts = [session.own_host for session in [*self.endpoint.sessions]]
+        published_hosts = [address.host for address in (*self.list_addresses(), *self.endpoint.list_addresses())]
+        local_hosts = {address for _, address in list_addresses()}
+        return next((host for host in (*session_hosts, *published_hosts) if host in local_hosts), ""), False
 
     def open_script_store(self) -> None:
-        """Let the ranks that this process starts find torch's own store."""
+        """Offer torch's own store to the ranks of this supervisor. Call this before `build_environment`."""
         self._script_store = ScriptStore(self.store, self.calls, self._timeout_s, self.is_first)
 
     def build_environment(self, rank: int, size: int) -> dict[str, str]:
@@ -152,7 +159,7 @@ class JobStore:
         }
 
     def close(self) -> None:
-        """Pass on what the others lack of the store, and free the port."""
+        """Send the other endpoints the writes that they still lack, and free the port."""
         atexit.unregister(self.close)
         if self.endpoint.is_open_here:
             self.mesh.close()

@@ -1,4 +1,8 @@
-"""How a rank of a job with `survive` tells its supervisor that its end is neither the job's failure nor its success."""
+"""Lets a rank leave a job with `survive`, with a reason, so that its end is neither the job's failure nor its success.
+
+A rank leaves if its host is in trouble, or if it ends its training in a minority. It writes the reason to the `Roster`.
+Its supervisor reads the reason there, and does not start the rank again.
+"""
 
 import logging
 from collections.abc import Iterable
@@ -13,9 +17,10 @@ from decentral.runtime.launch.world import World
 
 
 def report_own_trouble(world: World, error: BaseException | None) -> str | None:
-    """Return the trouble, as `has a full disk`, if the others are to go on without a rank that ends with an error.
+    """Tell the supervisor if an error is this host's own trouble, and return the trouble, such as `has a full disk`.
 
-    On one machine all ranks have the same disk and memory, and an interrupted rank leaves the rest to its supervisor.
+    Return None if the other nodes are not to go on without this rank. On one machine, all ranks have the same disk and
+    memory, so only an interruption counts. It is not reported there: the supervisor decides about the other ranks.
     """
     trouble = describe_own_trouble(error) if world.transport.survive else None
     if trouble is None or world.one_machine:
@@ -33,12 +38,12 @@ def leave_on_trouble(world: World, error: BaseException, drivers: Iterable[RankD
 
 
 def report_minority(world: World, health: NodeHealth | None) -> None:
-    """Warn if a node ends its training with too few others to stand for the job, and keep it from counting as such."""
+    """If a node ends its training without the quorum, warn the user, and keep the node from counting as finished."""
     if health is None or not health.survives or health.stands_for_job:
         return
-    how = f"has ended {health.describe_minority()}"
+    reason = f"has ended {health.describe_minority()}"
     if world.ranks.is_first:
-        line = f"node {world.rank} {how}, so its model is not the job's; look on the other hosts"
+        line = f"node {world.rank} {reason}, so its model is not the job's; look on the other hosts"
         log_event(logging.WARNING, "minority", line, node=world.rank)
     with suppress(RuntimeError):
-        Roster(world.shared_store).report_leave(world.job.rank, how)
+        Roster(world.shared_store).report_leave(world.job.rank, reason)

@@ -1,4 +1,7 @@
-"""What a supervisor does that comes to a running job without a rank: it finds the job, and a free place in it."""
+"""Lets a new supervisor, which has no rank yet, find a running job and claim a failed or vacant node in it.
+
+`decentral join` and `decentral supervise --join` use these functions.
+"""
 
 from collections.abc import Callable
 from time import monotonic, sleep
@@ -18,7 +21,7 @@ def find_job(text: str, interface: str, timeout_s: float) -> JobStore:
     """Join the job of which a member listens at `HOST:PORT`.
 
     Raises:
-        ConfigError: this process has not the job's secret, or no job answers there.
+        ConfigError: this process does not have the job's secret, or no job answers there.
     """
     address = Address.parse(text)
     if address is None or not address.port:
@@ -34,8 +37,12 @@ def find_job(text: str, interface: str, timeout_s: float) -> JobStore:
 def wait_for_start(job: JobStore, starting: int, timeout_s: float, name: str) -> bool:
     """Wait until the ranks that start a job are linked; return False if the job is over.
 
+    Args:
+        starting: the number of ranks that start the job.
+        name: words that identify the job in the error, such as `at HOST:PORT`.
+
     Raises:
-        LostNeighborError: they are not in time; `name` says where the job is.
+        LostNeighborError: the ranks are not linked within `timeout_s`.
     """
     roster = Roster(job.store)
     deadline = monotonic() + timeout_s
@@ -51,26 +58,30 @@ def wait_for_start(job: JobStore, starting: int, timeout_s: float, name: str) ->
 def claim_missing(
     supervisor: Supervisor, job: JobStore, places: int, node: int | None, local_rank: Callable[[int], int | None]
 ) -> int:
-    """Take on all ranks of a failed or vacant node, and return it. Of several, one that nobody has run comes first.
+    """Claim all ranks of a failed or vacant node, and return the node. Nodes that nobody has run yet come first.
 
     Args:
-        places: of the job, one for each rank.
-        node: the one to take; None for any.
-        local_rank: returns a rank's number on this host, if that is known.
+        places: the number of ranks that the job has room for.
+        node: the node to claim; None for any.
+        local_rank: returns a rank's number on this host, or None if that is not known.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: no such node is free.
     """
     liveness = Liveness(job.store)
-    count = read_ranks_per_node(job.store)
-    missing = [first for first in range(0, places, count) if node in (None, first // count) and liveness.is_dead(first)]
-    if (first := supervisor.claim(sorted(missing, key=supervisor.was_claimed), local_rank)) is not None:
-        if any(supervisor.claim([rank], local_rank) is None for rank in range(first + 1, first + count)):
-            raise explain_occupied(job, first // count)
-        return first // count
+    ranks_per_node = read_ranks_per_node(job.store)
+    first_ranks = [rank for rank in range(0, places, ranks_per_node) if node in (None, rank // ranks_per_node)]
+    missing = [rank for rank in first_ranks if liveness.is_dead(rank)]
+    first_rank = supervisor.claim(sorted(missing, key=supervisor.was_claimed), local_rank)
+    if first_rank is not None:
+        claimed_node = first_rank // ranks_per_node
+        for rank in range(first_rank + 1, first_rank + ranks_per_node):
+            if supervisor.claim([rank], local_rank) is None:
+                raise explain_occupied(job, claimed_node)
+        return claimed_node
     if node is None:
         raise ConfigError(
-            f"all {places // count} nodes of the job have a process; only a failed or vacant node can join"
+            f"all {places // ranks_per_node} nodes of the job have a process; only a failed or vacant node can join"
         )
     raise explain_occupied(job, node)
 

@@ -1,7 +1,8 @@
-"""The places of a job: how many there are, which supervisor runs the rank of each, and how a newcomer gets one.
+"""Records how many places a job has, and which supervisor runs each. A place is the room for one rank.
 
-Each claim of a place has a number, and is a key that is written only once; so of two supervisors that come together,
-one gets it. A claim holds until it is released, or no chain of sessions leads to its supervisor any more.
+The claims of a place are numbered, and each claim is a key of the store that can be written only once. So if two
+supervisors claim a place together, only one gets it. A claim holds until it is released, or until its supervisor cannot
+be reached any more, not even through other endpoints.
 """
 
 from collections.abc import Collection
@@ -17,10 +18,10 @@ from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.tcp import endpoint
 
 NEWS_S = 2.0
-"""Seconds in which all have heard of a supervisor that has just joined."""
+"""Seconds within which all supervisors have heard of a supervisor that has just joined."""
 _LOOK_S = 0.05
 _STARTING = "places/starting"
-_MOST = "places/most"
+_MAX_PLACES = "places/most"
 
 
 def announce_start(store: Store, ranks: int) -> None:
@@ -29,53 +30,57 @@ def announce_start(store: Store, ranks: int) -> None:
 
 
 def count_starting(store: Store) -> int:
-    """Return what `announce_start` has recorded, once it has."""
+    """Return how many ranks start a script's job; wait until `announce_start` has recorded that."""
     return int(store.get(_STARTING))
 
 
 def open_places(store: Store, max_nodes: int, ranks_per_node: int = 1) -> list[int]:
-    """Give a script's job the places of so many nodes, and return the vacant ones.
+    """Give a script's job places for `max_nodes` nodes, and return the ranks whose places are vacant at the start.
 
     Raises:
-        ConfigError: more nodes start the job, or another rank has given another number.
+        ConfigError: more than `max_nodes` nodes start the job, or another rank has given another `max_nodes`.
     """
     starting = count_starting(store)
-    if not isinstance(max_nodes, int) or (places := max_nodes * ranks_per_node) < starting:
-        found = f"{starting} ranks" if ranks_per_node == 1 else f"{starting // ranks_per_node} nodes"
-        raise ConfigError(f"found max_nodes={max_nodes!r}; required: at least the {found} that start the job")
-    if (agreed := int(store.compare_set(_MOST, "", str(places)))) != places:
-        raise ConfigError(
-            f"found max_nodes={max_nodes}, and {agreed / ranks_per_node:g} at another rank; give all the same"
-            + ", and start as many ranks on each host" * (ranks_per_node > 1)
-        )
+    if not isinstance(max_nodes, int) or max_nodes * ranks_per_node < starting:
+        required = f"{starting} ranks" if ranks_per_node == 1 else f"{starting // ranks_per_node} nodes"
+        raise ConfigError(f"found max_nodes={max_nodes!r}; required: at least the {required} that start the job")
+    places = max_nodes * ranks_per_node
+    agreed = int(store.compare_set(_MAX_PLACES, "", str(places)))
+    if agreed != places:
+        advice = "give all the same"
+        if ranks_per_node > 1:
+            advice += ", and start as many ranks on each host"
+        raise ConfigError(f"found max_nodes={max_nodes}, and {agreed / ranks_per_node:g} at another rank; {advice}")
     return [*range(starting, places)]
 
 
 def count_places(store: Store, declared: int) -> int:
-    """Return the number of a job's places: as many as its start has declared, unless its script has opened more."""
-    return max(read_number(store, _MOST), declared)
+    """Return the number of a job's places: the `declared` number of ranks, unless `open_places` has made more."""
+    return max(read_number(store, _MAX_PLACES), declared)
 
 
 class _Claim(NamedTuple):
+    """A supervisor's claim of one place."""
+
     number: int  # from 1; 0 if the place was never claimed
     holder: str = ""  # the id of a supervisor's endpoint
-    version: int = 0  # of the rank's liveness at that time
+    version: int = 0  # the rank's `Liveness` version when the claim was made
 
 
 class Claims:
-    """One supervisor's view of who runs which rank."""
+    """Claims and releases ranks for one supervisor, and reads the claims of the other supervisors."""
 
     def __init__(self, job: JobStore) -> None:
         self._mesh = job.mesh
         self._store = job.store.select("claims")
         self._liveness = Liveness(job.store)
         self._latest: dict[int, _Claim] = {}
-        self._own: dict[int, int] = {}  # by rank, the number of the claim
+        self._claim_numbers: dict[int, int] = {}  # of this supervisor's claims, by rank
 
     def claim(self, ranks: Collection[int]) -> int | None:
-        """Take the first of some ranks that nobody runs, and return it; None if there is none.
+        """Claim the first of `ranks` that no supervisor runs, and return it; None if all are taken.
 
-        It waits until a supervisor that has lost power would be missed.
+        Before it returns None, it waits long enough to notice a supervisor whose host has lost power.
         """
         began = monotonic()
         while ranks:
@@ -96,11 +101,12 @@ class Claims:
         return claim.holder not in self._mesh.reachable and (waited_s > NEWS_S or not is_new)
 
     def _take(self, rank: int) -> bool:
+        """Try to write the next claim of a rank; return False if another supervisor was first."""
         number = self._latest[rank].number + 1
-        own = f"{self._mesh.endpoint.id} {self._liveness.read_version(rank)}"
-        if self._store.compare_set(f"{rank}/{number}", "", own).decode() != own:
+        value = f"{self._mesh.endpoint.id} {self._liveness.read_version(rank)}"
+        if self._store.compare_set(f"{rank}/{number}", "", value).decode() != value:
             return False
-        self._own[rank] = number
+        self._claim_numbers[rank] = number
         return True
 
     def _read(self, rank: int) -> _Claim:
@@ -120,20 +126,27 @@ class Claims:
         return self._read(rank).number > 0
 
     def pop_taken(self) -> list[int]:
-        """Return those of this supervisor's ranks that another one has taken meanwhile, and forget them."""
+        """Return the ranks that another supervisor has taken over from this one, and forget their claims."""
         own_id = self._mesh.endpoint.id
-        taken = [rank for rank, number in self._own.items() if self._read(rank)[:2] != (number, own_id)]
+        taken = []
+        for rank, number in self._claim_numbers.items():
+            latest = self._read(rank)
+            if latest.number != number or latest.holder != own_id:
+                taken.append(rank)
         for rank in taken:
-            del self._own[rank]
+            del self._claim_numbers[rank]
         return taken
 
     def release(self, rank: int) -> None:
-        """Leave a rank to whoever claims it."""
-        if rank in self._own:
-            self._store.set(f"{rank}/{self._own.pop(rank)}/released by {self._mesh.endpoint.id}", "1")
+        """Give up this supervisor's claim of a rank, if it has one, so that another supervisor can claim the rank."""
+        if rank in self._claim_numbers:
+            number = self._claim_numbers.pop(rank)
+            self._store.set(f"{rank}/{number}/released by {self._mesh.endpoint.id}", "1")
 
     def list_held(self, size: int) -> list[int]:
-        """Return the ranks that some supervisor runs which can be reached."""
+        """Return the ranks below `size` that are held by a supervisor which can be reached, this one included."""
         claims = {rank: self._read(rank) for rank in range(size)}
         reachable = self._mesh.reachable
-        return [rank for rank, each in claims.items() if each.holder in reachable and not self._is_released(rank, each)]
+        return [
+            rank for rank, claim in claims.items() if claim.holder in reachable and not self._is_released(rank, claim)
+        ]

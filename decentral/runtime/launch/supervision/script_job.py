@@ -1,4 +1,8 @@
-"""Supervise the ranks of a user's script: all, the one that a launcher has given to this process, or further ones."""
+"""Supervises the ranks of a user's script, for `decentral supervise`.
+
+`supervise_script` runs all ranks of a new job, or the one rank that a launcher has given to this process. `join_script`
+adds ranks to a running job.
+"""
 
 import os
 import shlex
@@ -39,14 +43,15 @@ from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.survival.liveness import read_ranks_per_node
 
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "mpirun", "mpiexec", "srun")
-SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks
+SCRIPT_DIGEST = 0
+"""Stands for the digest of an experiment in the job of a script; `decentral.init` admits its ranks with it."""
 
 
 def build_command(words: Sequence[str], *, is_module: bool = False) -> list[str]:
     """Return the command of a rank from a script, module or program and its arguments.
 
     Raises:
-        ConfigError: there is no such file or program, or it is a launcher.
+        ConfigError: there is no such file or program, or the program is a launcher.
     """
     name = words[0]
     if Path(name).name in _LAUNCHERS:
@@ -93,7 +98,7 @@ def supervise_script(
     Args:
         nproc: number of ranks; by default the launcher's, or 1.
         restarts: how often the process of each rank is started again.
-        notify: called with lines for the user. The reason of a failure is told once in the whole job.
+        notify: called with lines for the user. The reason of a failure is told once in each terminal or log.
 
     Raises:
         ConfigError: `nproc` is not the launcher's number of ranks, or the job refuses this process.
@@ -102,9 +107,9 @@ def supervise_script(
     launched = detect_launcher()
     size = _count_ranks(launched, nproc, notify)
     raise_file_limit()
-    made_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
+    needs_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
     with (
-        use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}),
+        use_environment({SECRET_VARIABLE: token_hex(32)} if needs_secret else {}),
         closing(_open_job(launched, transport)) as job,
     ):
         job.open_script_store()
@@ -131,7 +136,7 @@ def join_script(
 
     Args:
         address: `HOST:PORT` of any of the job's hosts.
-        nproc: number of ranks; by default those of one node.
+        nproc: number of ranks to add; by default as many as one node has.
 
     Raises:
         ConfigError: no job of a script answers there, it has another secret, or it has too few free places.
@@ -150,17 +155,26 @@ def join_script(
         job.open_script_store()
         supervisor = Supervisor(job, starting, notify, restarts, on_end=partial(_report_end, job, notify))
         places = count_places(job.store, starting)
-        count = read_ranks_per_node(job.store)
-        if (nproc := nproc or count) % count:
-            raise ConfigError(f"found `--nproc {nproc}`, but the job's nodes have {count} ranks each; give a multiple")
-        for first in range(0, nproc, count):
-            local_rank = partial(lambda first, rank: first + rank % count, first)
+        ranks_per_node = read_ranks_per_node(job.store)
+        nproc = nproc or ranks_per_node
+        if nproc % ranks_per_node:
+            raise ConfigError(
+                f"found `--nproc {nproc}`, but the job's nodes have {ranks_per_node} ranks each; give a multiple"
+            )
+        for first_local_rank in range(0, nproc, ranks_per_node):
+            local_rank = partial(_find_local_rank, first_local_rank, ranks_per_node)
             node = claim_missing(supervisor, job, places, None, local_rank)
-            notify(f"node {node} of at most {places // count} joins the job at {address}")
+            notify(f"node {node} of at most {places // ranks_per_node} joins the job at {address}")
         return supervisor.run_command(bind_to_parent(command), _build_variables(nproc, transport)).code
 
 
+def _find_local_rank(first_local_rank: int, ranks_per_node: int, rank: int) -> int:
+    """Return a rank's number on this host, given the number that the first rank of its node has here."""
+    return first_local_rank + rank % ranks_per_node
+
+
 def _open_job(launched: LaunchedRank | None, transport: Transport) -> JobStore:
+    """Begin a job on this machine, or meet the other supervisors that a launcher has started."""
     if launched is None:
         return JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)
     if launched.launcher == TORCHRUN.launcher:
@@ -169,7 +183,7 @@ def _open_job(launched: LaunchedRank | None, transport: Transport) -> JobStore:
 
 
 def _admit(job: JobStore, launched: LaunchedRank) -> None:
-    """Wait for the other supervisors; raise ConfigError if this one does not fit the job."""
+    """Wait for the other supervisors; raise ConfigError if this supervisor does not fit the job."""
     _check_is_script(job, str(job.address))
     if (starting := count_starting(job.store)) != launched.size:
         raise ConfigError(
@@ -187,12 +201,14 @@ def _check_is_script(job: JobStore, address: str) -> None:
 
 
 def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notify) -> int:
+    """Return the number of ranks that start the job, and warn if the user may have meant another number."""
     if launched is not None and nproc not in (None, launched.size):
         raise ConfigError(
             f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with a supervisor "
             "of its own; leave `--nproc` out"
         )
-    if (launched is None or launched.rank == 0) and (warning := describe_separate_jobs(launched)):
+    is_first = launched is None or launched.rank == 0
+    if is_first and (warning := describe_separate_jobs(launched)):
         notify(f"warning: {warning}")
     if launched is None and nproc is None:
         notify("the script runs as one rank; `--nproc N` before its name starts more")
@@ -200,6 +216,7 @@ def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notif
 
 
 def _build_variables(local_size: int | None, transport: Transport) -> dict[str, str]:
+    """Return the environment variables for all ranks of this supervisor; this host has `local_size` ranks."""
     variables = {SUPERVISED_SCRIPT: "1"}
     if local_size is not None:
         variables["LOCAL_WORLD_SIZE"] = str(local_size)

@@ -1,8 +1,8 @@
-"""torch's own store for a supervised script, which `init_process_group` looks for at MASTER_ADDR and MASTER_PORT.
+"""Offers torch's own store to a supervised script, where `init_process_group` looks: at MASTER_ADDR and MASTER_PORT.
 
-It takes anything from anybody, so it listens only on the first host's loopback. The other supervisors listen on theirs,
-and carry each connection there over a sealed stream. Nothing connects unless the script uses that store, or runs
-without `survive`.
+That store accepts anything from anybody, so it listens only on the first host's loopback. The other supervisors listen
+on their own loopback, and forward each connection to the first host over a sealed stream. Nothing connects unless the
+script uses that store, or runs without `survive`.
 """
 
 import socket
@@ -23,13 +23,15 @@ _CHUNK_BYTES = 1 << 16
 
 
 class ScriptStore:
-    """The store itself at the first supervisor, and the way to it at the others.
+    """Hosts torch's store at the first supervisor, and forwards connections to that store at the other supervisors.
 
     Args:
-        job_store: in which the first supervisor says how to call it.
+        job_store: the job's store, in which the first supervisor publishes how to call it.
+        calls: the supervisor's endpoint.
+        is_first: whether this supervisor has begun the job.
 
     Attributes:
-        port: on this host's loopback.
+        port: the port on this host's loopback to which the ranks connect.
     """
 
     def __init__(self, job_store: Store, calls: Port, timeout_s: float, is_first: bool) -> None:
@@ -39,7 +41,8 @@ class ScriptStore:
         if is_first:
             self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
             self.port: int = self._server.port
-            job_store.set(_CONTACT_KEY, calls.listen(self._take_call).contact.to_text())
+            line = calls.listen(self._take_call)
+            job_store.set(_CONTACT_KEY, line.contact.to_text())
         else:
             self._listener = close_in_forks(socket.create_server((LOOPBACK, 0)))
             self.port = self._listener.getsockname()[1]
@@ -50,7 +53,7 @@ class ScriptStore:
 
     def _connect_to_store(self, end: StreamEnd) -> None:
         with closing(end), suppress(OSError), socket.create_connection((LOOPBACK, self.port)) as connection:
-            _carry(connection, end)
+            _forward(connection, end)
 
     def _accept(self, listener: socket.socket) -> None:
         with listener, suppress(OSError):
@@ -61,7 +64,8 @@ class ScriptStore:
     def _call_first_host(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, RuntimeError):  # the client finds its connection closed
             contact = Contact.from_text(self._job_store.get(_CONTACT_KEY))
-            _carry(connection, self._calls.call(contact, [], [False])[0])
+            ends = self._calls.call(contact, [], are_bulk=[False])
+            _forward(connection, ends[0])
 
     def close(self) -> None:
         """Stop listening."""
@@ -70,19 +74,19 @@ class ScriptStore:
                 self._listener.shutdown(socket.SHUT_RDWR)
 
 
-def _carry(connection: socket.socket, end: StreamEnd) -> None:
-    """Pass on what comes from either side, until one of them closes."""
+def _forward(connection: socket.socket, end: StreamEnd) -> None:
+    """Copy bytes between a socket and a sealed stream in both directions, until one of the two closes."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     stream = SealedStream(end)
 
-    def carry_back() -> None:
+    def forward_to_socket() -> None:
         with suppress(BrokenLinkError, OSError):
             while True:
                 connection.sendall(stream.receive(_CHUNK_BYTES))
         with suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
 
-    thread = Thread(target=carry_back, name="script store", daemon=True)
+    thread = Thread(target=forward_to_socket, name="script store", daemon=True)
     thread.start()
     with closing(stream), suppress(BrokenLinkError, OSError):
         while chunk := connection.recv(_CHUNK_BYTES):

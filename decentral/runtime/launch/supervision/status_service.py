@@ -1,4 +1,7 @@
-"""How any member of a job tells its status to a process that has the secret, and does not join."""
+"""Lets `decentral status` ask any endpoint of a job for the job's status.
+
+The asking process needs the job's secret, but does not join the job. Both sides run in the thread of the event loop.
+"""
 
 import asyncio
 from contextlib import closing
@@ -15,10 +18,11 @@ from decentral.runtime.transport.tcp.event_loop import get_loop, run_in_loop
 from decentral.runtime.transport.tcp.session import Session
 
 ANSWER_S = 5.0
+"""Seconds that `ask_status` waits for the answer, once it is connected."""
 
 
 def serve_status(endpoint: Endpoint, store: Store) -> None:
-    """Let an endpoint follow the reports in its replica, and answer with them, until it closes."""
+    """Make an endpoint follow the nodes' reports in its store and answer requests for the status, until it closes."""
     board = StatusBoard(store)
 
     async def follow() -> None:
@@ -31,7 +35,7 @@ def serve_status(endpoint: Endpoint, store: Store) -> None:
 
 
 def ask_status(address: Address) -> Status:
-    """Return the status that the member at an address tells.
+    """Return the status of the job that has an endpoint at `address`.
 
     Raises:
         ConfigError: the job has another secret.
@@ -53,7 +57,8 @@ async def _ask(endpoint: Endpoint, address: Address) -> Status:
     def take_answer(_: Session, status: Status) -> None:
         answer.set_result(status)
 
-    endpoint.handlers.update(status=take_answer, versions=lambda *_: None)  # it wants none of the store
+    # This endpoint has no replica, so it ignores the versions of the store that the other end offers.
+    endpoint.handlers.update(status=take_answer, versions=lambda *_: None)
     session = await endpoint.dial_session(address)
     session.send("status?")
     async with asyncio.timeout(ANSWER_S):

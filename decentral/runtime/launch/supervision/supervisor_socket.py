@@ -1,7 +1,8 @@
-"""How ranks use their supervisor's replica and port: over a Unix socket in a folder that only the user can enter.
+"""Lets ranks use their supervisor's store and port, over a Unix socket in a folder that only the user can enter.
 
-The supervisor makes the connections of a call and hands them to the rank, with their keys. From then on the rank alone
-has them, so they close when it dies, and its bytes never pass through the supervisor.
+`RankServer` runs in the supervisor, and `SupervisorClient` in each rank. When a rank calls another node or is called,
+the supervisor makes the connections and hands them to the rank, with their keys. From then on only the rank has them,
+so they close when the rank dies, and the rank's bytes never pass through the supervisor.
 """
 
 import json
@@ -25,28 +26,31 @@ from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd, fill_buffer
 
 SOCKET_VARIABLE = "DECENTRAL_SUPERVISOR"
-"""Variable with the path of the socket, in the ranks of a supervisor."""
-_SIZE = Struct("<I")
-_MOST_FILES = 64
+"""Environment variable that gives a supervisor's ranks the path of the socket."""
+_SIZE = Struct("<I")  # the length of the JSON that follows it in a message
+_MAX_FILES = 64  # file descriptors in one message
 _ACCEPT_PAUSE_S = 0.1
 _LONGEST_FOLDER = 60  # the path of a socket has about 100 bytes at most
 
 
 class SupervisorGoneError(LostNeighborError, RuntimeError):
-    """Callers catch it as any error of a store; else it ends the rank with its one line."""
+    """A rank's supervisor does not answer.
+
+    Callers catch this as a RuntimeError, like any error of a store. Uncaught, it ends the rank with a one-line message.
+    """
 
 
 class _FileLimitError(ConnectionError):
-    """A message has been read, but its streams did not fit into this process."""
+    """A message has been read, but this process may not open enough files to take its streams."""
 
 
 def _send(connection: socket.socket, words: Sequence[Any], ends: Sequence[StreamEnd] = ()) -> None:
-    """Send a message and some streams, of which this process keeps nothing."""
-    described = [[len(end.connections), end.send_key.hex(), end.receive_key.hex()] for end in ends]
-    text = json.dumps([words, described]).encode()
+    """Send `words` as JSON, and pass the sockets and keys of some streams; this process closes its copies."""
+    descriptions = [[len(end.connections), end.send_key.hex(), end.receive_key.hex()] for end in ends]
+    text = json.dumps([words, descriptions]).encode()
     message = _SIZE.pack(len(text)) + text
     try:
-        files = [each.fileno() for end in ends for each in end.connections]
+        files = [stream_socket.fileno() for end in ends for stream_socket in end.connections]
         sent = socket.send_fds(connection, [message], files) if files else 0
         if sent < len(message):
             connection.sendall(message[sent:])
@@ -57,31 +61,37 @@ def _send(connection: socket.socket, words: Sequence[Any], ends: Sequence[Stream
 
 def _receive(connection: socket.socket) -> tuple[list[Any], list[StreamEnd]]:
     """Return the next message and its streams; raises OSError if the other end has closed."""
-    head, files, _, _ = socket.recv_fds(connection, _SIZE.size, _MOST_FILES, socket.MSG_WAITALL)
+    head, files, _, _ = socket.recv_fds(connection, _SIZE.size, _MAX_FILES, socket.MSG_WAITALL)
     if len(head) < _SIZE.size:
         raise ConnectionResetError
     sockets = [close_in_forks(socket.socket(fileno=file)) for file in files]
-    for each in sockets:
-        each.set_inheritable(False)
+    for stream_socket in sockets:
+        stream_socket.set_inheritable(False)
     text = bytearray(_SIZE.unpack(head)[0])
     fill_buffer(connection, memoryview(text))
-    words, described = json.loads(text)
-    if sum(count for count, *_ in described) > len(sockets):
-        for each in sockets:
-            each.close()
+    words, descriptions = json.loads(text)
+    if sum(count for count, *_ in descriptions) > len(sockets):
+        for stream_socket in sockets:
+            stream_socket.close()
         raise _FileLimitError("this process may open no further file; raise the limit (ulimit -Hn)")
     unused = iter(sockets)
-    return words, [StreamEnd([next(unused) for _ in range(n)], *map(bytes.fromhex, keys)) for n, *keys in described]
+    ends = []
+    for count, send_key, receive_key in descriptions:
+        connections = [next(unused) for _ in range(count)]
+        ends.append(StreamEnd(connections, bytes.fromhex(send_key), bytes.fromhex(receive_key)))
+    return words, ends
 
 
 class RankServer:
-    """The supervisor's end, with a thread for each connection.
+    """Answers the requests of a supervisor's ranks, with a thread for each connection.
 
     Args:
+        keys: reads and writes the job's store.
+        port: makes and takes calls for the ranks.
         describe_host: returns this host's address in the job, and whether other hosts are kept out.
 
     Attributes:
-        path: of the socket.
+        path: the path of the Unix socket.
     """
 
     def __init__(self, keys: Keys, port: Port, describe_host: Callable[[], tuple[str, bool]]) -> None:
@@ -108,17 +118,27 @@ class RankServer:
                     Thread(target=self._serve, args=(connection,), name="rank server", daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
+        """Answer the requests on one connection, until the rank asks to listen for calls on it.
+
+        An answer is a pair. After success, it is None and the result. After an error, it is whether the rank is to
+        raise ConnectionError rather than RuntimeError, and the error's text.
+        """
         with connection, suppress(OSError):  # the rank has ended
-            while (request := _receive(connection)[0]) != ["listen"]:
+            while True:
+                request, _ = _receive(connection)
+                if request == ["listen"]:
+                    break
                 try:
                     result, ends = self._perform(request)
                 except (ConnectionError, RuntimeError) as error:
-                    _send(connection, [type(error) is not RuntimeError, str(error)])
+                    is_connection_error = type(error) is not RuntimeError
+                    _send(connection, [is_connection_error, str(error)])
                 else:
                     _send(connection, [None, result], ends)
             self._pass_calls(connection)
 
     def _perform(self, request: list[Any]) -> tuple[Any, list[StreamEnd]]:
+        """Carry out one request; return its result, and the streams to hand to the rank."""
         match request:
             case ["read", keys, timeout_s]:
                 return self._keys.read(keys, timeout_s), []
@@ -134,7 +154,7 @@ class RankServer:
         raise RuntimeError("the rank has another release of decentral than its supervisor")
 
     def _pass_calls(self, connection: socket.socket) -> None:
-        """Keep a line for a rank, until that closes the connection."""
+        """Listen for calls on a rank's behalf, and pass them to the rank, until the rank closes the connection."""
 
         def pass_call(call: Call) -> None:
             with suppress(OSError):  # the rank has ended, or stands still with many calls; the caller finds out
@@ -164,10 +184,12 @@ def _wait_until_readable(connection: socket.socket) -> None:
 
 
 class SupervisorClient:
-    """A rank's end: the `Keys` and the `Port` of its supervisor, for any thread.
+    """Gives a rank the `Keys` and the `Port` of its supervisor; those protocols document the methods.
+
+    Any thread may use the client, since each request takes a connection that no other thread is using.
 
     Attributes:
-        store: the job's.
+        store: the job's store, served by the supervisor.
     """
 
     def __init__(self, path: str, timeout_s: float) -> None:
@@ -178,7 +200,8 @@ class SupervisorClient:
     @classmethod
     def find(cls, timeout_s: float) -> "SupervisorClient | None":
         """Return the client of this process's supervisor; None if it has none."""
-        return cls(path, timeout_s) if (path := os.environ.get(SOCKET_VARIABLE)) else None
+        path = os.environ.get(SOCKET_VARIABLE)
+        return cls(path, timeout_s) if path else None
 
     def _connect(self) -> socket.socket:
         connection = close_in_forks(socket.socket(socket.AF_UNIX))
@@ -187,22 +210,27 @@ class SupervisorClient:
         return connection
 
     def _take_connection(self) -> socket.socket:
-        with suppress(IndexError):
-            while (connection := self._idle.pop()).fileno() < 0:  # closed, since this process is a fork
-                pass
-            return connection
+        """Return an idle connection to the supervisor, or a new one."""
+        while True:
+            try:
+                connection = self._idle.pop()
+            except IndexError:
+                break
+            if connection.fileno() >= 0:  # in a fork, the parent's connections are closed
+                return connection
         return self._connect()
 
     def _ask(self, *request: Any) -> tuple[Any, list[StreamEnd]]:
+        """Send a request, and return its result and streams, or raise the error that the supervisor has met."""
         try:
             connection = self._take_connection()
             _send(connection, request)
-            (is_of_call, result), ends = _receive(connection)
+            (is_connection_error, result), ends = _receive(connection)
         except OSError as error:
             raise SupervisorGoneError(f"this rank's supervisor does not answer ({error})") from error
         self._idle.append(connection)
-        if is_of_call is not None:
-            raise ConnectionError(result) if is_of_call else RuntimeError(result)
+        if is_connection_error is not None:
+            raise ConnectionError(result) if is_connection_error else RuntimeError(result)
         return result, ends
 
     def describe_host(self) -> tuple[str, bool]:

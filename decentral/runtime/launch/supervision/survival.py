@@ -1,4 +1,7 @@
-"""Build what a rank needs to go on without others: the membership of its neighbors, and the group of the living."""
+"""Builds what a rank needs to go on without other nodes: its membership, and the group of the living nodes.
+
+`driver_building` uses this for each run with `survive`. The parts themselves are in `transport/survival/`.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -30,13 +33,13 @@ from decentral.topology.topology import Topology
 
 @dataclass(frozen=True)
 class Survival:
-    """One rank in a run that survives failures.
+    """Holds what is needed to set up one rank for a run that survives failures; `build` does that.
 
     Args:
-        store: of the job.
-        connector: with a port.
+        store: the job's store.
+        connector: makes links; it must have a port.
         notify: called with lines for the user.
-        ranks: of this node.
+        ranks: the ranks of this node.
     """
 
     store: Store
@@ -49,26 +52,28 @@ class Survival:
     def build(
         self, run: RunInfo, topology: Topology, links: Links, returns: bool
     ) -> tuple[SurvivingNeighbors, SurvivingGroup]:
-        """Build the node's membership and its group of all nodes; from now on the others go on without it if it fails.
+        """Build the node's membership and its group of all nodes. From now on, the others go on if this node fails.
 
         Args:
-            links: to the neighbors that take part from the start.
+            links: the links for the method's messages, to the neighbors that take part from the start.
             returns: whether this process comes to a run that has begun.
         """
         store = self.store
         transport = self.transport
         lock = Lock()
         control = connect_again(replace(self.connector, is_bulk=False), "control", [*links.by_neighbor])
-        kinds = [links, control, connect_again(self.connector, "sums", [*links.by_neighbor])]
-        faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
-        recorder = Recorder(run.node, store, self.announcements, self.notify, *faults)
+        sums = connect_again(self.connector, "sums", [*links.by_neighbor])
+        kinds = [links, control, sums]  # each edge has one link of each kind
+        read_fault = partial(read_first_fault, store, run.epoch)
+        write_fault = partial(write_first_fault, store, run.epoch)
+        recorder = Recorder(run.node, store, self.announcements, self.notify, read_fault, write_fault)
         liveness = Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
             run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
         )
         if returns:
-            membership.incarnation = liveness.read_version(run.node) | 1
+            membership.incarnation = liveness.read_version(run.node) | 1  # odd: gone, until it is back
             membership.note(Rumor(run.node, membership.incarnation))
             for node in range(run.nodes):  # its neighbors pass these on, and a node that lives denies its death
                 membership.note(Rumor(node, liveness.read_version(node)))
@@ -86,10 +91,11 @@ class Survival:
 
 
 def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
-    """Return further links to some neighbors, over shared memory or TCP, whose waits end when they are closed.
+    """Return further links to some neighbors, over shared memory or TCP, where closing a link ends a wait on it.
 
     Args:
-        connector: with a port.
+        connector: makes links; it must have a port.
+        purpose: a name that keeps the keys of these links apart in the store.
     """
     name = "auto" if connector.transport in ("nccl", "mpi") else connector.transport
     connector = replace(connector, store=PrefixStore(purpose, connector.store), transport=name, backend=None)
