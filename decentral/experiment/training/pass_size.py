@@ -1,7 +1,7 @@
-"""The number of samples in a forward pass of evaluations, diagnostics and other work on many samples.
+"""Choose how many samples go into one forward pass outside training, as in evaluations and diagnostics.
 
-It is the batch size, which is known to fit in memory. Only a model so small that calling it takes longer than its
-arithmetic gets more.
+The pass size is normally the batch size, which is known to fit in memory. A model gets a larger pass size only if it is
+so small that the overhead of calling it outweighs its arithmetic.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,13 +16,13 @@ from decentral.interface.local_problem import copy_for_evaluation
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 
 MAX_BATCHES = 16
-"""Minibatches that a pass of a small model joins."""
+"""Largest number of minibatches that are joined into one pass of a small model."""
 MAX_BYTES = 1 << 25
-"""Bytes of all tensors that such a pass computes."""
+"""Limit on the total bytes of the tensors that are computed in a pass larger than one minibatch."""
 
 
 class _ByteCounter(TorchFunctionMode):
-    """Adds up the sizes of the results of torch's functions."""
+    """Adds up in `total` the bytes of all tensors that torch's functions return within the context."""
 
     total = 0
 
@@ -35,7 +35,11 @@ class _ByteCounter(TorchFunctionMode):
 
 
 def choose_pass_size(module: nn.Module, sample: Tensor, batch_size: int) -> int:
-    """Return the number of samples in a pass of a model, by the memory that it takes for `sample: (1, ...)`."""
+    """Return the number of samples for a forward pass of a model outside training, at least `batch_size`.
+
+    A copy of the model is run on `sample: (1, ...)`, doubled, to measure the memory that a sample takes. A size above
+    `batch_size` is then tried once, and returned only if the model accepts it.
+    """
     largest = min(MAX_BATCHES * batch_size, MAX_PASS_SIZE)
     # The counter does not see into compiled code.
     is_compiled = any(
@@ -53,6 +57,6 @@ def choose_pass_size(module: nn.Module, sample: Tensor, batch_size: int) -> int:
         if size > batch_size:
             with torch.no_grad():
                 module(torch.cat([sample] * size))
-    except Exception:  # of any kind: the model may have a limit of its own, such as a cache  # noqa: BLE001
+    except Exception:  # noqa: BLE001  the user's model may limit its batches in any way, such as by a fixed cache
         return batch_size
     return max(size, batch_size)

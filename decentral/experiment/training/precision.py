@@ -11,22 +11,22 @@ _AUTOCAST = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 @dataclass(frozen=True)
 class Precision:
-    """An experiment's `precision`, the same for decentralized methods and baselines."""
+    """Applies an experiment's `precision` to forward and backward passes, for all methods and baselines alike."""
 
     name: str = "fp32"
 
     @property
     def loss_scale(self) -> float:
-        """Factor of the loss before the backward pass, which keeps small gradients from becoming 0 in float16."""
+        """Factor by which the loss is multiplied for the backward pass, so that gradients do not underflow in fp16."""
         return 1024.0 if self.name == "fp16" else 1.0
 
     def autocast(self, device: torch.device) -> AbstractContextManager[object]:
-        """Return the context for a forward pass and its loss."""
+        """Return the context in which to compute a forward pass and its loss."""
         dtype = _AUTOCAST.get(self.name)
         return nullcontext() if dtype is None else torch.autocast(device.type, dtype=dtype)
 
     def run_backward(self, loss: Tensor) -> None:
-        """Compute gradients, which are `loss_scale` times too large until they are unscaled."""
+        """Run the backward pass. The gradients are `loss_scale` times too large until `unscale_` is called on them."""
         scaled = loss if self.loss_scale == 1 else loss * self.loss_scale
         scaled.backward()  # type: ignore[no-untyped-call]
 

@@ -1,4 +1,8 @@
-"""Models and tokenizers of Hugging Face's transformers, by name or folder, and their adapters of peft."""
+"""Load and save the pretrained models and tokenizers of Hugging Face's transformers.
+
+An experiment gives such a model by its name on the hub or by a folder. If it asks for LoRA, the package peft adds the
+adapters. Both packages are optional, and are imported only when they are needed.
+"""
 
 import warnings
 from collections.abc import Iterator
@@ -18,27 +22,30 @@ from decentral.errors import ConfigError, MissingEnvironmentError
 
 
 def load_pretrained(section: config.Pretrained, *, folder: Path, data: Data, **_: Any) -> nn.Module:
-    """Load a model in training mode: a causal language model for a class at each position, or else one with a new head.
+    """Load a pretrained model in training mode, with a head that fits the targets of the data.
+
+    If the targets have a class at each position, the result is a causal language model. Otherwise it is a model for
+    images or sequences with a new head.
 
     Raises:
-        ConfigError: there is no such model, or it has no such head or layers.
+        ConfigError: the model does not exist, has no fitting head, or lacks the layers that `lora` names.
         MissingEnvironmentError: transformers or peft is missing.
     """
     predicts_tokens = data.classes is not None and len(data.train_targets.shape) == 2
-    kind = (
-        "CausalLM"
-        if predicts_tokens
-        else "ImageClassification"
-        if len(data.sample_shape) == 3
-        else "SequenceClassification"
-    )
+    if predicts_tokens:
+        kind = "CausalLM"
+    elif len(data.sample_shape) == 3:
+        kind = "ImageClassification"
+    else:
+        kind = "SequenceClassification"
     names = [*data.class_names] if data.class_names else [*map(str, range(data.outputs))]
     head = {} if predicts_tokens else {"id2label": dict(enumerate(names)), "ignore_mismatched_sizes": True}
     with _load(section, folder) as (transformers, source):
         model = getattr(transformers, f"AutoModelFor{kind}").from_pretrained(source, **head)
     if predicts_tokens:
         _check_language_model(section, model, data, transformers)
-    if kind == "SequenceClassification" and model.config.pad_token_id is None:  # by which a decoder finds the end
+    if kind == "SequenceClassification" and model.config.pad_token_id is None:
+        # A decoder finds the end of a sequence by the padding token.
         model.config.pad_token_id = getattr(model.config, "eos_token_id", None)
     model.register_forward_pre_hook(_leave_out_cache, with_kwargs=True)
     trained: nn.Module = model if section.lora is None else _add_adapters(section, model, kind)
@@ -46,31 +53,40 @@ def load_pretrained(section: config.Pretrained, *, folder: Path, data: Data, **_
 
 
 def _check_language_model(section: config.Pretrained, model: Any, data: Data, transformers: Any) -> None:
+    """Raise ConfigError unless the model is causal, and takes sequences as long as the samples."""
     if type(model.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not model.config.is_decoder:
         raise ConfigError(
             f"{section.name} sees the whole text, and so the next token; required: a causal language model, such as "
             "distilbert/distilgpt2, or data with one class for each sample",
             section.path,
         )
-    if (most := getattr(model.config, "max_position_embeddings", None)) and data.train_targets.shape[1] > most:
+    max_tokens = getattr(model.config, "max_position_embeddings", None)
+    if max_tokens and data.train_targets.shape[1] > max_tokens:
         found = f"found samples of {data.train_targets.shape[1]} tokens"
-        raise ConfigError(f"{found}; {section.name} takes up to {most}: lower the data's context", section.path)
+        raise ConfigError(f"{found}; {section.name} takes up to {max_tokens}: lower the data's context", section.path)
 
 
 def _leave_out_cache(model: Any, positional: Any, named: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """The cache of keys and values serves only to generate; the saved configuration keeps it."""
-    return positional, named | {"use_cache": False} if hasattr(model.config, "use_cache") else named
+    """Turn off the cache of keys and values for one call of the model; this is a forward pre-hook.
+
+    Only generation needs the cache. The model's configuration is not changed, so a saved model still uses the cache.
+    """
+    if hasattr(model.config, "use_cache"):
+        return positional, named | {"use_cache": False}
+    return positional, named
 
 
 def _add_adapters(section: config.Pretrained, model: Any, kind: str) -> Any:
+    """Return the model with LoRA adapters. A new head is trained in full, beside the adapters."""
     assert section.lora is not None
     peft = _import("peft")
     lora = section.lora
     head = [name for name, part in model.named_children() if part is not model.base_model and [*part.parameters()]]
     options = {"r": lora.rank, "lora_alpha": lora.alpha, "target_modules": lora.modules or "all-linear"}
-    options |= {} if kind == "CausalLM" else {"modules_to_save": head}
+    if kind != "CausalLM":
+        options |= {"modules_to_save": head}
     try:
-        with warnings.catch_warnings(action="ignore"):  # that it has adapted itself to the layers of GPT-2
+        with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts itself to the layers of GPT-2
             return peft.get_peft_model(model, peft.LoraConfig(**options))
     except ValueError as error:
         layers = dict.fromkeys(name.rpartition(".")[2] for name, part in model.named_modules() if _is_matrix(part))
@@ -79,18 +95,23 @@ def _add_adapters(section: config.Pretrained, model: Any, kind: str) -> Any:
 
 
 def _is_matrix(layer: nn.Module) -> bool:
+    """Whether a layer itself, apart from its children, has a parameter with two or more dimensions."""
     return any(parameter.ndim > 1 for parameter in layer.parameters(recurse=False))
 
 
 def load_tokenizer(section: config.Pretrained, folder: Path) -> Tokenizer:
-    """Load the tokenizer of a model; raises as `load_pretrained` does."""
+    """Load the tokenizer of a pretrained model; raises as `load_pretrained` does.
+
+    The tokenizer ends each text with the model's end-of-sequence token, if the model has such a token.
+    """
     with _load(section, folder) as (transformers, source):
         tokenizer = transformers.AutoTokenizer.from_pretrained(source)
         size = transformers.AutoConfig.from_pretrained(source).get_text_config().vocab_size
     end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
 
     def encode(text: str) -> list[int]:
-        if not (tokens := tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]):
+        tokens = tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
+        if not tokens:
             raise ConfigError(f"{section.name} has no tokenizer that reads the text; save one beside it", section.path)
         return [*tokens, *end]
 
@@ -98,16 +119,24 @@ def load_tokenizer(section: config.Pretrained, folder: Path) -> Tokenizer:
 
 
 def save_pretrained(section: config.Pretrained, model: Any, folder: Path, output: Path) -> None:
-    """Write a folder for `from_pretrained`, with the adapters merged into the weights, and with the tokenizer."""
+    """Write a model to the folder `output`, from which `from_pretrained` of transformers can load it.
+
+    Adapters are merged into the weights, and a model of text gets its tokenizer too. `folder` is the experiment's
+    folder, against which a relative path in `section` is resolved.
+    """
     with _load(section, folder) as (transformers, source):
-        (model if section.lora is None else model.merge_and_unload()).save_pretrained(output)
+        merged = model if section.lora is None else model.merge_and_unload()
+        merged.save_pretrained(output)
         if model.main_input_name == "input_ids":
             transformers.AutoTokenizer.from_pretrained(source).save_pretrained(output)
 
 
 @contextmanager
 def _load(section: config.Pretrained, folder: Path) -> Iterator[tuple[Any, str]]:
-    """Yield transformers and what its loaders call the model; these draw no bars meanwhile."""
+    """Yield the module `transformers`, and the model's name or folder to pass to `from_pretrained`.
+
+    Within the context, transformers draws no progress bars, and an OSError or ValueError becomes a ConfigError.
+    """
     transformers = _import("transformers")
     path = resolve_path(folder, section.name)
     if section.name.startswith((".", "/", "~")) and not (path / "config.json").is_file():
@@ -128,6 +157,7 @@ def _load(section: config.Pretrained, folder: Path) -> Iterator[tuple[Any, str]]
 
 
 def _import(package: str) -> Any:
+    """Import an optional package, or raise MissingEnvironmentError with the command that installs it."""
     try:
         return import_module(package)
     except ModuleNotFoundError as error:

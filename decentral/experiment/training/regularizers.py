@@ -16,10 +16,16 @@ PenaltyFunction = Callable[[], Tensor]
 
 
 def regularize(module: nn.Module, start: nn.Module, sections: Sequence[Regularizer] | None) -> PenaltyFunction | None:
-    """Add noise to a module in place, and return the sum of its penalties; None if it has none.
+    """Apply an experiment's regularizers to a node's module.
+
+    Ghost noise is added to the module in place. The other regularizers are penalties on the parameters.
 
     Args:
-        start: the initial model. It is read at the first gradient, when all ranks have that of node 0.
+        start: the initial model. It is not read before the first gradient, by which time all ranks have received the
+            initial model of node 0.
+
+    Returns:
+        A function that computes the sum of the penalties; None if there are no penalties.
 
     Raises:
         ConfigError: a regularizer does not fit the model.
@@ -36,7 +42,10 @@ def regularize(module: nn.Module, start: nn.Module, sections: Sequence[Regulariz
     def build_penalties() -> list[Penalty]:
         return [_build_penalty(section, start).to(next(module.parameters()).device) for section in penalized]
 
-    return (lambda: torch.stack([penalty(module) for penalty in build_penalties()]).sum()) if penalized else None
+    def sum_penalties() -> Tensor:
+        return torch.stack([penalty(module) for penalty in build_penalties()]).sum()
+
+    return sum_penalties if penalized else None
 
 
 def _build_penalty(section: Spectral | Wasserstein, start: nn.Module) -> Penalty:

@@ -1,4 +1,7 @@
-"""Scores of a model on the test samples: loss, accuracy, and a metric of the user's own."""
+"""Score one model on the test samples: loss, accuracy, and the user's own metric.
+
+The evaluators in `experiment/scoring/` decide which models are scored, and call `score` for each of them.
+"""
 
 import math
 from collections.abc import Iterator
@@ -18,12 +21,13 @@ from decentral.interface.sample_weights import MAX_PASS_SIZE, SampleWeights, spl
 from decentral.runtime.health.progress_lines import ProgressLines
 
 EVALUATION_BATCH = 1024
-"""Test samples whose outputs are joined for one call of the loss, unless these have more than `MAX_JOINED_BYTES`."""
+"""Number of test samples whose outputs are joined for one call of the loss."""
 MAX_JOINED_BYTES = 1 << 24
+"""Outputs larger than about this many bytes are not joined; the loss is then called for each forward pass."""
 TIMEOUT_FACTOR = 10
-"""How many times longer than here an evaluation may take on another node before that node counts as lost."""
+"""Another node counts as lost if its evaluation takes this many times as long as this node's evaluation."""
 PROBES = 32
-"""Test samples of which a model's outputs are computed to try a metric."""
+"""Largest number of test samples on which `check_metric` runs the model."""
 
 
 class Score(NamedTuple):
@@ -31,8 +35,8 @@ class Score(NamedTuple):
 
     loss: float
     accuracy: float  # NaN if there are no classes
-    predictions: Tensor  # of each target that is not ignored, as one list; empty if there are no classes
-    metric: float = math.nan  # the user's own; NaN if there is none
+    predictions: Tensor  # (K,) the predicted class of each target that is not ignored; empty if there are no classes
+    metric: float = math.nan  # the user's own metric; NaN without such a metric
 
 
 @torch.no_grad()
@@ -47,11 +51,11 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
     Raises:
         ConfigError: the model or the loss fails, or all targets are ignored.
     """
-    total = 0.0
-    samples = 0.0
-    right = 0
+    weighted_loss = 0.0
+    total_weight = 0.0
+    correct = 0
     predicted: list[Tensor] = []
-    kept: list[tuple[Tensor, Tensor]] = []  # outputs and targets for the metric
+    for_metric: list[tuple[Tensor, Tensor]] = []  # outputs and targets of each part of the samples
     progress = ProgressLines("scoring a model")
     done = 0
     with use_evaluation_mode(module):
@@ -60,22 +64,25 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
             progress.show(done / len(data.test_targets))
             scores, counted = select_counted(outputs, targets, data)
             if weight := float(SampleWeights.of(data.loss)(targets).sum()):
-                total = total + loss * weight
-                samples = samples + weight
+                weighted_loss += loss * weight
+                total_weight += weight
             if data.classes is not None:
                 # argmax takes NaN for the largest: a model that has diverged would be right wherever the class is 0.
                 predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))
-                right += int((predicted[-1] == counted).sum())
+                correct += int((predicted[-1] == counted).sum())
             if metric is not None and metric.needs_outputs:
-                kept.append((data.unscale(scores.cpu()), data.unscale(counted.cpu())))
-    if not samples:
+                for_metric.append((data.unscale(scores.cpu()), data.unscale(counted.cpu())))
+    if not total_weight:
         raise ConfigError(f"all test targets are {data.ignored}, which is ignored; some must be classes", ("data",))
     predictions = torch.cat(predicted) if predicted else torch.empty(0, dtype=torch.int64)
-    accuracy = math.nan if data.classes is None else right / len(predictions)
-    mean = data.loss_scale * total / samples
-    if metric is not None and metric.needs_outputs:
-        return Score(mean, accuracy, predictions, metric.compute(*map(torch.cat, zip(*kept, strict=True))))
-    return Score(mean, accuracy, predictions, math.nan if metric is None else metric.function(mean))
+    accuracy = math.nan if data.classes is None else correct / len(predictions)
+    mean_loss = data.loss_scale * weighted_loss / total_weight
+    if metric is None:
+        return Score(mean_loss, accuracy, predictions)
+    if not metric.needs_outputs:
+        return Score(mean_loss, accuracy, predictions, metric.function(mean_loss))
+    all_outputs, all_targets = map(torch.cat, zip(*for_metric, strict=True))
+    return Score(mean_loss, accuracy, predictions, metric.compute(all_outputs, all_targets))
 
 
 def _run_test_samples(module: nn.Module, data: Data, pass_size: int) -> Iterator[tuple[Any, Tensor, float]]:
@@ -89,7 +96,10 @@ def _run_test_samples(module: nn.Module, data: Data, pass_size: int) -> Iterator
 
 
 def _run_in_passes(module: nn.Module, inputs: Tensor, targets: Tensor, size: int) -> Iterator[tuple[Any, Tensor]]:
-    """Yield outputs and targets of each pass; or of all together if they are small, which scores them faster."""
+    """Run the model on `size` inputs at a time or fewer, and yield the outputs and targets of each pass.
+
+    Small outputs are joined and yielded once, since they are scored faster together.
+    """
     first, *rest = split_evenly(inputs, size)
     outputs = module(first)
     has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == first.shape[:1]
@@ -100,16 +110,17 @@ def _run_in_passes(module: nn.Module, inputs: Tensor, targets: Tensor, size: int
 
 
 def select_counted(outputs: Any, targets: Tensor, data: Data) -> tuple[Tensor, Tensor]:
-    """Return the prediction among a model's outputs, and the targets `(b, ...)`, without those that are ignored.
+    """Return the predictions within a model's outputs, and the `targets: (b, ...)`, leaving out ignored targets.
 
     Returns:
-        Logits `(K, classes)` and classes `(K,)` of all targets as one list; numbers have the targets' shape.
+        For classification, the logits `(K, classes)` and the classes `(K,)` of the K targets that count. For
+        regression, the predicted numbers in the shape of the targets, and the targets.
     """
     prediction_format = PredictionFormat.of(get_original_loss(data.loss), data.classes)
-    found = prediction_format.find(outputs, targets)
-    if found is None:  # numbers that only the user's own loss understands
+    prediction = prediction_format.find(outputs, targets)
+    if prediction is None:  # outputs that only the user's own loss understands
         return next(list_tensors(outputs)), targets
-    scores = prediction_format.align(found, targets)
+    scores = prediction_format.align(prediction, targets)
     if data.classes is None:
         return scores, targets
     if not data.may_have_ignored:
@@ -120,17 +131,22 @@ def select_counted(outputs: Any, targets: Tensor, data: Data) -> tuple[Tensor, T
 
 @torch.no_grad()
 def check_metric(metric: Metric, module: nn.Module, data: Data, pass_size: int) -> None:
-    """Call the metric with the test targets, and with outputs of the first test samples, repeated.
+    """Try the user's metric before training, so that a faulty metric fails early.
+
+    The metric gets all test targets if they are in memory, and otherwise the first few. To save time, the model runs
+    only on the first few test samples, and their outputs are repeated to match the targets.
 
     The module must be in evaluation mode.
 
     Raises:
-        ConfigError: it fails, or does not return a number.
+        ConfigError: the metric fails, or does not return a number.
     """
     count = len(data.test_targets) if isinstance(data.test_targets, Tensor) else PROBES
     targets = data.test_targets[:count]
     probes = min(PROBES, max(pass_size, 2))
     outputs = module(data.test_inputs[:probes])
     scores = PredictionFormat.of(get_original_loss(data.loss), data.classes).find(outputs, targets[:probes])
-    repeated = (next(list_tensors(outputs)) if scores is None else scores)[torch.arange(len(targets)) % probes]
+    if scores is None:
+        scores = next(list_tensors(outputs))
+    repeated = scores[torch.arange(len(targets)) % probes]
     metric.call(*map(data.unscale, select_counted(repeated, targets, data)))

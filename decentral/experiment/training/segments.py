@@ -1,7 +1,7 @@
-"""Segments of asynchronous runs: between two segments, all nodes can be checkpointed together.
+"""Segments of an asynchronous run: the stretches between two moments at which all nodes can be checkpointed.
 
 To end a segment, each node finishes its current step and answers others, until all nodes have finished and no message
-is under way. Then a node consists of its State and its `NodeProgress`.
+is under way. A node is then fully described by its method's State and its `NodeProgress`.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,12 +21,14 @@ SnapshotFunction = Callable[[], Mapping[int, Snapshot]]
 
 
 class SegmentPolicy:
-    """Length of the segments of an asynchronous run, and hooks between them; by default the run is one segment.
+    """Sets the length of an asynchronous run's segments, and has hooks that are called between them.
+
+    With this base class the whole run is one segment. `SegmentCheckpointer` overrides it to write checkpoints.
 
     Attributes:
-        every: steps of each node in a segment.
-        every_s: seconds in a segment, by the run's clock.
-        number: of the current segment, the same at all nodes.
+        every: number of steps that each node takes in a segment; None for no such limit.
+        every_s: length of a segment in seconds of the run's clock; None for no such limit.
+        number: the number of the current segment, the same at all nodes.
     """
 
     every: int | None = None
@@ -41,7 +43,7 @@ class SegmentPolicy:
         return False
 
     def end_segment(self, round: int, is_last: bool, snapshots: SnapshotFunction) -> None:
-        """Called after each segment, not on the training clock; may end the run by an exception.
+        """Called after each segment, while the training clock is stopped. It may end the run by raising.
 
         Args:
             round: mean number of steps of all nodes so far.
@@ -51,13 +53,13 @@ class SegmentPolicy:
 
 @dataclass
 class NodeProgress:
-    """What a node carries from one segment to the next beside its State."""
+    """How far a node of an asynchronous run has come. Checkpoints keep this beside the method's State."""
 
-    steps: int  # so far
-    ended_s: float  # end of the last step
-    row: int  # of evaluations: that of the latest snapshot
-    loss: Tensor | None  # of the last step
-    kept: dict[int, ModelSnapshot]  # by row, the snapshots that are not evaluated yet
+    steps: int  # number of steps taken so far
+    ended_s: float  # when the last step ended, by the run's clock
+    row: int  # number of the latest evaluation for which the node has taken a snapshot of its model
+    loss: Tensor | None  # training loss of the last step
+    kept: dict[int, ModelSnapshot]  # the snapshots that are not evaluated yet, by the number of their evaluation
     clock: Any  # the simulator's state of this node
 
 

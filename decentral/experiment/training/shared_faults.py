@@ -1,4 +1,8 @@
-"""Lets all ranks of a run end with the error of the one that failed first."""
+"""Lets all ranks of a run end with the error of the rank that failed first.
+
+When one rank fails, the other ranks only see that they have lost a neighbor. So each rank reports its error in the
+job's store, and looks there for the first fault. An error that another rank tells the user is marked as an `echo`.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,9 +17,12 @@ from decentral.runtime.launch.world import World
 
 @contextmanager
 def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
-    """Report an error within the context to the other ranks, and raise it with the first fault of any of them.
+    """Report an error raised within the context to the other ranks, and raise it with the run's first fault.
 
-    Under `survive`, they go on without a host that has trouble of its own.
+    Under `survive`, a rank whose host is in trouble, as with a full disk, leaves the run, and the other nodes go on.
+
+    Args:
+        epoch: number of the run in this job.
     """
     try:
         yield
@@ -40,19 +47,26 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
 
 
 def _claim_report(world: World, code: int) -> None:
-    """Keep this host's supervisors from saying why the job ends, since this rank does."""
+    """Keep this host's supervisors from telling the user why the job ends with exit code `code`; this rank does."""
     if world.transport.survive:
         Roster(world.shared_store).claim_report(code)
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:
-    """Replace the error of a lost neighbor by the first fault that a node reported, if there is one."""
-    if first is None or first[1] == str(error):
-        return error
-    if not isinstance(error, LostNeighborError):
-        error.echo = first[0] == error.exit_code
+    """Return the error that this rank should raise, given the first fault that any node has reported.
+
+    The error of a lost neighbor is replaced by the first fault, or extended by it if that was a lost neighbor too. Any
+    other error is kept, and marked as an echo if the first fault is another error with the same exit code. `first` has
+    the fault's exit code and text, and is None if no fault was reported.
+    """
+    if first is None:
         return error
     code, text = first
+    if text == str(error):
+        return error
+    if not isinstance(error, LostNeighborError):
+        error.echo = code == error.exit_code
+        return error
     if code == LostNeighborError.exit_code:
         return LostNeighborError(f"{error}; before that: {text}")
     cause = DivergedError(text) if code == DivergedError.exit_code else DecentralError(text)

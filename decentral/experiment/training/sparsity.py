@@ -1,4 +1,9 @@
-"""Rules of sparsity on a node's flat vector: in its gradients, in its local optimizer, and in the deployed model."""
+"""Applies an experiment's `sparsity` to a node's flat vector.
+
+The rules in `decentral.nn` work on named weights. This module applies a rule to the parameters with which gradients are
+computed, to the steps of the local optimizer, and to the deployed model: the sparse, narrow or low-rank model that is
+made from the dense weights.
+"""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,7 +24,7 @@ RULES: dict[str, type[Sparsity]] = {"dpf": DynamicPruning, "core": CoreSubnetwor
 
 
 def build_rule(section: SparsitySection | None) -> Sparsity | None:
-    """Build the rule of a section; None for a dense model.
+    """Build the rule that an experiment's `sparsity` section describes; None for a dense model.
 
     Raises:
         ConfigError: options exclude each other.
@@ -31,15 +36,18 @@ def build_rule(section: SparsitySection | None) -> Sparsity | None:
 
 
 def deploy_vector(rule: Sparsity, x: Tensor, layout: Layout) -> Tensor:
-    """Return the deployed model `(d,)` of `x: (d,)`, which stays as it is."""
+    """Return the deployed model `(d,)` of the dense weights `x: (d,)`, without changing `x`."""
     return _replace_blocks(x, layout, rule.deploy(split_vector(x, layout)))
 
 
 class NodeSparsity:
-    """A rule with the masks of one node, whose model is like `x: (d,)`.
+    """A sparsity rule together with one node's state of that rule, such as its masks.
+
+    Args:
+        x: `(d,)`, the node's initial model.
 
     Attributes:
-        state: what checkpoints keep.
+        state: the rule's tensors for this node, which checkpoints keep.
     """
 
     def __init__(self, rule: Sparsity, x: Tensor, layout: Layout) -> None:
@@ -54,7 +62,7 @@ class NodeSparsity:
 
 @dataclass(frozen=True, kw_only=True)
 class SparseOptimizerFactory(TorchOptimizerFactory):
-    """Creates local optimizers whose steps follow a rule."""
+    """Creates local optimizers whose steps follow a sparsity rule."""
 
     rule: Sparsity
 
@@ -64,6 +72,8 @@ class SparseOptimizerFactory(TorchOptimizerFactory):
 
 
 class _SparseOptimizer(FlatOptimizer):
+    """A local optimizer that lets the sparsity rule act before and after each step."""
+
     factory: SparseOptimizerFactory
     _round = 0
 
@@ -86,4 +96,5 @@ class _SparseOptimizer(FlatOptimizer):
 
 
 def _replace_blocks(x: Tensor, layout: Layout, values: Weights) -> Tensor:
+    """Return a copy of `x: (d,)` with the parameters named in `values` replaced; `x` itself if `values` is empty."""
     return torch.cat([values.get(block.name, block.of(x)).flatten() for block in layout]) if values else x

@@ -47,27 +47,28 @@ from decentral.seeding import derive_seed
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """What all methods of an experiment have in common for one seed, and the local training of one of them."""
+    """The data, its split among the nodes and the initial model, which all methods share at one seed.
+
+    Only `local_training` and `batch_policy` belong to a single method. `build_task` creates a task.
+    """
 
     data: Data
     shards: tuple[Tensor, ...]  # by node, indices of its training samples
-    initial_model: nn.Module  # never trained; nodes get copies. Of different models the largest: see `for_node`
+    initial_model: nn.Module  # never trained: nodes get copies. The largest, if models differ; see `for_node`
     batch_sizes: tuple[int, ...]  # by node
     seed: int
     device_name: str = "cpu"  # the experiment's `device`
     shift: FeatureShift | None = None  # how the features of nodes differ; None for no difference
     precision: Precision = FULL_PRECISION
     stream_nodes: tuple[int, ...] = ()  # the nodes that share the samples of a stream
-    metric: Metric | None = None  # a score of the user's own
-    groups: tuple[ModelGroup, ...] = ()  # the largest model first; empty if all nodes have the same
+    metric: Metric | None = None  # the user's own metric
+    groups: tuple[ModelGroup, ...] = ()  # nodes by their model, the largest first; empty if all have the same model
     unlabeled: Tensor | None = None  # (M, ...) inputs that all nodes share
-    local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
-    batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
+    local_training: LocalTraining = field(default_factory=LocalTraining)
+    batch_policy: BatchPolicy | None = None  # None unless the method has `adaptive_batch`
     pass_size: int = MAX_PASS_SIZE  # samples in a forward pass outside training
     max_grad_norm: float | None = None
-    shares_frozen: bool = (
-        False  # whether copies of the model may have the same frozen parameters, which nothing changes
-    )
+    shares_frozen: bool = False  # whether copies of the model may share their frozen parameters, which never change
 
     @cached_property
     def device(self) -> torch.device:
@@ -75,20 +76,20 @@ class Task:
 
         Raises:
             MissingEnvironmentError: the device does not exist.
-            ConfigError: it does not have the model's dtype.
+            ConfigError: the device does not support the model's dtype.
         """
         device = resolve_own_device(self.device_name)
-        if self.dtype == torch.float64 != find_widest_dtype(device):
+        if self.dtype == torch.float64 and find_widest_dtype(device) != torch.float64:
             raise ConfigError(f"found `dtype: float64`, but {device} has no float64; use `dtype: float32`", ("dtype",))
         return device
 
     @cached_property
     def fingerprint(self) -> int:
-        """CRC-32 of the samples, or of some if they are not in memory, to check that all processes have the same."""
+        """CRC-32 by which processes compare their samples. Of samples that are not in memory, it covers only some."""
         data = self.data
-        checksum = 0
         if data.checksum is not None:
             return data.checksum
+        checksum = 0
         for column in (data.train_inputs, data.train_targets, data.test_inputs, data.test_targets):
             if isinstance(column, StoredColumn):
                 checksum = crc32(repr(column.shape).encode(), checksum)
@@ -97,7 +98,7 @@ class Task:
         return checksum if self.unlabeled is None else crc32(self.unlabeled.contiguous().numpy().tobytes(), checksum)
 
     def for_node(self, node: int) -> "Task":
-        """Return the task with a node's own initial model and loss."""
+        """Return the task with one node's initial model and loss; the task itself if all nodes have the same model."""
         for group in self.groups:
             if node in group.nodes:
                 return replace(
@@ -107,28 +108,31 @@ class Task:
 
     @property
     def held_nodes(self) -> list[int]:
-        """The nodes whose samples this process has: all, unless the data is local."""
+        """The nodes whose samples this process has: all nodes, unless each node reads its own local data."""
         return [node for node, shard in enumerate(self.shards) if not shard.is_meta]
 
     @property
     def initial_models(self) -> list[nn.Module]:
-        """Each distinct initial model."""
+        """The distinct initial models of the nodes, the largest first."""
         return [group.initial_model for group in self.groups] or [self.initial_model]
 
     @cached_property
     def _unlabeled_on_device(self) -> Tensor:
-        """One copy for all nodes of this process."""
+        """The unlabeled inputs on the device, in one copy for all nodes of this process."""
         assert self.unlabeled is not None
         return self.unlabeled.to(self.device)
 
     def build_module(self) -> nn.Module:
         """Copy the initial model for a node."""
         shares = self.shares_frozen and self.device.type == "cpu"
-        kept = {id(each): each for each in self.initial_model.parameters() if shares and not each.requires_grad}
-        return deepcopy(self.initial_model, kept).to(self.device)
+        not_copied = {id(p): p for p in self.initial_model.parameters() if shares and not p.requires_grad}
+        return deepcopy(self.initial_model, not_copied).to(self.device)
 
     def share_initial_vector(self) -> Tensor:
-        """Return `initial_vector`, which nothing may change: a large one holds the initial model from now on."""
+        """Return the initial model as a flat vector `(d,)`, which the caller must not change.
+
+        To save memory, a large vector on the CPU is kept in a file, and `initial_model` then consists of views of it.
+        """
         vector = self.initial_vector()
         if vector.is_cpu and vector.nbytes > pieces.LARGE_BYTES:
             vector = store_copy(vector)
@@ -146,21 +150,23 @@ class Task:
         return build_rule(self.local_training.sparsity)
 
     def deploy(self, x: Tensor) -> Tensor:
-        """Return the deployed model `(d,)` of `x: (d,)`; without sparsity that is x."""
+        """Return the deployed (sparse, narrow or low-rank) model `(d,)` of `x: (d,)`; `x` itself without sparsity."""
         return x if self.sparsity is None else deploy_vector(self.sparsity, x, self.layout)
 
     def build_batches(self, node: int) -> Minibatches:
         """Create a node's minibatches, beginning with the first."""
         if (stream := self.data.stream) is not None:
-            share = self.stream_nodes.index(node) if node in self.stream_nodes else 0, len(self.stream_nodes)
+            position = self.stream_nodes.index(node) if node in self.stream_nodes else 0
+            share = (position, len(self.stream_nodes))
             return StreamBatches(stream, share, self.batch_sizes[node], self.seed, node, self.device)
-        if (order := self.local_training.order) is None or order.name == "default":
+        order = self.local_training.order
+        if order is None or order.name == "default":
             return self._build_indexed_batches(node)
         if isinstance(order, PacedOrder) and node not in self._difficulties:
-            own = self.for_node(node)
+            node_task = self.for_node(node)
             batches = self._build_indexed_batches(node)
             self._difficulties[node] = score_difficulty(
-                order, own.initial_model, own.data.loss, batches, self.device, own.pass_size
+                order, node_task.initial_model, node_task.data.loss, batches, self.device, node_task.pass_size
             )
         samples = len(self.shards[node])
         size = self.batch_sizes[node]
@@ -170,12 +176,12 @@ class Task:
 
     @cached_property
     def _difficulties(self) -> dict[int, Tensor]:
-        """By node; kept, since evaluations and DDP build a node's minibatches again."""
+        """The difficulty of each sample, by node; cached, since evaluations and DDP build the minibatches again."""
         return {}
 
     def _build_indexed_batches(self, node: int, order: NamedOrder | None = None) -> Batches | StoredBatches:
-        if isinstance(column := self.data.train_inputs, StoredColumn):
-            samples = column.select(self.shards[node]).to(self.device).samples
+        if isinstance(self.data.train_inputs, StoredColumn):
+            samples = self.data.train_inputs.select(self.shards[node]).to(self.device).samples
             return StoredBatches(samples, self.batch_sizes[node], self.seed, node, order)
         return Batches(*self.load_samples(node), self.batch_sizes[node], self.seed, node, order)
 
@@ -197,7 +203,7 @@ class Task:
         return (inputs if chosen is None else inputs[chosen]), targets
 
     def load_samples(self, node: int, chosen: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Return what `samples` does, on the task's device."""
+        """Return a node's training inputs and targets as `samples` does, but on the task's device."""
         inputs, targets = self.samples(node, chosen)
         return inputs.to(self.device), targets.to(self.device)
 
@@ -218,29 +224,30 @@ class Task:
         return replace(self, shards=tuple(shards), stream_nodes=tuple(others))
 
     def test_inputs(self, node: int) -> Tensor | None:
-        """Return the test inputs with a node's feature shift, on the CPU; None if it has none."""
+        """Return the test inputs with a node's feature shift, on the CPU; None if test inputs are not shifted."""
         if self.shift is None or not self.shift.section.test:
             return None
         return self.shift.transform_test(self.data.tensors[2], node)
 
     def build_objective(self, node: int) -> Objective:
-        """Create a node's objective."""
+        """Create a node's objective, with its own copy of the model, its minibatches and its regularizers."""
 
         def load_unlabeled() -> UnlabeledSamples:
-            return UnlabeledSamples(self._unlabeled_on_device, own.data.read_logits)
+            return UnlabeledSamples(self._unlabeled_on_device, node_task.data.read_logits)
 
-        own = self.for_node(node)
+        node_task = self.for_node(node)
+        loss = node_task.data.loss
         samples = partial(self.load_samples, node) if self.data.stream is None else None
         unlabeled = None if self.unlabeled is None else load_unlabeled
         batches = self.build_batches(node)
         if (policy := self.batch_policy) is not None:
-            batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
-        objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
-        objective.penalty = regularize(objective.module, own.initial_model, self.local_training.regularizers)
-        objective.pass_size = own.pass_size
+            batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), loss)
+        objective = Objective(node_task.build_module(), loss, batches, self.precision, samples, unlabeled)
+        objective.penalty = regularize(objective.module, node_task.initial_model, self.local_training.regularizers)
+        objective.pass_size = node_task.pass_size
         objective.max_grad_norm = self.max_grad_norm
         if self.sparsity is not None:
-            objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
+            objective.sparsity = NodeSparsity(self.sparsity, node_task.initial_vector(), objective.layout)
         return objective
 
     @property
@@ -271,7 +278,7 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
 
     Args:
         validation: share of the training samples to use as test samples; None for the original test samples.
-        data: the experiment's, if it is loaded already.
+        data: the experiment's data, if the caller has loaded it already.
 
     Raises:
         ConfigError: the experiment or the user's code is at fault.
@@ -296,7 +303,8 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         shards = partition.split_samples(
             experiment.partition, loaded.train_targets, experiment.nodes, seed, loaded.origins
         )
-        loaded = add_sites(loaded, shards) if experiment.shift is None else loaded
+        if experiment.shift is None:
+            loaded = add_sites(loaded, shards)
     if experiment.shift is not None and (loaded.stream or isinstance(loaded.train_inputs, StoredColumn)):
         raise ConfigError(
             f"the samples of {experiment.data.name} are loaded one minibatch at a time, and shift needs all of them; "
@@ -305,9 +313,8 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         )
     shift = build_shift(experiment.shift, loaded.sample_shape, loaded.train_inputs.dtype, seed)
     metric = load_metric(experiment.metric, experiment.folder)
-    sizes = _batch_sizes(experiment)
+    sizes = _list_batch_sizes(experiment)
     groups = build_model_groups(experiment, loaded, seed, metric, sizes)
-    module = groups[0].initial_model
     loaded = groups[0].data
     if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
         other = f"for a perplexity or a loss, write metric: {{name: perplexity, target: {experiment.target:g}}}"
@@ -315,26 +322,27 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         raise ConfigError(f"{found}; {other}", ("target",))
     if loaded.optimum is None and loaded.stream is None:
         _report_small_nodes(shards, sizes, sum(map(len, shards)))
-    precision = _choose_precision(experiment)
-    nodes = tuple(range(experiment.nodes))
-    task = Task(
-        loaded,
-        shards,
-        module,
-        sizes,
-        seed,
-        experiment.device,
-        shift,
-        precision,
-        nodes,
-        metric,
+    return Task(
+        data=loaded,
+        shards=shards,
+        initial_model=groups[0].initial_model,
+        batch_sizes=sizes,
+        seed=seed,
+        device_name=experiment.device,
+        shift=shift,
+        precision=_choose_precision(experiment),
+        stream_nodes=tuple(range(experiment.nodes)),
+        metric=metric,
+        groups=groups if len(groups) > 1 else (),
+        unlabeled=unlabeled,
+        pass_size=groups[0].pass_size,
         max_grad_norm=experiment.max_grad_norm,
+        shares_frozen=isinstance(experiment.model, Pretrained),
     )
-    task = replace(task, shares_frozen=isinstance(experiment.model, Pretrained))
-    return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
 
 
 def _load_data(experiment: Experiment, seed: int) -> Data:
+    """Load the experiment's data. Text files are split by the model's tokenizer if the model is pretrained."""
     dtype = getattr(torch, experiment.dtype)
     origin = getattr(experiment.partition, "column", None)
     section = experiment.data
@@ -344,9 +352,8 @@ def _load_data(experiment: Experiment, seed: int) -> Data:
     if isinstance(section, Paths) and (section.context or isinstance(model, GRU | GPT | Pretrained)):
         with locate_at(section.path):
             if files := list_texts(section, folder):
-                return load_texts(
-                    section, files, load_tokenizer(model, folder) if isinstance(model, Pretrained) else None
-                )
+                tokenizer = load_tokenizer(model, folder) if isinstance(model, Pretrained) else None
+                return load_texts(section, files, tokenizer)
     if isinstance(section, PydocTopics | GCIDE) and isinstance(model, Pretrained):
         found = f"found the characters of {section.name} for {model.name}, which has tokens of its own"
         raise ConfigError(f"{found}; give a file or a folder of text as data", section.path)
@@ -354,7 +361,7 @@ def _load_data(experiment: Experiment, seed: int) -> Data:
 
 
 def _check_stream(experiment: Experiment) -> None:
-    """Check that a data set which can only be read in order is not to be split by its targets."""
+    """Raise ConfigError if a stream, which can only be read in order, is given a partition other than `iid`."""
     if experiment.partition is not None and experiment.partition.name != "iid":
         raise ConfigError(
             f"{experiment.data.name} returned an iterable data set, whose samples go to the {experiment.nodes} nodes "
@@ -382,7 +389,7 @@ def _report_targets(loaded: Data, experiment: Experiment) -> None:
         warnings.warn(f"target: {target:g} is a test loss: {name} says that it has no classes", Notice, stacklevel=2)
 
 
-def _batch_sizes(experiment: Experiment) -> tuple[int, ...]:
+def _list_batch_sizes(experiment: Experiment) -> tuple[int, ...]:
     batch_size = experiment.batch_size
     nodes = experiment.nodes
     sizes = batch_size if isinstance(batch_size, list) else [batch_size] * nodes
@@ -392,7 +399,7 @@ def _batch_sizes(experiment: Experiment) -> tuple[int, ...]:
 
 
 def _report_small_nodes(shards: tuple[Tensor, ...], sizes: tuple[int, ...], samples: int) -> None:
-    """Report if most nodes have fewer samples than a batch, unless batches are meant to hold all samples."""
+    """Warn if most nodes have fewer samples than a batch, unless batches are meant to hold all samples."""
     counts = [len(shard) for shard, size in zip(shards, sizes, strict=True) if len(shard) < size < samples]
     if 2 * len(counts) > len(shards):
         text = f"{len(counts)} of {len(shards)} nodes hold fewer samples than batch_size (the fewest: {min(counts)})"

@@ -1,4 +1,7 @@
-"""Objectives and local optimizers that record their computing times on a timeline; their results are the same."""
+"""Record on a timeline how long a node's forward passes, backward passes and optimizer steps take.
+
+`run.py` wraps a node's gradient function and local optimizer in these when a run is traced. No result changes.
+"""
 
 from dataclasses import replace
 from time import perf_counter_ns
@@ -17,7 +20,7 @@ from decentral.runtime.timeline import Timeline
 
 
 class TimedLoss:
-    """A loss that records when it was last computed: there the forward pass ends and the backward pass begins."""
+    """A loss that records when it was last computed, which is when the forward pass ends and the backward begins."""
 
     def __init__(self, loss: LossFunction) -> None:
         self._loss = loss
@@ -31,7 +34,10 @@ class TimedLoss:
 
 
 class TracedGradient:
-    """Computes one node's gradients and records both passes; the forward pass includes drawing the minibatch."""
+    """Computes one node's gradients, and records the forward and the backward pass on a timeline.
+
+    The forward pass includes drawing the minibatch. The constructor replaces `objective.loss` by a `TimedLoss`.
+    """
 
     def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction | None = None) -> None:
         self._loss = TimedLoss(objective.loss)
@@ -40,7 +46,8 @@ class TracedGradient:
         objective.loss = self._loss
 
     def __call__(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
-        began = self._loss.computed_ns = perf_counter_ns()  # a computation may have another loss
+        began = perf_counter_ns()
+        self._loss.computed_ns = began  # in case the computation uses another loss, which records no time
         answer = self._gradient(at, computation)
         ended = perf_counter_ns()
         self._timeline.record("forward", began, self._loss.computed_ns)
@@ -49,7 +56,7 @@ class TracedGradient:
 
 
 def trace_optimizer(local: TorchOptimizerFactory, timeline: Timeline) -> TorchOptimizerFactory:
-    """Return the same local optimizer with each of its steps recorded as a span."""
+    """Return a factory like `local` whose optimizers record each of their steps on the timeline."""
 
     def construct(*parameters: Any, **options: Any) -> torch.optim.Optimizer:
         optimizer = local.constructor(*parameters, **options)
