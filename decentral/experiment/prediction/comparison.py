@@ -14,7 +14,7 @@ from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
 
-PREDICTION_FOLDER = "predicted"  # folder of the simulated comparison in that of the measured one
+PREDICTION_FOLDER = "predicted"  # subfolder of a measured comparison that holds the simulated comparison
 
 
 def check_predictable(experiment: Experiment) -> None:
@@ -30,8 +30,8 @@ def check_predictable(experiment: Experiment) -> None:
 def predict_comparison(experiment: Experiment, folder: Path, command: str, progress: Progress) -> Comparison:
     """Simulate every method at every seed in virtual time, and add the results to the comparison in the folder.
 
-    DDP is simulated as all-reduce, which sends as much, in the same order. After a run in a network lab, its links are
-    used unless the clock sets others.
+    DDP is simulated as all-reduce, which sends the same bytes in the same order. If the comparison was measured in a
+    network lab, the simulation uses the lab's latencies and rates, except where the experiment's clock gives its own.
 
     Raises:
         ConfigError: there is no clock, or no finished comparison in the folder.
@@ -50,7 +50,7 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
 
 
 def _apply_network(experiment: Experiment, network: Network | None) -> Experiment:
-    """Set the clock's links to those of the network lab, except for values that the experiment gives."""
+    """Return the experiment with the network lab's links in its clock; values that the clock gives itself stay."""
     if network is None or experiment.clock is None:
         return experiment
     links = {"latency_s": network.latency_s or 0.0, "node_rate_bit_s": network.rate_bit_s, **network.matrices}
@@ -60,6 +60,7 @@ def _apply_network(experiment: Experiment, network: Network | None) -> Experimen
 
 
 def _replace_ddp(method: ResolvedMethod) -> ResolvedMethod:
+    """Return the method `allreduce` in place of DDP, which cannot be simulated; any other method stays."""
     if method.algorithm.name != "ddp":
         return method
     return replace(method, algorithm=method_section("allreduce")(name="allreduce"))

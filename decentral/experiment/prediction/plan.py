@@ -1,6 +1,10 @@
-"""Predict the costs of a method: bytes and seconds per round, memory per node; and list commands to launch it."""
+"""Predict the costs of a prepared method: bytes and seconds per round, and memory per node.
 
-from dataclasses import astuple, fields, is_dataclass
+The predictions rest on a dry run, in which the method's own code runs on tensors without values, and its messages are
+counted and not sent. `decentral explain` prints them, together with the commands of `launch_commands`.
+"""
+
+from dataclasses import fields, is_dataclass
 from math import prod
 
 import torch
@@ -10,7 +14,13 @@ from decentral.data.stored_samples import StoredColumn
 from decentral.errors import ConfigError
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction import token_traffic
-from decentral.experiment.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
+from decentral.experiment.prediction.step_time import (
+    Prediction,
+    Setting,
+    average_predictions,
+    predict_ddp,
+    predict_rounds,
+)
 from decentral.experiment.setup.node_ranks import assume_node_ranks
 from decentral.experiment.setup.preparation import PreparedRun, is_user_method
 from decentral.experiment.training.optimizer import count_state_vectors
@@ -22,8 +32,8 @@ from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
-DRY_ROUNDS = 2000
-MAX_DRY_RUNS = 16  # largest number of nodes for which a prediction makes a dry run of each
+DRY_ROUNDS = 2000  # largest number of rounds in a dry run
+MAX_DRY_RUNS = 16  # up to this number of nodes, a prediction makes a dry run of every node
 
 
 def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
@@ -33,14 +43,15 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
         The counts, and the State after these rounds, whose tensors store no numbers.
 
     Raises:
-        ConfigError: the user's own method fails, or needs numbers.
+        ConfigError: the user's own method fails, or reads the values of tensors.
     """
     peer = prepared.build_peer(node)
     dry = DryRun(prepared.nodes)
     begin = prepared.task.batch_policy.imitate_step if prepared.task.batch_policy else begin_step
     try:
         state = prepared.algorithm.init(prepared.meta_vector(node), peer)
-        for peer.round in range(min(prepared.training_schedule.rounds, DRY_ROUNDS)):
+        for index in range(min(prepared.training_schedule.rounds, DRY_ROUNDS)):
+            peer.round = index
             dry.advance(begin(prepared.algorithm, state, peer))
     except Exception as error:
         if not is_user_method(prepared.method):
@@ -54,56 +65,68 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
 def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     """Return the bytes that a node sends in a round, headers included: the mean over a dry run of up to 2000 rounds.
 
-    For an asynchronous method, return those of one step of the node if all nodes are equally fast.
+    For an asynchronous method, return the bytes of one step of the node, assuming that all nodes are equally fast.
     """
     if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
-        every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
-        sizes = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / every if every else 0
-        return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes
+        agree_every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
+        # With adaptive batches, the nodes agree on their batch sizes by an all-reduce of one number for each node.
+        agreement = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / agree_every if agree_every else 0
+        rounds = DRY_ROUNDS * communication.every
+        return communication.count_bytes(rounds) / rounds + agreement
     if token_traffic.is_token_method(prepared):
         return token_traffic.bytes_per_round(prepared)[node]
     algorithm = prepared.algorithm
     graph = prepared.topology
-    if graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
+    messages = algorithm.list_messages(prepared.meta_vector(), graph, node) if graph else None
+    if messages:
         return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
-    return dry_run(prepared, node)[0].bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
+    dry, _ = dry_run(prepared, node)
+    return dry.bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
 
 
 def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
-    """Predict the time of a step: of the slowest node in each round, beyond `MAX_DRY_RUNS` nodes of the busiest one."""
+    """Predict the mean time of a step, taking the slowest node in each round.
+
+    With more than `MAX_DRY_RUNS` nodes, only the nodes with the most neighbors are considered, unless the nodes that
+    take part are drawn anew in each round.
+    """
     report_first_size(prepared.task)
     if prepared.is_ddp:
         return _predict_ddp(prepared, setting)
     if token_traffic.is_token_method(prepared):
         return predict_rounds([token_traffic.build_token_round(prepared)], setting)
-    is_drawn = prepared.method.participation is not None  # then no one node is busy in every round
+    is_drawn = prepared.method.participation is not None  # then no single node is busy in every round
     watched = range(prepared.nodes) if prepared.nodes <= MAX_DRY_RUNS or is_drawn else prepared.busiest_nodes
     return predict_rounds((dry_run(prepared, node)[0].rounds for node in watched), setting)
 
 
 def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
-    """Predict the mean step of DDP, whose compressed buckets are taken to shrink alike."""
+    """Predict the mean step of DDP, assuming that compression shrinks all buckets by the same factor."""
     every = prepared.method.algorithm.every
-    size = prepared.task.dtype.itemsize
-    whole = all_reduce_bytes(prepared.meta_vector(), prepared.nodes)
-    share = bytes_per_round(prepared, 0) * every / whole if whole else 1.0
-    tensors = [round(torch.Size(block.shape).numel() * size * share) for block in prepared.task.layout]
-    parts = [predict_ddp(tensors, setting), *[Prediction(setting.compute_s)] * (every - 1)]
-    return Prediction(*(sum(part) / every for part in zip(*map(astuple, parts), strict=True)))
+    itemsize = prepared.task.dtype.itemsize
+    uncompressed = all_reduce_bytes(prepared.meta_vector(), prepared.nodes)
+    sent_share = bytes_per_round(prepared, 0) * every / uncompressed if uncompressed else 1.0
+    tensors = [round(torch.Size(block.shape).numel() * itemsize * sent_share) for block in prepared.task.layout]
+    local_steps = [Prediction(setting.compute_s)] * (every - 1)
+    return average_predictions([predict_ddp(tensors, setting), *local_steps])
 
 
 def predict_pass(
     prepared: PreparedRun, parameters: int, step_s: float, rate_bit_s: float, latency_s: float
 ) -> PassPrediction | None:
-    """Predict the free-running streams of the busiest node whose passes are longest; None if the method has none."""
+    """Predict how long free-running streams take for a pass over the model; None if the method has no such streams.
+
+    Of the nodes with the most neighbors, the result is for the node whose passes take the most steps.
+    """
     ranks = assume_node_ranks(prepared.experiment)
-    conditions = PassConditions(-(-parameters // ranks), step_s, rate_bit_s / ranks, latency_s)  # of one rank
-    of_nodes = (prepared.algorithm.predict_pass(node, conditions) for node in prepared.busiest_nodes)
-    slowest = max(filter(None, of_nodes), key=lambda prediction: prediction.pass_steps, default=None)
+    # Each rank of a node has a share of the parameters, and of the link's rate.
+    conditions = PassConditions(-(-parameters // ranks), step_s, rate_bit_s / ranks, latency_s)
+    predictions = (prepared.algorithm.predict_pass(node, conditions) for node in prepared.busiest_nodes)
+    slowest = max(filter(None, predictions), key=lambda prediction: prediction.pass_steps, default=None)
     if slowest is None or ranks == 1:
         return slowest
-    share_bytes = 4 * conditions.parameters  # the method's own copy of them
+    share_bytes = 4 * conditions.parameters  # the method's own copy of the rank's parameters, in float32
     return slowest._replace(
         main_memory_bytes=ranks * slowest.main_memory_bytes, gpu_bytes=slowest.gpu_bytes + share_bytes
     )
@@ -114,41 +137,51 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     vector = prepared.meta_vector(node).nbytes
     shard = prepared.task.shards[node]
     data = prepared.task.data
-    samples = sum(column[:1].nbytes for column in (data.train_inputs, data.train_targets))
+    sample_bytes = sum(column[:1].nbytes for column in (data.train_inputs, data.train_targets))
     held = len(shard)
     policy = prepared.task.batch_policy
     if isinstance(data.train_inputs, StoredColumn) or data.stream is not None:
-        held = prepared.task.batch_sizes[node]  # the others are loaded when they are needed
-        held = policy.find_max_size(held, prepared.task.count_samples(node)) if policy else held
+        held = prepared.task.batch_sizes[node]  # the other samples are loaded when they are needed
+        if policy:
+            held = policy.find_max_size(held, prepared.task.count_samples(node))
     degree = len(prepared.topology.neighbors(node)) if prepared.topology else 0
-    algorithm, frame = _state_and_frame_bytes(prepared, node)
-    own = prepared.task.for_node(node)
-    frozen = sum(each.nbytes for each in own.initial_model.parameters() if not each.requires_grad)
+    state_bytes, frame_bytes = _count_state_and_frame_bytes(prepared, node)
+    task = prepared.task.for_node(node)
+    frozen = sum(parameter.nbytes for parameter in task.initial_model.parameters() if not parameter.requires_grad)
     pieces = 4 * PIECE_BYTES if vector > LARGE_BYTES else 2 * vector
-    is_large = vector > LARGE_BYTES and own.device_name == "cpu"
-    frees_gradient = is_large and not prepared.algorithm.reads_gradient
-    copies = 1 + ("gradients" in prepared.diagnostics) + prepared.is_asynchronous - frees_gradient
-    # Adam's root and quotient of a parameter, or the gradients of one that autograd has yet to add.
-    temporary = 2 * max(prod(block.shape) for block in own.layout) * own.dtype.itemsize
+    is_large = vector > LARGE_BYTES and task.device_name == "cpu"
+    copies = 1  # of the model, during an evaluation
+    if "gradients" in prepared.diagnostics:
+        copies += 1
+    if prepared.is_asynchronous:
+        copies += 1
+    if is_large and not prepared.algorithm.reads_gradient:
+        copies -= 1  # the evaluation reuses the memory of the gradient
+    # Two temporaries like the largest parameter: Adam's root and quotient, or gradients that autograd has yet to add.
+    temporary = 2 * max(prod(block.shape) for block in task.layout) * task.dtype.itemsize
     memory = {
         "model": vector,
-        "initial model": 0 if is_large else vector,  # or else in a file
-        "frozen parameters": frozen * (1 if own.shares_frozen else 3),
+        "initial model": 0 if is_large else vector,  # a large initial model is kept in a file
+        "frozen parameters": frozen * (1 if task.shares_frozen else 3),
         "evaluation": copies * vector + max(pieces, temporary),
         "gradient": vector,
         "optimizer": round(count_state_vectors(prepared.optimizer_factory) * vector),
-        "algorithm": algorithm,
-        "messages": (degree + 1) * frame if degree else vector,
-        "samples": samples * held + (0 if prepared.task.unlabeled is None else prepared.task.unlabeled.nbytes),
+        "algorithm": state_bytes,
+        "messages": (degree + 1) * frame_bytes if degree else vector,
+        "samples": sample_bytes * held + (0 if prepared.task.unlabeled is None else prepared.task.unlabeled.nbytes),
     }
-    if (ranks := assume_node_ranks(prepared.experiment)) == 1:
+    ranks = assume_node_ranks(prepared.experiment)
+    if ranks == 1:
         return memory
-    once = ("evaluation", "algorithm", "messages")  # at the first rank, or in shares
+    once = ("evaluation", "algorithm", "messages")  # only at the node's first rank, or divided among its ranks
     return {name: size * (1 if name in once else ranks) for name, size in memory.items()} | {"shares": 2 * vector}
 
 
-def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
-    """Return the bytes of the State without model and optimizer, after every edge's use, and of the largest message."""
+def _count_state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
+    """Return the bytes of a node's State, and the bytes of its largest message.
+
+    The State is counted without model and optimizer, and at its size once the node has heard from all its neighbors.
+    """
     if prepared.is_ddp:
         return 0, 0
     if token_traffic.is_token_method(prepared):

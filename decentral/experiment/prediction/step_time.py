@@ -1,8 +1,15 @@
 """Predict the time of a step from the bytes of a dry run and the known rates of a link and a machine.
 
-With S the bytes of a frame, r the receivers and s the sources of an exchange, d the larger of the two, f its distinct
-messages, B the link's rate in each direction, a its one-way latency, n the nodes, M the bytes of the model, m the
-machine's memory rate and l its rate of copying through a socket:
+The symbols are:
+
+    S   bytes of a frame                          M   bytes of the model
+    r   receivers of an exchange                  n   number of nodes
+    s   sources of an exchange                    B   rate of the link in each direction
+    d   max(r, s)                                 a   one-way latency of the link
+    f   distinct messages of an exchange          m   rate of the machine's memory
+    h   `ALL_REDUCE_LATENCIES`                    l   rate at which the machine copies through a socket
+
+An operation takes time on the wire, time for latency, and time for mixing, which passes over memory:
 
     exchange       wire max(d S / B, d S / l), latency a, mixing ((2 f + s) S + 2 M) / m
     all-reduce     2 (n-1) hops, wire c = max(M / (n B), M / (n l)) and latency max(h a - c / 2, 0) each,
@@ -28,18 +35,19 @@ from dataclasses import astuple, dataclass, replace
 from decentral.runtime.drivers.dry_run import AllReduceRecord, ExchangeRecord, RoundRecord
 
 TCP_GOODPUT = 0.956  # share of a link's rate that is left for data in TCP segments of 1500-byte packets
-CORE_BOUND_SHARE = 0.9  # share of a link's rate for data; a lower measured throughput was limited by something else
+CORE_BOUND_SHARE = 0.9  # a measured throughput below this share of a link's rate for data was limited by the cores
 # One-way latencies per hop of gloo's all-reduce, two of them for its rendezvous; measured with 4 kB at 10 ms. In whole
 # steps of four hosts at 10 ms, hops took 2.2 in an all-reduce of 19 kB, and 2.4 in a gather of 0.3 kB.
 ALL_REDUCE_LATENCIES = 2.9
 BUCKETS_AT_ONCE = 2  # number of all-reduces that torch's gloo groups perform at a time, each in a thread
 BACKWARD_SHARE = 2 / 3  # share of a step's computation: a backward pass does twice the arithmetic of a forward pass
-FIRST_BUCKET_BYTES, BUCKET_BYTES = 1 << 20, 25 << 20  # from which on DDP closes its first bucket, and each further one
+FIRST_BUCKET_BYTES = 1 << 20  # DDP closes its first bucket of gradients once the bucket holds this many bytes
+BUCKET_BYTES = 25 << 20  # the same limit for each further bucket
 
 
 @dataclass(frozen=True)
 class Link:
-    """Each host's link, the same in both directions."""
+    """The network link of each host, which is the same in both directions."""
 
     rate_bit_s: float | None  # None: no limit
     latency_s: float = 0.0  # one way, from host to host
@@ -63,7 +71,7 @@ class Link:
 
 @dataclass(frozen=True)
 class Machine:
-    """The share of its host that one rank has while all ranks on the host are at work."""
+    """The rates that one rank gets from its host while all ranks on the host are at work."""
 
     memory_bytes_s: float  # read and written, together
     loopback_bytes_s: float  # sent through a TCP socket, while as much is received
@@ -112,6 +120,7 @@ class Prediction:
 
     @property
     def step_s(self) -> float:
+        """Seconds of the whole step, in which hidden communication does not count."""
         return self.compute_s + self.communication_s - self.hidden_s
 
     @property
@@ -120,30 +129,44 @@ class Prediction:
         return self.compute_s / self.step_s if self.step_s else 1.0
 
 
+def average_predictions(steps: Sequence[Prediction]) -> Prediction:
+    """Return the mean of the predictions of several steps, part by part."""
+    return Prediction(*(sum(part) / len(steps) for part in zip(*map(astuple, steps), strict=True)))
+
+
 def predict_rounds(nodes: Iterable[Sequence[RoundRecord]], setting: Setting) -> Prediction:
     """Predict the mean step of a method.
 
     Args:
-        nodes: the same rounds of one or several nodes, from their dry runs; in each round the slowest node counts.
+        nodes: for each of one or several nodes, the rounds of its dry run. In each round the slowest node counts.
     """
     nodes = [*nodes]
-    rounds = [[_round(one, setting) for one in same] for same in zip(*nodes, strict=True)]
-    slowest = [max(same, key=lambda cost: cost.step_s) for same in rounds]
-    mean = Prediction(*(sum(part) / len(slowest) for part in zip(*map(astuple, slowest), strict=True)))
+    rounds = [[_predict_round(record, setting) for record in records] for records in zip(*nodes, strict=True)]
+    slowest = [max(costs, key=lambda cost: cost.step_s) for costs in rounds]
+    mean = average_predictions(slowest)
     wire_s = max(_predict_background(records, setting) for records in nodes)
-    hidden_s = min(mean.hidden_s + wire_s * (1 - _copying_share(setting)), mean.compute_s)
+    hidden_s = min(mean.hidden_s + wire_s * (1 - _predict_copying_share(setting)), mean.compute_s)
     return replace(mean, wire_s=mean.wire_s + wire_s, hidden_s=hidden_s) if wire_s else mean
 
 
 def _predict_background(records: Sequence[RoundRecord], setting: Setting) -> float:
-    """Return the seconds a round of exchanges that outlive theirs: of the busier direction, or of the most urgent."""
+    """Return the seconds per round on the wire of the exchanges that outlive the round in which they began.
+
+    The result is the time for the mean traffic of the busier direction. If an exchange is due after so few gradients
+    that it needs more time per gradient, the result is that time.
+    """
     lasting = [exchange for record in records for exchange in record.exchanges if exchange.outlives_round]
     if not lasting or setting.needs_no_wire:
         return 0.0
     sent = sum(exchange.receivers * exchange.frame_bytes for exchange in lasting)
     received = sum(exchange.sources * exchange.frame_bytes for exchange in lasting)
-    urgent = (sum(_exchange(one, setting)) / one.overlapped_gradients for one in lasting if one.overlapped_gradients)
-    return max([_predict_transfer(max(sent, received) / len(records), setting), *urgent])
+    mean_s = _predict_transfer(max(sent, received) / len(records), setting)
+    per_gradient_s = [
+        sum(_predict_exchange(exchange, setting)) / exchange.overlapped_gradients
+        for exchange in lasting
+        if exchange.overlapped_gradients
+    ]
+    return max([mean_s, *per_gradient_s])
 
 
 def predict_ddp(tensors: Sequence[int], setting: Setting) -> Prediction:
@@ -156,25 +179,26 @@ def predict_ddp(tensors: Sequence[int], setting: Setting) -> Prediction:
         return Prediction(setting.compute_s)
     backward_s = BACKWARD_SHARE * setting.compute_s
     reductions = [AllReduceRecord(size, setting.nodes) for size in ddp_bucket_sizes(tensors)]
-    wire_s = sum(_all_reduce(reduced, setting)[0] for reduced in reductions)
-    mixing_s = sum(_summing(reduced, setting) for reduced in reductions)
-    alone_s = _predict_reduction_end(reductions, 0.0, setting)
-    exposed_s = max(
-        _predict_reduction_end(reductions, backward_s, setting) - backward_s, _copying_share(setting) * wire_s
-    )
+    wire_s = sum(_predict_all_reduce(reduced, setting)[0] for reduced in reductions)
+    mixing_s = sum(_predict_summing(reduced, setting) for reduced in reductions)
+    alone_s = _predict_reduction_end(reductions, 0.0, setting)  # if no backward pass hid any of the reductions
+    after_backward_s = _predict_reduction_end(reductions, backward_s, setting) - backward_s
+    exposed_s = max(after_backward_s, _predict_copying_share(setting) * wire_s)
     return Prediction(setting.compute_s, wire_s, alone_s - wire_s, mixing_s, max(alone_s - exposed_s, 0.0))
 
 
 def _predict_reduction_end(buckets: Sequence[AllReduceRecord], backward_s: float, setting: Setting) -> float:
     """Return the seconds from the beginning of a backward pass until the last of its buckets is reduced."""
     total = sum(bucket.vector_bytes for bucket in buckets)
-    ready_s = wire_free_s = 0.0
-    ends = [0.0] * BUCKETS_AT_ONCE
+    ready_s = 0.0  # when the backward pass has filled the bucket
+    wire_free_s = 0.0  # when the wire has carried all buckets so far
+    ends = [0.0] * BUCKETS_AT_ONCE  # when each all-reduce ends, and so frees its thread
     for bucket in buckets:
-        wire_s, latency_s = _all_reduce(bucket, setting)
+        wire_s, latency_s = _predict_all_reduce(bucket, setting)
         ready_s += backward_s * bucket.vector_bytes / total
         wire_free_s = max(ready_s, wire_free_s) + wire_s
-        ends.append(max(wire_free_s, max(ready_s, ends[-BUCKETS_AT_ONCE]) + wire_s + latency_s))
+        begin_s = max(ready_s, ends[-BUCKETS_AT_ONCE])
+        ends.append(max(wire_free_s, begin_s + wire_s + latency_s))
     return max(ends)
 
 
@@ -192,48 +216,51 @@ def ddp_bucket_sizes(tensors: Sequence[int]) -> list[int]:
     return [*closed, filling] if filling else closed
 
 
-def _round(record: RoundRecord, setting: Setting) -> Prediction:
-    memory_s = 1 / setting.machine.memory_bytes_s
+def _predict_round(record: RoundRecord, setting: Setting) -> Prediction:
+    """Predict one round of one node. Exchanges that outlive the round count only with their mixing."""
+    byte_s = 1 / setting.machine.memory_bytes_s
     compute_s = record.gradients * setting.compute_s
     wire_s = latency_s = mixing_s = hidden_s = 0.0
     for exchange in record.exchanges:
         if not (exchange.receivers or exchange.sources):
             continue
-        wire, latency = (0.0, 0.0) if exchange.outlives_round else _exchange(exchange, setting)
+        wire, latency = (0.0, 0.0) if exchange.outlives_round else _predict_exchange(exchange, setting)
         touched = (2 * exchange.distinct_messages + exchange.sources) * exchange.frame_bytes + 2 * setting.model_bytes
         overlapped = record.gradients if exchange.overlapped_gradients is None else exchange.overlapped_gradients
-        hidden_s += min(wire * (1 - _copying_share(setting)) + latency, overlapped * setting.compute_s)
-        wire_s = wire_s + wire
-        latency_s = latency_s + latency
-        mixing_s = mixing_s + touched * memory_s
+        hidden_s += min(wire * (1 - _predict_copying_share(setting)) + latency, overlapped * setting.compute_s)
+        wire_s += wire
+        latency_s += latency
+        mixing_s += touched * byte_s
     for reduced in record.all_reduces:
-        wire, latency = _all_reduce(reduced, setting)
-        mixing_s += _summing(reduced, setting)
-        wire_s = wire_s + wire
-        latency_s = latency_s + latency
+        wire, latency = _predict_all_reduce(reduced, setting)
+        mixing_s += _predict_summing(reduced, setting)
+        wire_s += wire
+        latency_s += latency
     for gathered in record.gathers:
-        wire, latency = _hops(gathered.nodes - 1, gathered.frame_bytes, setting)
+        wire, latency = _predict_hops(gathered.nodes - 1, gathered.frame_bytes, setting)
         frames = 4 + 3 * gathered.nodes if setting.needs_no_wire else 2 + 4 * gathered.nodes
         touched = frames * gathered.frame_bytes + 2 * setting.model_bytes
-        wire_s = wire_s + wire
-        latency_s = latency_s + latency
-        mixing_s = mixing_s + touched * memory_s
+        wire_s += wire
+        latency_s += latency
+        mixing_s += touched * byte_s
     return Prediction(compute_s, wire_s, latency_s, mixing_s, min(hidden_s, compute_s))
 
 
-def _exchange(exchange: ExchangeRecord, setting: Setting) -> tuple[float, float]:
-    """Return the seconds on the wire, and of latency."""
+def _predict_exchange(exchange: ExchangeRecord, setting: Setting) -> tuple[float, float]:
+    """Return an exchange's seconds on the wire, and its seconds of latency."""
     if setting.needs_no_wire:
         return 0.0, 0.0
     busier = max(exchange.receivers, exchange.sources)
-    return _predict_transfer(busier * exchange.frame_bytes, setting), setting.link.latency_s if setting.link else 0.0
+    latency_s = setting.link.latency_s if setting.link else 0.0
+    return _predict_transfer(busier * exchange.frame_bytes, setting), latency_s
 
 
-def _all_reduce(reduced: AllReduceRecord, setting: Setting) -> tuple[float, float]:
-    return _hops(2 * (reduced.nodes - 1), reduced.vector_bytes / reduced.nodes, setting)
+def _predict_all_reduce(reduced: AllReduceRecord, setting: Setting) -> tuple[float, float]:
+    """Return an all-reduce's seconds on the wire, and its seconds of latency."""
+    return _predict_hops(2 * (reduced.nodes - 1), reduced.vector_bytes / reduced.nodes, setting)
 
 
-def _hops(hops: int, size: float, setting: Setting) -> tuple[float, float]:
+def _predict_hops(hops: int, size: float, setting: Setting) -> tuple[float, float]:
     """Return the seconds on the wire, and of latency, of `hops` hops on gloo's ring with `size` bytes each."""
     if setting.needs_no_wire:
         return 0.0, 0.0
@@ -244,18 +271,19 @@ def _hops(hops: int, size: float, setting: Setting) -> tuple[float, float]:
 
 def _predict_transfer(size: float, setting: Setting) -> float:
     """Return the seconds in which a node sends `size` bytes and receives as many."""
-    return max(size / setting.machine.loopback_bytes_s, size / setting.link.goodput_bytes_s if setting.link else 0.0)
+    link_s = size / setting.link.goodput_bytes_s if setting.link else 0.0
+    return max(size / setting.machine.loopback_bytes_s, link_s)
 
 
-def _summing(reduced: AllReduceRecord, setting: Setting) -> float:
+def _predict_summing(reduced: AllReduceRecord, setting: Setting) -> float:
     """Return the seconds of an all-reduce's passes over memory: into its buffer, out of it, and for its sums."""
-    passes = 5 + 1 / reduced.nodes if setting.needs_no_wire else 4 + 3 * (reduced.nodes - 1) / reduced.nodes
     if reduced.nodes == 1:
         return 0.0
+    passes = 5 + 1 / reduced.nodes if setting.needs_no_wire else 4 + 3 * (reduced.nodes - 1) / reduced.nodes
     return passes * reduced.vector_bytes / setting.machine.memory_bytes_s
 
 
-def _copying_share(setting: Setting) -> float:
+def _predict_copying_share(setting: Setting) -> float:
     """Return the share of the time on the wire in which this rank's core copies instead of computing."""
     if setting.machine.spare_core:
         return 0.0

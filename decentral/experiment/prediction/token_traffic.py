@@ -1,4 +1,8 @@
-"""Predict the traffic of a token method: its tokens' paths are known, so all nodes are simulated without data."""
+"""Predict the traffic of a token method, in which models walk over the graph.
+
+What a node sends depends on where the tokens are, so a dry run of one node cannot count it. The tokens' paths do not
+depend on the data, however, so all nodes are simulated together on tensors without values.
+"""
 
 from dataclasses import fields, replace
 from math import ceil
@@ -11,7 +15,7 @@ from decentral.algorithms.tokens.counting_round import COUNT_MESSAGE_KINDS
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
 from decentral.experiment.setup.preparation import PreparedRun
-from decentral.interface.peer import LossAndGradient
+from decentral.interface.peer import LossAndGradient, Payload
 from decentral.runtime.drivers.dry_run import ExchangeRecord, RoundRecord
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -26,12 +30,13 @@ def is_token_method(prepared: PreparedRun) -> bool:
 
 def bytes_per_round(prepared: PreparedRun) -> list[float]:
     """Return the bytes that each node sends in a round, headers included: the mean over the first rounds."""
-    algorithm = _method(prepared)
+    algorithm = _get_token_method(prepared)
     assert prepared.topology is not None
     edges = len(prepared.topology.edges)
-    queries = _queries_per_visit(algorithm)
+    queries = _count_queries_per_visit(algorithm)
     messages = algorithm.tokens * (algorithm.visits * (1 + 2 * ceil(queries)) + 2 * edges)
-    rounds = min(prepared.training_schedule.rounds, max(1, TRIAL_MESSAGES // messages) * getattr(algorithm, "every", 1))
+    max_rounds = max(1, TRIAL_MESSAGES // messages) * getattr(algorithm, "every", 1)
+    rounds = min(prepared.training_schedule.rounds, max_rounds)
     driver = LockstepDriver([_empty_gradient] * prepared.nodes)
     peers = {node: prepared.build_peer(node) for node in range(prepared.nodes)}
     states = {node: algorithm.init(prepared.meta_vector(), peer) for node, peer in peers.items()}
@@ -43,8 +48,11 @@ def bytes_per_round(prepared: PreparedRun) -> list[float]:
 
 
 def state_and_largest_frame(prepared: PreparedRun, node: int) -> tuple[list[object], int]:
-    """Return a node's State without model and optimizer but with its mean tokens, and the largest message's bytes."""
-    algorithm = _method(prepared)
+    """Return the parts of a node's State, and the bytes of the largest message.
+
+    The parts leave out model and optimizer. They include as many tokens as a node holds on average, rounded up.
+    """
+    algorithm = _get_token_method(prepared)
     x = prepared.meta_vector()
     state = algorithm.init(x, prepared.build_peer(node))
     kinds = algorithm.kinds(x)
@@ -53,24 +61,32 @@ def state_and_largest_frame(prepared: PreparedRun, node: int) -> tuple[list[obje
     return [*parts, tokens], HEADER_BYTES + max(map(payload_bytes, kinds))
 
 
-def _method(prepared: PreparedRun) -> TokenMethod:
+def _get_token_method(prepared: PreparedRun) -> TokenMethod:
     return cast(TokenMethod, prepared.algorithm)
 
 
 def build_token_round(prepared: PreparedRun) -> list[RoundRecord]:
-    """Return a round of one token: per visit a gradient, a message and any requests for counts; waits cost no time."""
-    algorithm = _method(prepared)
-    hop = [ExchangeRecord(1, 1, HEADER_BYTES + payload_bytes(algorithm.kinds(prepared.meta_vector())[TOKEN]), 1, 0)]
-    if queries := ceil(_queries_per_visit(algorithm)):
-        hop += [
-            ExchangeRecord(queries, queries, HEADER_BYTES + payload_bytes(kind), 1, 0) for kind in COUNT_MESSAGE_KINDS
-        ]
+    """Return the record of one token's round, as a dry run would give it.
+
+    Each visit has its gradients, the message with the token, and any queries for the neighbors' counts of visits. Time
+    that tokens spend waiting is not counted.
+    """
+    algorithm = _get_token_method(prepared)
+    hop = [_build_exchange(1, algorithm.kinds(prepared.meta_vector())[TOKEN])]
+    if queries := ceil(_count_queries_per_visit(algorithm)):
+        hop += [_build_exchange(queries, kind) for kind in COUNT_MESSAGE_KINDS]
     gradients = algorithm.steps_per_round(1) // algorithm.tokens if algorithm.model_walks else algorithm.visits
     return [RoundRecord(gradients, [replace(sent) for _ in range(algorithm.visits) for sent in hop])]
 
 
-def _queries_per_visit(algorithm: TokenMethod) -> float:
-    """Return how many neighbors are asked for their counts before a hop, in the mean over the nodes."""
+def _build_exchange(neighbors: int, payload: Payload) -> ExchangeRecord:
+    """Return the record of an exchange of one payload with a number of neighbors, which no computation hides."""
+    frame_bytes = HEADER_BYTES + payload_bytes(payload)
+    return ExchangeRecord(neighbors, neighbors, frame_bytes, distinct_messages=1, overlapped_gradients=0)
+
+
+def _count_queries_per_visit(algorithm: TokenMethod) -> float:
+    """Return how many neighbors are asked for their counts of visits before a hop, on average over the nodes."""
     if algorithm.counts_at == "token":
         return 0.0
     assert algorithm.chain is not None
@@ -80,4 +96,5 @@ def _queries_per_visit(algorithm: TokenMethod) -> float:
 
 
 def _empty_gradient(at: Tensor) -> LossAndGradient:
+    """Return a loss and a gradient without values, in place of a node's objective."""
     return LossAndGradient(torch.empty((), device="meta"), torch.empty_like(at))
