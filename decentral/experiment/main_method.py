@@ -1,4 +1,8 @@
-"""Run and record an experiment's own method at its first seed, on ranks or simulated: `train` and `simulate`."""
+"""Run an experiment's main method at its first seed, and record the run in its folder.
+
+The main method is the experiment's own `algorithm`, without the methods that it is compared with. `decentral train`
+runs it on real processes, and `decentral simulate` in the simulator. `run.py` does the training.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -53,6 +57,7 @@ def run_main_method(
 
     Args:
         origin: checkpoint that all ranks resume from; None starts from the beginning.
+        trace_rounds: how many of the last rounds to keep on a timeline; None for no timeline.
         log: called with a line about the method's consensus step, if it has one.
 
     Raises:
@@ -68,7 +73,9 @@ def run_main_method(
     experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
     if world.returns:
-        trace_rounds = origin = None  # the ranks compare their clocks only at the start
+        # This process joins a running job, so its state comes from a neighbor and not from the checkpoint.
+        origin = None
+        trace_rounds = None  # a timeline needs the ranks to compare their clocks, which they do only at the start
     followed = recording.follow(prepared)
     tracing = TraceSettings(folder, trace_rounds) if trace_rounds else None
     if (log_round := open_round_log(world.rank)) is not None:
@@ -82,35 +89,45 @@ def run_main_method(
         assert policy is not None
         assert origin is not None
         patience_s = world.transport.connect_timeout_s
-        restored = record.restore(policy, Recovery(driver, origin, prepared, patience_s).recover(), [world.rank])
-        driver.gather({world.rank: [0.0]}, patience_s)  # so that none removes what another writes from now on
+        manifest = Recovery(driver, origin, prepared, patience_s).recover()
+        restored = record.restore(policy, manifest, [world.rank])
+        # Wait until all ranks have restored the folder, so that no rank removes what another writes from now on.
+        driver.gather({world.rank: [0.0]}, patience_s)
         return restored
 
-    hooks = shared.share if shared else None, resume if origin else None
+    share = shared.share if shared else None
+    on_linked = resume if origin else None
     digest = experiment_digest(experiment)
-    return record.run(lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, *hooks))
+    return record.run(lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, share, on_linked))
 
 
 def follow_main_method(world: World, experiment: Experiment, folder: Path) -> None:
-    """Train with a node's first rank, which is in `run_main_method` and writes everything; raises as that does."""
+    """Train as a further rank of a node, and write no record; raises as `run_main_method` does.
+
+    The node's first rank is in `run_main_method`, and writes everything.
+    """
     prepared = _prepare_on_ranks(world, keep_table_rules(experiment, folder), folder, None)
     follow_first_rank(world, prepared, experiment_digest(prepared.experiment))
 
 
 def _prepare_on_ranks(world: World, experiment: Experiment, folder: Path, log: LogCallback) -> PreparedRun:
+    """Prepare the main method, with a plan for its streams if it needs a plan; all ranks call this together."""
     experiment = add_plans(experiment, resolve_methods(experiment)[:1], world)
     return prepare_main_method(experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world))
 
 
 def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, host: str = "") -> None:
-    """Write the comparison of a run that has ended without any rank of this disk, and say so if it is partial.
+    """Write the comparison of a run from its recorded evaluations, unless the folder already has a comparison.
+
+    Call this when a run has ended without any of the ranks that write to this disk. If the evaluations stop before the
+    end of the run, the comparison is marked as partial.
 
     Args:
-        host: one on which a node has trained to the end, if that is known.
+        host: name of a host on which a node has trained to the end; empty if no such host is known.
     """
     rows = read_metrics(folder / METRICS_FILE) if (folder / METRICS_FILE).exists() else []
     failure = None
-    if not _is_whole(rows, prepared):
+    if not _reaches_end(rows, prepared):
         found = f"its evaluations end with round {rows[-1].round}" if rows else "it has no evaluation"
         rest = f"a node on {host} has trained to the end" if host else "look on the hosts whose nodes went on"
         failure = f"{PARTIAL}: {found}; {rest}"
@@ -122,7 +139,7 @@ def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, 
 def simulate_main_method(
     prepared: PreparedRun, folder: Path, command: str, progress: Progress, origin: ResumePoint | None = None
 ) -> Comparison:
-    """Run one method in the simulator.
+    """Run one method in the simulator, and record the run in `folder`.
 
     Args:
         origin: checkpoint to resume from; None starts from the beginning.
@@ -144,7 +161,7 @@ def simulate_main_method(
 
 @dataclass
 class _Record:
-    """What one process writes of the run."""
+    """Writes one process's record of the run: the evaluations as they come, and the comparison at the end."""
 
     recording: Recording
     prepared: PreparedRun
@@ -152,10 +169,11 @@ class _Record:
 
     @property
     def _is_shared(self) -> bool:
+        """Whether every rank writes the record, as when the run survives failures or spans several hosts."""
         return isinstance(self.metrics, SharedMetricsWriter)
 
     def restore(self, policy: CheckpointPolicy, manifest: Manifest, hosted: Sequence[int]) -> CheckpointPolicy:
-        """Cut the record back to a checkpoint, and return the policy that resumes from it."""
+        """Cut the run's folder back to the checkpoint of `manifest`, and return the policy that resumes from there."""
         policy = restore_run_folder(policy, manifest, self.prepared, hosted, self.recording.command)
         assert policy.restored is not None
         self.recording = replace(self.recording, clock=policy.manifest.clock)
@@ -166,15 +184,14 @@ class _Record:
         return policy
 
     def run(self, perform: Runner) -> Comparison:
-        """Perform the run, and write its comparison."""
+        """Perform the run, and write its comparison. A DivergedError is raised only after the comparison is written."""
         result, diverged = run_and_record(self.recording, ".", self.prepared, perform, self.metrics)
         recording = self.recording
         prepared = self.prepared
         if self._is_shared and diverged is None:
-            recording = replace(
-                recording, writes=not prepared.survives or _is_whole(self.metrics.evaluations, prepared)
-            )
-            if not recording.writes:
+            is_complete = not prepared.survives or _reaches_end(self.metrics.evaluations, prepared)
+            recording = replace(recording, writes=is_complete)
+            if not is_complete:
                 write_missing_comparison(recording.folder, recording.command, prepared)
         document = write_comparison(recording, [prepared], {prepared.label: [result]})
         if diverged is not None:
@@ -182,9 +199,11 @@ class _Record:
         return document
 
 
-def _is_whole(rows: Sequence[Evaluation], prepared: PreparedRun) -> bool:
-    """Whether the last of some evaluations is that of the run's end."""
+def _reaches_end(rows: Sequence[Evaluation], prepared: PreparedRun) -> bool:
+    """Whether the evaluations `rows` go on to the end of the run."""
     schedule = prepared.training_schedule
-    if not rows or schedule.duration_s is None:
-        return bool(rows) and rows[-1].round >= schedule.rounds
+    if not rows:
+        return False
+    if schedule.duration_s is None:
+        return rows[-1].round >= schedule.rounds
     return rows[-1].seconds >= schedule.duration_s

@@ -1,4 +1,9 @@
-"""Run one prepared method at one seed: on real processes, or in the lockstep simulator."""
+"""Run one prepared method at one seed, on real processes or in the simulator.
+
+`simulate` runs all nodes in this process. `run_rank` runs one node of a job, and `follow_first_rank` runs each further
+rank of that node. The first two build a driver and the nodes' objectives, and then share `_train_and_evaluate`. The
+callers record the results; see `main_method.py`.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
@@ -79,6 +84,7 @@ def simulate(
     """Run in the simulator, with virtual time if the experiment has a clock; return the trained module of each node.
 
     Args:
+        observe: called with each evaluation.
         policy: checkpoint policy, with the checkpoint to resume from; None for no checkpoints.
         folder: run folder, for the event log if the clock writes one.
 
@@ -133,11 +139,12 @@ def run_rank(
     """Run this process's node of a method on real processes; return its trained module, by node.
 
     Args:
-        epoch: number of the run in this job; no two runs of a job share one.
-        run: 64-bit digest of the experiment.
+        epoch: number of the run in this job; each run of a job has a different number.
+        run: 64-bit digest of the experiment, from `experiment_digest`.
+        observe: called with each evaluation.
         policy: checkpoint policy; None for no checkpoints.
-        tracing: where to write the run's timeline; None for no timeline. The models are the same.
-        share: called by all ranks after each evaluation, as `SharedMetricsWriter.share`.
+        tracing: where to write the run's timeline; None for no timeline. Tracing does not change the models.
+        share: called by all ranks after each evaluation to pass its result on, such as `SharedMetricsWriter.share`.
         resume: called by all ranks once they are linked; returns the policy with the checkpoint to resume from.
 
     Raises:
@@ -157,11 +164,12 @@ def run_rank(
             share_faults(world, epoch, driver),
         ):
             _copy_initial_models(world, prepared, driver, objective)
-            policy = resume(driver) if resume else policy
-            shared = partial(share, driver) if share else None
+            if resume:
+                policy = resume(driver)
+            share_row = partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
-                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, shared)
+                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, share_row)
             report_minority(world, driver.health)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
@@ -169,11 +177,12 @@ def run_rank(
 
 
 def follow_first_rank(world: World, prepared: PreparedRun, run: int) -> None:
-    """Train this rank's share of a node whose first rank is in `run_rank`; raises as that does."""
+    """Train this rank's share of a node whose first rank is in `run_rank`; raises as `run_rank` does."""
     check_transport_support(prepared, world.transport)
     check_same_inputs(world, prepared, 0)
     objective = prepared.training_task.build_objective(world.rank)
-    with closing(driver := build_driver(world, prepared, run, 0)), share_faults(world, 0, driver):
+    driver = build_driver(world, prepared, run, 0)
+    with closing(driver), share_faults(world, 0, driver):
         _copy_initial_models(world, prepared, driver, objective)
         with wrap_user_errors(prepared):
             hosted = host_share(world, prepared, driver, objective, prepared.optimizer_factory)
@@ -181,14 +190,15 @@ def follow_first_rank(world: World, prepared: PreparedRun, run: int) -> None:
 
 
 def _copy_initial_models(world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective) -> None:
-    """Give all ranks the initial models of the job's first."""
+    """Copy the initial models of the job's first rank to all other ranks, into the task and into the objective."""
     task = prepared.task
     for model in task.initial_models:
         copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
         if world.ranks.is_first:
             broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
-        for module in (model, *copies) if world.ranks.size > 1 else ():
-            broadcast_within_node(world.ranks, module)
+        if world.ranks.size > 1:
+            for module in (model, *copies):
+                broadcast_within_node(world.ranks, module)
 
 
 @contextmanager
@@ -208,7 +218,7 @@ def wrap_user_errors(prepared: PreparedRun) -> Iterator[None]:
 def _host_node(
     world: World, epoch: int, prepared: PreparedRun, driver: RankDriver, objective: Objective, timeline: Timeline | None
 ) -> Iterator[HostedNodes]:
-    """Host this process's node within the context: traced, and slowed down if it is a straggler."""
+    """Yield this process's node, ready to train: traced if there is a timeline, slowed down if it is a straggler."""
     node = world.rank
     tracer = None
     straggler = prepared.build_straggler(world.rank)
@@ -218,18 +228,25 @@ def _host_node(
         local = trace_optimizer(local, timeline)
         algorithm = replace(algorithm, local=local)
         tracer = StepTracer(timeline)
-    parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
+    peers = {node: prepared.build_peer(node)}
+    objectives = {node: objective}
     if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
         with ddp_group(world, epoch) as averager:
             communication.averager = averager
             communication.straggler = straggler
-            yield HostedDDP(*parts, tracer=tracer, communication=communication, timeline=timeline)
+            yield HostedDDP(
+                algorithm, driver, peers, objectives, tracer=tracer, communication=communication, timeline=timeline
+            )
         return
     with wrap_user_errors(prepared):
-        hosted = HostedNodes(*parts) if world.ranks.size == 1 else host_share(world, prepared, driver, objective, local)
+        if world.ranks.size == 1:
+            hosted = HostedNodes(algorithm, driver, peers, objectives)
+        else:
+            hosted = host_share(world, prepared, driver, objective, local)
         gradient = hosted.gradient or objective.gradient
-        gradient = gradient if timeline is None else TracedGradient(objective, timeline, gradient)
+        if timeline is not None:
+            gradient = TracedGradient(objective, timeline, gradient)
         hosted.gradient = gradient if straggler is None else straggler.slow_gradient(gradient)
         hosted.tracer = tracer
         with hosted.lead() if isinstance(hosted, DividedNode) else nullcontext():
@@ -237,7 +254,7 @@ def _host_node(
 
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
-    """Limit this process to the share of a core that the experiment gives the node."""
+    """Return a context that limits this process to the share of a core that the experiment gives the node."""
     share = find_cpu_share(prepared.experiment.stragglers, node)
     if share is None:
         return nullcontext()
@@ -249,7 +266,7 @@ def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[N
 def build_driver(
     world: World, prepared: PreparedRun, run: int, epoch: int, timeline: Timeline | None = None
 ) -> RankDriver:
-    """Build the driver of this process's node for one run."""
+    """Connect this process's node to its neighbors, and return its driver; `run` and `epoch` are as in `run_rank`."""
     x = prepared.meta_vector()
     layout = prepared.task.for_node(world.rank).layout
     if world.ranks.size > 1:
@@ -272,13 +289,18 @@ def _train_and_evaluate(
     timeline: Timeline | None = None,
     share: ShareFunction | None = None,
 ) -> TrainedModules:
+    """Set up the evaluations of the hosted nodes, train the nodes to the end, and return their trained modules.
+
+    Only runs on real processes pass `world` and the arguments after it. `tree` carries the messages by which the ranks
+    agree on checkpoints.
+    """
     driver = hosted.driver
     peers = hosted.peers
     objectives = hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
     algorithm = hosted.algorithm
     schedule = prepared.training_schedule
-    meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
+    meter = BatchMeter(driver, {node: objective.adaptive_batches for node, objective in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
     hub = HUB if algorithm.has_idle_hub or algorithm.has_server else None
     estimator = StatisticsEstimator(prepared.training_task, algorithm, objectives, hub)
@@ -288,7 +310,8 @@ def _train_and_evaluate(
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge = algorithm.ends_with_merge
     evaluator.share = share
-    evaluator.records_merge = hub is None and {find_target(prepared.experiment), prepared.experiment.budget_s} != {None}
+    has_goal = find_target(prepared.experiment) is not None or prepared.experiment.budget_s is not None
+    evaluator.records_merge = hub is None and has_goal
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):
@@ -299,8 +322,10 @@ def _train_and_evaluate(
         )
     evaluate = meter.gather_before(evaluate)
     if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
-        evaluate = _make_room(evaluate, objectives if world and not algorithm.reads_gradient else {})
-    if world and (pacer := world.pacer):  # evaluations are no training time, so they need not wait
+        idle = objectives if world and not algorithm.reads_gradient else {}
+        evaluate = _free_memory_for(evaluate, idle)
+    pacer = world.pacer if world else None
+    if pacer:  # evaluations do not count as training time, so emulated links need not slow them down
         evaluate = pacer.switch(is_on=False)(evaluate)
         evaluator.merge = pacer.switch(is_on=True)(evaluator.merge)
     if timeline is not None:
@@ -328,8 +353,12 @@ def _train_and_evaluate(
     return trained
 
 
-def _make_room(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> EvaluateFunction:
-    """Let an evaluation use the memory of gradients, of nodes with no step under way and no state that refers to it."""
+def _free_memory_for(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> EvaluateFunction:
+    """Wrap an evaluation of large models so that it reuses the memory of gradients, and returns freed memory at once.
+
+    `idle` has the objectives whose gradients can be released: their nodes have no step under way during an evaluation,
+    and no state that refers to a gradient.
+    """
 
     def measure(*args: Any, **kwargs: Any) -> None:
         for objective in idle.values():
@@ -341,7 +370,7 @@ def _make_room(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> Eva
 
 
 def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver, health: NodeHealth) -> EvaluateFunction:
-    """Let training go on without an evaluation that fails, or that leaves out this node."""
+    """Wrap an evaluation so that training goes on if the nodes fail to meet for it, or if they leave out this node."""
 
     def measure(*args: Any, **kwargs: Any) -> None:
         try:
@@ -357,10 +386,11 @@ def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver, health:
 
 
 def _report_skip(driver: Driver, text: str) -> None:
+    """Log that an evaluation was skipped. Only the first living node does so, to avoid repeated warnings."""
     if driver.hosted_nodes[0] == driver.living_nodes[0]:
         log_event(WARNING, "not_measured", text)
 
 
 def experiment_digest(experiment: Experiment) -> int:
-    """Compute 64 bits of the experiment, by which ranks and frames of another experiment are refused."""
+    """Compute a 64-bit hash of the experiment, by which ranks and frames of another experiment are refused."""
     return int.from_bytes(sha256(experiment.model_dump_json().encode()).digest()[:8], "little")
