@@ -65,7 +65,7 @@ class _TransferQueue:
             began_s = thread_time()
             try:
                 self._perform(*(buffer for buffer, _ in batch))
-            except BrokenLinkError as error:
+            except Exception as error:  # noqa: BLE001 - usually a BrokenLinkError; whoever waits for it raises it
                 for _, outcome in batch:
                     outcome.set_exception(error)
             else:
