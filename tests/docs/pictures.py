@@ -95,7 +95,7 @@ def draw_step(path: Path, _: Path) -> None:
         "node": (1, 0.5, "runtime/node", "begin, answer"),
         "method": (2, 0.5, "algorithms/", "step: update rule,\nmixer, compression/"),
         "driver": (3, 0.5, "runtime/drivers", "weights from\ntopology/"),
-        "transport": (4, 1, "runtime/transport", "shared memory,\ngloo, MPI, NCCL"),
+        "transport": (4, 1, "runtime/transport", "shared memory, TCP,\ngloo, MPI, NCCL"),
         "simulator": (4, 0, "runtime/simulator", "virtual time"),
     }
     arrows = [("loop", "node", "gradient"), ("experiment", "node", ""), ("node", "method", "runs")]
@@ -115,6 +115,52 @@ def draw_step(path: Path, _: Path) -> None:
     save(figure, path)
 
 
+def draw_sequence(path: Path, lanes: list[str], events: list[tuple[int, int, int, str]]) -> None:
+    """Draw lanes from left to right; an event has a column, the lanes in which it begins and ends, and a label."""
+    columns = 1 + max(column for column, *_ in events)
+    figure = Figure(figsize=(8.6, 0.52 * len(lanes)), layout="constrained")
+    axes = figure.add_subplot(xlim=(-0.4, columns), ylim=(len(lanes) - 0.5, -0.5), xticks=[])
+    axes.set_yticks(range(len(lanes)), lanes, fontsize=8, weight="bold")
+    axes.tick_params(length=0)
+    axes.spines[:].set_visible(False)
+    axes.hlines(range(len(lanes)), -0.4, columns, color="#d5e3f6", linewidth=4)
+    for column, start, end, label in events:
+        axes.plot(column, start, "o", color=BLUE, markersize=5)
+        if start != end:
+            axes.annotate("", (column, end), (column, start), arrowprops={"arrowstyle": "->", "color": GRAY})
+        axes.text(column + 0.06, max(start, end) - 0.1, label, fontsize=8, va="bottom", linespacing=1)
+    save(figure, path)
+
+
+def draw_fragment(path: Path, _: Path) -> None:
+    lanes = ["owner's model", "owner's shadow", "member's shadow", "member's model"]
+    events = [
+        (0, 0, 1, "1, 2  snapshot"),
+        (0, 3, 2, "1, 2  snapshot"),
+        (1, 1, 2, "3, 4  request"),
+        (2, 2, 1, "5  offer"),
+        (3, 1, 2, "6  mean"),
+        (4, 2, 2, "7  pending"),
+        (5, 1, 0, "8  change"),
+        (5, 2, 3, "8  change"),
+    ]
+    draw_sequence(path, lanes, events)
+
+
+def draw_death(path: Path, _: Path) -> None:
+    lanes = ["other nodes", "neighbor", "node 2", "its supervisor"]
+    events = [
+        (0, 2, 1, "1  link breaks"),
+        (1, 1, 0, "2  rumor"),
+        (2, 1, 1, "3, 4  goes on"),
+        (3, 3, 2, "5  restart"),
+        (4, 1, 2, "6  state"),
+        (5, 1, 2, "7  link, round"),
+        (6, 2, 1, "8  exchange"),
+    ]
+    draw_sequence(path, lanes, events)
+
+
 def photograph_report(path: Path, scratch: Path) -> None:
     decentral.speedup("quickstart", out=scratch / "run")
     options = ["--headless", "--hide-scrollbars", "--window-size=1100,1100", f"--screenshot={path}"]
@@ -127,6 +173,8 @@ PICTURES: dict[str, Callable[[Path, Path], None]] = {
     "timeline": draw_timeline,
     "curves": draw_curves,
     "step": draw_step,
+    "fragment": draw_fragment,
+    "death": draw_death,
     "report": photograph_report,
 }
 

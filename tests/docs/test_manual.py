@@ -111,5 +111,15 @@ def test_the_notebook_runs(tmp_path: Path) -> None:
     assert [list_results(cell) for cell in notebook.cells] == stored, "run it again and save it"
 
 
+def test_the_ways_of_the_design_page_name_functions_that_exist() -> None:
+    page = (ROOT / "docs" / "concepts" / "design.md").read_text()
+    steps = re.findall(r"^\| \d \|.*\| `(\S+\.py)` \| (.*) \|$", page, re.MULTILINE)
+    assert len(steps) == 16
+    for file, functions in steps:
+        (path,) = (ROOT / "decentral").rglob(file)
+        for name in re.findall(r"(\w+)`", functions):
+            assert f"def {name}(" in path.read_text(), (file, name)
+
+
 def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 150

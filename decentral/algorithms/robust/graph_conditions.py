@@ -65,15 +65,15 @@ def check_agreement(rule: RobustRule, graph: Topology) -> str:
 
 def check_liars(attack: Attack, rule: Rule, graph: Topology) -> str:
     """Raise ConfigError if the attackers are no proper part of the nodes; return a warning if they exceed f."""
-    liars = {*attack.nodes}
-    if len(liars) < len(attack.nodes) or not liars < {*range(graph.nodes)}:
+    byzantine_nodes = {*attack.nodes}
+    if len(byzantine_nodes) < len(attack.nodes) or not byzantine_nodes < {*range(graph.nodes)}:
         raise ConfigError(
             f"found {attack.nodes}; required: different nodes from 0 to {graph.nodes - 1}, and not all of them",
             (*attack.path, "nodes"),
         )
     if isinstance(rule, RobustRule):
         for _, row in _list_rows(graph):
-            if row.node not in liars and (count := len(liars & {*row.sources})) > rule.f:
+            if row.node not in byzantine_nodes and (count := len(byzantine_nodes & {*row.sources})) > rule.f:
                 return f"node {row.node} has {count} Byzantine neighbors, and {rule.name} withstands f: {rule.f}"
     return ""
 
