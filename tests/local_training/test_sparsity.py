@@ -114,7 +114,7 @@ def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path)
     experiment = place.experiment(sparsity=SECTIONS["mask"], compare=[{"sparsity": "none"}])
     runs = prepare_all(experiment, resolve_methods(experiment), 0)
     found = {type(run.algorithm).__name__: run.task.sparsity is not None for run in runs}
-    assert found == {"MaskedDSGD": True, "DSGD": False, "AllReduceSGD": True, "NoneType": True}
+    assert found == {"MaskedDSGD": True, "DSGD": False, "AllReduceSGD": True, "DDP": True}
     assert_same(place.simulate("none", sparsity="none"), place.simulate("plain"))
 
 

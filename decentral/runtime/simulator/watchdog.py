@@ -91,7 +91,7 @@ def _describe_wait(wait: Waiting) -> str:
         case Poll():
             awaited = "push"
         case Receive():
-            awaited = "letter"
+            awaited = "message"
         case _:
             awaited = "neighbor"
     return f"waits for a {awaited} since {wait.since_s:g} s"

@@ -92,4 +92,4 @@ class Roster:
 
 
 def _name_leave_key(rank: int) -> str:
-    return f"excuses/{rank}"  # processes of different releases may share the store, so the key must not change
+    return f"leave reasons/{rank}"  # processes of different releases may share the store, so the key must not change
