@@ -2,6 +2,9 @@
 
 After each gradient the node sleeps until a slower machine would have finished. It sleeps instead of computing, because
 a busy node would also slow the others if there are more nodes than cores.
+
+`experiment/setup/stragglers.py` builds a `Straggler` from an experiment's `stragglers` and `least_gradient_s`. A run
+wraps its gradients with `slow_gradient`. DDP sends within the backward pass, so it uses `slow_step` and `delay_bucket`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +24,8 @@ class Straggler:
 
     Args:
         slowdowns: when the node is slow, in seconds since its first gradient, and by which factor.
-        least_s: the shortest time that a gradient takes, before slowdowns are applied.
+        least_s: a faster gradient is stretched to this time, even if the node has no slowdowns. A slowdown multiplies
+            the stretched time.
     """
 
     def __init__(self, slowdowns: Sequence[Slowdowns], least_s: float = 0.0) -> None:
@@ -73,7 +77,8 @@ class Straggler:
         """Within `slow_step`, sleep until a slow node would have done the step's work so far.
 
         Call this before DDP sends a bucket of gradients, so that the other ranks wait for the bucket as for a slow
-        node's.
+        node's. The CPU time of the whole step is not known yet, so the work so far is stretched toward `least_s` by the
+        factor of the previous step. Outside of `slow_step` this does nothing.
         """
         if self._current_step is not None:
             work_s = (thread_time() - self._current_step.cpu_s) * self._stretch

@@ -15,7 +15,8 @@ from decentral.experiment.results.tuning import Candidate, TuningResult
 
 Settings = Mapping[str, Any]
 Trial = Callable[[Settings, Candidate | None], Candidate]
-"""Makes one trial. Called as trial(settings, best), where `best` is the best candidate so far or None."""
+"""Makes one trial. Called as trial(settings, best), where `best` is the best candidate so far, by which
+the trial may end early once it cannot win. It is None for the first trial of a search, and for all trials of a grid."""
 
 SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server_lr", "buffer")
 """The settings that a search changes, in the order in which it tries them."""
@@ -23,6 +24,8 @@ FACTOR = 1.5
 """Factor by which one move changes a setting."""
 BITS = (2, 4, 8, 16)
 _OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
+"""The first `outer_momentum` of a search, by optimizer; other optimizers have `OUTER_MOMENTUM`. A script's optimizer is
+not known, so "default" stands for leaving the option unset, and `move` goes on from `OUTER_MOMENTUM`."""
 
 
 def list_options(section: Algorithm, topology: str, optimizer: str | None = None) -> dict[str, Any]:
@@ -52,7 +55,8 @@ def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
     """Search from the settings `start`, until `trials` trials are made or no move helps.
 
     The settings take turns. Each is moved in the direction that helped last, at first upward, and in the opposite
-    direction if that brings no improvement.
+    direction if that brings no improvement. A turn ends at its first improvement. Only the keys of `start` are changed.
+    Settings that were tried before are skipped, so once no move helps, the remaining turns pass without a trial.
     """
     best_settings = start
     best = trial(start, None)
@@ -86,7 +90,7 @@ def _is_repeated(settings: Settings, earlier: Settings) -> bool:
 def move(key: str, value: Any, direction: int) -> Any:
     """Return the next larger (`direction` 1) or next smaller (-1) value of the setting `key`."""
     if key == "bits":
-        place = BITS.index(value if value in BITS else 4) + direction
+        place = BITS.index(value if value in BITS else 4) + direction  # any other value, such as "auto", counts as 4
         return BITS[min(max(place, 0), len(BITS) - 1)]
     if key == "outer_momentum":
         momentum = OUTER_MOMENTUM if value == "default" else value

@@ -28,6 +28,7 @@ def check_order(task: Task, algorithm: Algorithm, method: ResolvedMethod, experi
         warnings.warn(text, Notice, stacklevel=2)
     if not isinstance(order, PacedOrder):
         return
+    # A paced order admits samples little by little, by their loss under a teacher: a briefly trained copy of the model.
     if order.teacher_steps == 0 and order.teacher_lr != PacedOrder.model_fields["teacher_lr"].default:
         raise ConfigError("found teacher_lr, which changes nothing with teacher_steps: 0; leave it out", order.path)
     if order.batches > experiment.rounds and experiment.duration_s is None:

@@ -42,7 +42,7 @@ def _format_score(evaluation: "Evaluation") -> str:
 
 def _format_metric(evaluation: "Evaluation") -> str:
     """Format the user's own score, unless there is none or `_format_score` already shows the same number."""
-    is_loss = evaluation.metric == evaluation.test_loss
+    is_loss = evaluation.metric == evaluation.test_loss  # a metric that equals the test loss is shown by that name
     if evaluation.node_metric is None or (is_loss and evaluation.accuracy is None):
         return ""
     return f"  {'test loss' if is_loss else 'metric'} {_format_number(evaluation.metric)}"
@@ -55,14 +55,16 @@ def _format_number(value: float | None) -> str:
 class RunProgress:
     """Progress callback for runs: it draws bars on a terminal, and otherwise prints lines.
 
-    A line is printed every `LINE_EVERY_S` seconds, with the latest evaluation, or with the round if there is no new
-    evaluation. The last evaluation of each run gets a line too.
+    A run calls it before each round and with each evaluation; it has no timer. A call prints a line if `LINE_EVERY_S`
+    seconds have passed, with the latest evaluation, or with the round if there is no new evaluation. Earlier
+    evaluations get no line, but the last one of each run always does. Bars are redrawn at each evaluation, and for a
+    round only after the same interval.
 
     Args:
         bars: the bars to draw; None to print lines.
         total: number of rounds of each run.
         shows_rounds: False in a process that shows evaluations only, because another process shows the rounds.
-        runs: if not 0, a single bar counts this many runs, in place of a bar for the rounds of each run.
+        runs: if not 0, the number of runs; a single bar then counts those that have begun, in place of a bar for each.
     """
 
     def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True, runs: int = 0) -> None:
@@ -71,7 +73,7 @@ class RunProgress:
         self._shows_rounds = shows_rounds
         self._runs = runs
         self._tasks: dict[str, Any] = {}
-        self._shown_s = -inf
+        self._shown_s = -inf  # the time of `monotonic` at which the last interval began
         self._run = ""  # name of the run of the latest call
         self._pending_line = ""  # the line of that run's latest evaluation, until it is printed
 

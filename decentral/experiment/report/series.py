@@ -1,4 +1,8 @@
-"""The curves of methods, read from the run folders of a comparison."""
+"""The curves of methods, read from the run folders of a comparison.
+
+A `Series` holds the evaluations of one method at all seeds, and the method's style. The report in `page.py` and the
+results of the Python API draw them.
+"""
 
 import math
 from collections.abc import Sequence
@@ -23,6 +27,9 @@ BASELINE_COLORS = ("#7c8694", "#a87a58", "#5f8f8a")
 
 def read_series(folder: Path, comparison: Comparison) -> list[Series]:
     """Read one series per method in the table's order: baselines in neutral tones, others in colors.
+
+    The comparison's `limit`, which is all-reduce over a network that costs nothing, comes last. A comparison of a
+    script has no evaluations, so its series have a style but no values.
 
     Args:
         folder: contains for each run a folder with `metrics.jsonl`.
@@ -67,7 +74,14 @@ def _with_worst_node_scores(row: Evaluation, comparison: Comparison) -> Evaluati
 
 
 def align_runs(runs: Sequence[Sequence[Evaluation]], steps_per_round: int | None = None) -> dict[str, Floats]:
-    """Return for each quantity of `TITLES` an array (runs, evaluations), aligned by round, with NaN for no value."""
+    """Return for each quantity of `TITLES` an array (runs, evaluations), with NaN for no value.
+
+    A column is a round at which any run was evaluated. If a run is asynchronous, column k has the k-th evaluation of
+    each run instead.
+
+    Args:
+        steps_per_round: steps of all nodes together in a round. Without it, the quantity `steps` is all NaN.
+    """
     # In asynchronous runs `round` is a mean over nodes that differs between seeds: align evaluations by their index.
     is_asynchronous = any(row.free_run for run in runs for row in run)
     indices = [[position if is_asynchronous else row.round for position, row in enumerate(run)] for run in runs]

@@ -1,4 +1,6 @@
-"""The ledger of a private run: a line for each round that it ever began.
+"""The ledger of a run with differential privacy, which has a line for each round that the run ever began.
+
+In `privacy_claims.py`, `keep_ledger` adds the line before the round, and `account_privacy` computes epsilon from them.
 
 Unlike the metrics, it is not cut back when the run resumes: a round that is repeated with new noise is charged twice.
 """
@@ -21,8 +23,8 @@ class LedgerEntry(Document):
     noise: float = Field(ge=0, allow_inf_nan=False)
     """Standard deviation of the noise, divided by the clipping norm."""
     voided_by: list[str]
-    """Settings that void the guarantee. Recorded in the first round after each start, since resuming may change
-    them."""
+    """The reasons why the run's settings void the guarantee, as texts for the user. Only the first round after each
+    start or resume records them, since resuming may change the settings. In other rounds the list is always empty."""
 
 
 def append_entry(folder: Path, entry: LedgerEntry) -> None:
@@ -32,7 +34,10 @@ def append_entry(folder: Path, entry: LedgerEntry) -> None:
 
 
 def read_ledger(folder: Path) -> list[LedgerEntry]:
-    """Read the ledger of a run folder; empty if it is missing or damaged."""
+    """Read the ledger of a run folder; return an empty list if the file is missing or any line is damaged.
+
+    An empty list does not mean that nothing was spent: `account_privacy` claims no epsilon if rounds are missing.
+    """
     try:
         return [LedgerEntry.model_validate_json(line) for line in (folder / LEDGER_FILE).read_bytes().splitlines()]
     except (FileNotFoundError, ValidationError):

@@ -93,7 +93,9 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     except (OSError, ValueError) as error:
         raise ConfigError(f"{run}: not the folder of one run; give one that has a config.json") from error
     section = validate_sections(data=settings["data"]).data
-    records_encodings = "missing" in settings["data"]  # only the releases before encodings lack this key
+    # `missing` is the option for a table's missing values. Here it only dates the run: the releases that record it also
+    # save encodings. If such a run has no file of its encoding, there is nothing to rebuild.
+    records_encodings = "missing" in settings["data"]
     if not isinstance(section, Columns) or records_encodings:
         return None
     return _rebuild_encoding(run, restore_experiment(settings), section.name)
@@ -114,7 +116,11 @@ def _rebuild_encoding(run: Path, experiment: Experiment, data_name: str) -> Reco
 
 
 def describe_encoding(run: Path) -> dict[str, str]:
-    """Return the metadata that carries a run's encoding in an exported model; warn if the encoding is unavailable."""
+    """Return the metadata that carries a run's encoding in the file that `decentral export` writes.
+
+    The metadata has the whole encoding as JSON, for `load_encoding`. It is empty if the run was not trained on a table.
+    If the encoding can be neither read nor rebuilt, it is empty too, and a warning says why.
+    """
     if not (run / "config.json").exists() and not (run / ENCODING_FILE).exists():
         return {}
     try:

@@ -1,4 +1,8 @@
-"""Summarizes a run's evaluations as a `SeedResult`, and a method's runs as a `MethodResult`."""
+"""Summarizes a run's evaluations as a `SeedResult`, and a method's runs as a `MethodResult`.
+
+A run is summarized alone, so its speed-ups are None until `speedups.py` adds them from the baselines' runs. The medians
+also serve tuning and comparisons of scripts, and `reading.py` can compute them anew for a stored comparison.
+"""
 
 from collections.abc import Sequence
 from math import inf
@@ -151,7 +155,11 @@ def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None
 
 
 def _read_values(runs: Sequence[SeedResult], name: str) -> list[float | None]:
-    """Return the field `name` of each run; a speed-up is infinite if only the baseline missed the target."""
+    """Return the field `name` of each run; a missing speed-up is infinite if the run itself reached the target.
+
+    Such a run ranks best, since its baseline missed the target. The same happens if there is no such baseline; all
+    values are then infinite, and `_spread` reports None.
+    """
     values = [(run, getattr(run, name)) for run in runs]
     if not name.startswith("speedup"):
         return [value for _, value in values]
@@ -159,7 +167,11 @@ def _read_values(runs: Sequence[SeedResult], name: str) -> list[float | None]:
 
 
 def _read_repulsion(section: Algorithm) -> RepulsionSettings | None:
-    """Return the parameters of SA-SRRW if its theory applies: kernel srrw, and all nodes visited alike."""
+    """Return the parameters of SA-SRRW for the report's figures of its theory, in `report/walk_gain.py`.
+
+    SA-SRRW is SGD along a self-repellent random walk. The result is None for other methods, and where the theory does
+    not apply: it needs the kernel srrw, and a walk that aims to visit all nodes equally often.
+    """
     if section.name != "sa-srrw" or section.kernel != "srrw" or section.target == "degree":
         return None
     return RepulsionSettings(alpha=section.alpha, gamma_decay=section.gamma_decay, decay=section.decay)
@@ -182,7 +194,8 @@ def topology_key(method: ResolvedMethod) -> str:
 def _spread(values: Sequence[float | None], name: str, is_higher_better: bool = False) -> Spread:
     """Return the minimum, median and maximum of the field `name`; a seed without a number counts as the worst.
 
-    Higher is better for accuracies and speed-ups, and for other fields only with `is_higher_better`.
+    Higher is better for accuracies and speed-ups, and for other fields only with `is_higher_better`. The worst value is
+    infinite, and infinite results become None. So the median is None if half of the seeds or more have no number.
     """
     worst = -inf if is_higher_better or name.endswith("accuracy") or name.startswith("speedup") else inf
     ordered = sorted(worst if value is None else value for value in values)

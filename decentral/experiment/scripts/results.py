@@ -1,4 +1,8 @@
-"""Converts the record of a script's runs to a `Comparison`, so that it gets the tables and reports of experiments."""
+"""Converts the record of a script's runs to a `Comparison`, so that it gets the tables and reports of experiments.
+
+`decentral compare` calls `build_comparison` with the finished record. Two functions serve earlier, while the record is
+made: `comparing.py` stores the result of `compute_ratios` in it, and `tuning.py` ranks trials by `to_candidate`.
+"""
 
 import shlex
 from collections.abc import Sequence
@@ -68,7 +72,11 @@ def build_comparison(record: ScriptComparison) -> Comparison:
 def compute_ratios(
     variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool
 ) -> dict[str, SpeedRatio]:
-    """Compare each other variant with the baseline, over the repetitions that both have finished."""
+    """Compare each other variant with the baseline, over the repetitions that both have finished.
+
+    The cost of a run is its seconds to the target, or the seconds of a step if there is no target. A ratio above 1
+    means that the variant is faster. A variant that shares no repetition with the baseline gets no entry.
+    """
 
     def read_costs(variant: ScriptVariant) -> dict[int, float | None]:
         return {run.repetition: run.arrived_s if has_target else run.step_s for run in variant.runs}
@@ -89,7 +97,11 @@ def compute_ratios(
 
 
 def to_candidate(trial: RateTrial, target: Target | None) -> Candidate:
-    """Convert a script's trial to a `Candidate`, which the search can rank."""
+    """Convert a script's trial to a `Candidate`, which the search can rank.
+
+    `loss` holds the last value of the target's quantity, even if that is an accuracy. `score` is the same value,
+    negated if lower is better, so that a higher score is always better.
+    """
     rate, factor = parse_rate(trial.lr)
     value = to_finite(trial.last_value)
     is_higher_better = target is not None and target.is_least

@@ -52,9 +52,12 @@ def build_virtual_time(
         outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
     matrices = read_link_matrices(section, nodes, folder)
     line_bit_s = section.node_rate_bit_s or inf
-    # The diagonal of the matrix has the rates of the nodes' own lines.
+    # A line is a node's own connection to the network, which all its links share. The diagonal of `rates` has the rates
+    # of the lines. Without that matrix this list is empty, and `node_bytes_s` limits each node instead.
     lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
     gradient_s = read_gradient_seconds(section, nodes)
+    # The simulated model may stand in for a larger one, whose messages would take processor time. `work_factor` divides
+    # that time among the cores, and scales it by the ratio of the fastest simulated gradient's time to the real one's.
     real = section.real_size
     return VirtualTime(
         gradient_s,
@@ -90,7 +93,11 @@ def read_link_matrices(section: config.Clock | None, nodes: int, folder: Path) -
 
 
 def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
-    """Return a checksum of the values of each of the clock's matrices."""
+    """Return a checksum of the values of each of the clock's matrices.
+
+    A matrix may be in a file, which can change while the settings stay the same. The checksums let a run notice that
+    before it resumes from a checkpoint, and a comparison before it reuses a finished run.
+    """
     matrices = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
     return {key: crc32(repr(matrix).encode()) for key, matrix in matrices.items()}
 
@@ -98,7 +105,8 @@ def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
 def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix]) -> Callable[[int, int], SimulatedLink]:
     """Return the function that gives the link from a sender to a receiver.
 
-    An entry of `links` counts first, then a cell of the matrices, and then the clock's common latency and rate.
+    An entry of `links` sets both directions, and overrides the matrices. A cell of a matrix in turn overrides the
+    clock's common latency or rate.
     """
     links = {}
     if matrices:

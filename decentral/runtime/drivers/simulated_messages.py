@@ -45,11 +45,14 @@ def poison_(tensors: Iterable[Tensor]) -> None:
 class SimulatedMessages:
     """The inboxes of all simulated nodes. A node may read a message until it takes the next one, or the round ends.
 
+    `LockstepDriver` answers `Send` and `Receive` with this class, and the subclass `TimedMessages` adds simulated time.
+
     Args:
-        poison: whether to overwrite a message with NaN once its node may no longer read it.
+        poison: whether to overwrite a message with NaN once its node may no longer read it. Trial runs of a method use
+            this to find out whether the method keeps a message without cloning it.
 
     Attributes:
-        is_used: whether any node has sent a message.
+        is_used: whether any node has sent a message. Drivers then refuse exchanges or pushes in the same run.
     """
 
     def __init__(self, nodes: Sequence[int], poison: bool = False) -> None:
@@ -77,6 +80,7 @@ class SimulatedMessages:
             return None
         self._release_last(node)
         message = self._inboxes[node].popleft()
+        # The kind is an index into a list of example payloads, and the receiver's list may differ from the sender's.
         message = message._replace(kind=kind_of(message.payload, effect.kinds, message.sender))
         self._last_taken[node] = ReceivedPayload(node, message.payload, versions(message.payload))
         return message

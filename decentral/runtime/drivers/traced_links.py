@@ -13,7 +13,10 @@ from decentral.runtime.transport.media.mpi_windows import Window
 
 
 def trace_links(links: Links, timeline: Timeline) -> Links:
-    """Return `links` with each link wrapped, so that its sends and waits are recorded on the timeline."""
+    """Return `links` with each link wrapped, so that its exchanges are recorded on the timeline.
+
+    This also gives the timeline the name of each link's transport, and sets its `pushed_bytes` to zero.
+    """
     timeline.links = {neighbor: link.name for neighbor, link in links.by_neighbor.items()}
     timeline.pushed_bytes = dict.fromkeys(links.by_neighbor, 0)
     link_groups = (
@@ -24,7 +27,10 @@ def trace_links(links: Links, timeline: Timeline) -> Links:
 
 
 class TracedLink(Link):
-    """Link whose sends and waits are recorded as spans.
+    """A link that records the start of each exchange that sends as a "send" span, and each wait as a "wait" span.
+
+    Single messages, which go through `send`, `start_send` or a window, get no spans here. Only their bytes are added to
+    the timeline's `pushed_bytes`, whether they are pushes or not.
 
     Both ends number their exchanges in a round alike, which matches a send with its wait at the other end.
     """

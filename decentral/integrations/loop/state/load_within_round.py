@@ -13,7 +13,14 @@ from decentral.integrations.loop.steps.round_progress import RoundObserver, Roun
 
 
 class LoadWithinRound(RoundObserver):
-    """If weights are loaded after a round has communicated, drops the round's gradient and restores them afterwards."""
+    """Keeps weights that are loaded after a round has communicated, and before its `optimizer.step()`.
+
+    Such a round leaves its gradient out, and still runs to its end, because the neighbors take part in it. The loaded
+    weights are then written over its result. `WrappedModel` makes this object the observer of its rounds.
+
+    Attributes:
+        loads: the detector to which `WrappedModel` reports each load.
+    """
 
     def __init__(self, model: FlatModel, rounds: RoundProgress) -> None:
         self.loads = LoadDetector(model)
@@ -25,9 +32,10 @@ class LoadWithinRound(RoundObserver):
     def before_gradient(self) -> None:
         self._is_watching = self._rounds.node.effect_count > 0
         if self._is_watching or self.loads.has_news:
-            self.loads.reset()
+            self.loads.reset()  # Earlier loads need no care, because this round has begun with their weights.
 
     def before_step(self) -> bool:
+        """Copy the weights if other ones were loaded within this round; return True to leave the gradient out."""
         is_loaded = self._is_watching and self.loads.has_news
         if is_loaded and self.loads.classify_together(self._rounds.ranks) is Load.OTHER:
             self._loaded_weights = self._model.held_vector.clone()

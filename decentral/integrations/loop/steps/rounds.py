@@ -40,8 +40,12 @@ MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
 class RoundRunner(RoundProgress):
     """Runs the rounds of a decentralized method, and answers its requests with the gradients of the user's loop.
 
+    `RoundProgress` documents the public methods and attributes. A segment is a series of rounds of an asynchronous
+    method, at whose end no message is in flight.
+
     Args:
         local: the user's optimizer, as the algorithm's local optimizer.
+        first_gradient: checks the loop's first gradient for common mistakes.
         counts: tells other ranks how many rounds this rank has begun, when they ask.
         explain_loss: turns the error of a lost neighbor into an error that says why the neighbor is gone.
     """
@@ -81,7 +85,8 @@ class RoundRunner(RoundProgress):
         self._reads_gradient = algorithm.reads_gradient
         self.sends_gradients = algorithm.reads_gradient
         self._state_at_begin: list[object] = []  # what `observe_state` returned when the round began
-        # Whether a rank of the node has changed or sent anything before this round's gradient; None if all act alike.
+        # Whether a rank of the node has changed or sent anything before this round's gradient. It stays None unless the
+        # method is asynchronous and the node has several ranks, because only then can the ranks differ in this.
         self._has_any_rank_acted: bool | None = None
         # torch's version counter of x after the last round. The method's writes raise it, and the user's do not.
         self._version_after_round = -1
@@ -140,7 +145,11 @@ class RoundRunner(RoundProgress):
 
     @contextmanager
     def _keep_loaded_weights(self) -> Iterator[None]:
-        """If the script has loaded or written weights since the last round, restore them at the end of the context."""
+        """If the script has loaded or written weights since the last round, restore them at the end of the context.
+
+        `pause` and `drain` let the method finish its communication, which may overwrite the weights that the script has
+        just set, for example by `load_state_dict`. Within a segment, all ranks of the node must enter together.
+        """
         observer = self.observer
         model = self._model
         may_overwrite = self.node.is_in_segment or model.held_vector is not model.x
@@ -171,6 +180,7 @@ class RoundRunner(RoundProgress):
             self._model.write_weights(loaded_weights)
 
     def _end_segment(self) -> None:
+        """Abandon the round under way, and end the segment with the other nodes. The parameters then hold x."""
         self.abandon_round()
         self._model.read_parameters()
         try:
@@ -244,7 +254,8 @@ class RoundRunner(RoundProgress):
     def renew_own_model(self) -> None:
         x = self._model.x
         self.node.driver.finish_exchanges()
-        # A tensor depends on the model if `init` gives it other values for -x than for x.
+        # The script has replaced the weights, so only those tensors of the state that derive from them are renewed.
+        # To find them, `init` is called twice: such a tensor gets other values for -x than for x.
         self._model.x = x.neg()
         try:
             of_negated_model = list_tensors(self._create_state())
@@ -258,7 +269,8 @@ class RoundRunner(RoundProgress):
 
     @torch.no_grad()
     def _create_state(self) -> State:
-        self.node.peer.round = 0
+        """Return the state that the algorithm would start with at the present x, without giving it to the node."""
+        self.node.peer.round = 0  # the node sets the true round again when its next step begins
         return self.algorithm.init(self._model.x, self.node.peer)
 
     def _start(self) -> None:
@@ -285,6 +297,7 @@ class RoundRunner(RoundProgress):
             self.observer.before_gradient()
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        # If one rank of the node skips its gradient, all do.
         skip = self.ranks.any("a step", self.observer.before_step() or skip)
         if not self.works_on_request:
             self.step_count += 1

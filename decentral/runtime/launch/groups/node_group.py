@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 class NodeProcessGroups:
     """The process groups within one node. Each group is built on first use, by its members alone.
 
+    The session of a user's training loop owns this object, and uses it for `decentral.node_mesh` and to average the
+    gradients of a node's ranks. `World.node_groups` is another object, which builds this library's own groups.
+
     Args:
         world: the world of this rank and its counterparts, the ranks of the same index in the other nodes.
     """
@@ -29,7 +32,10 @@ class NodeProcessGroups:
         self._groups: dict[tuple[int, ...], Any] = {}
 
     def ensure_group(self, ranks: Sequence[int]) -> Any:
-        """Return the process group of some of this node's ranks, given by their numbers in the job."""
+        """Return the process group of some of this node's ranks, given by their numbers in the job.
+
+        All of these ranks call this together, because the group is built if it is new or torch has destroyed it.
+        """
         members = tuple(ranks)
         if members not in self._groups or not _exists(self._groups[members]):
             self._groups[members] = self._build_group(members)
@@ -39,6 +45,8 @@ class NodeProcessGroups:
         world = self._world
         backend = choose_backends()
         timeout = timedelta(seconds=world.transport.timeout_s)
+        # A node with one rank, or with all its ranks on one host, uses the loopback interface even if the job has
+        # several hosts. Otherwise gloo listens at the address of this rank's links.
         loopback = loopback_interface() if world.node_groups is None or world.node_groups.one_machine else None
         with use_environment({INTERFACE_VARIABLE: loopback}) if loopback else world.gloo_interface():
             bound = backend if loopback else bind_backend(backend, world)

@@ -23,14 +23,18 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK
 def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None, *, is_patient: bool = False) -> World:
     """Group the job's ranks into nodes, and return the world of this rank and its counterparts in the other nodes.
 
-    All ranks of the job call this together.
+    A rank's counterparts are the ranks that have the same index within their nodes. With two ranks in a node, ranks 0,
+    2, 4 form one world and ranks 1, 3, 5 another. In the returned world, `rank` and `size` therefore count nodes, and
+    `ranks` reaches the other ranks of this node.
+
+    All ranks of the job call this together at their start, in `decentral.init` or as the ranks of an experiment.
 
     Args:
         job: the world of all ranks. It is returned unchanged if each node has one rank.
         setting: number of ranks in a node, or "host" for all ranks of a host.
         launched: what the launcher has told this process; None without a launcher.
         is_patient: whether the ranks of a node wait for each other without a timeout, as they always do under
-            `survive`.
+            `survive`. Experiments need this, because the other ranks wait while a node's first rank evaluates.
 
     Raises:
         ConfigError: at all ranks, if nodes would have unequal numbers of ranks, or the transport cannot link them.
@@ -49,6 +53,7 @@ def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None,
     ranks = NodeRanks(node, tuple(range(count)), index, groups, timeout_s)
     if lifeline is not None:
         ranks.before_failure = lifeline.wait_for_loss
+    # Vacant ranks are not started with the job and may join later. The job lists ranks, and the new world lists nodes.
     vacant_nodes = [rank // count for rank in transport.vacant[::count]]
     return replace(
         job,
@@ -98,13 +103,16 @@ def _check_transport(job: World) -> None:
 
 
 def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None]:
-    """Meet the other ranks of this node. Return the builder of their process groups, and under `survive` a lifeline."""
+    """Meet the other ranks of this node. Return the builder of their process groups, and under `survive` a lifeline.
+
+    The lifeline ends all ranks of the node when one of them is lost, because their process groups cannot go on.
+    """
     node, index = divmod(job.rank, count)
     lifeline = None
     if job.transport.survive:
         announce_ranks_per_node(job.store, count)
         store, lifeline = meet_node(job.store, job.port, job.rank, count, job.transport)
-        is_one_host = True
+        is_one_host = True  # `meet_node` only finds ranks of the same host
     else:
         store = job.open_store(f"nodes/{node}")
         node_world = replace(job, rank=index, size=count, store=store)

@@ -18,7 +18,7 @@ from decentral.config.section import OWN_CODE_PATTERN
 MAX_ARCHIVE_BYTES = 90_000
 """Largest size of the archive. It travels in an environment variable, which holds at most 128 KiB in Linux."""
 _MAX_FILE_BYTES = 10 * MAX_ARCHIVE_BYTES
-"""Larger files are not even tried."""
+"""Files and folders above this size are left out without a test of whether they fit once compressed."""
 
 
 class OwnFiles(NamedTuple):
@@ -34,7 +34,11 @@ class OwnFiles(NamedTuple):
 
 
 def collect_own_files(experiment: Experiment) -> OwnFiles:
-    """Pack the modules, graphs and data that an experiment names, with what its modules import and open."""
+    """Pack the modules, graphs and data that an experiment names, and the modules and files that its modules name.
+
+    No module is run. Its source is searched for absolute imports and for string literals that are existing paths, so a
+    path that it computes is missed, and is not listed in `absent` either. Files are added as long as they fit.
+    """
     folder = experiment.folder
     is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
     excluded = {"data"} if is_local else None  # a node's local data must not leave its host
@@ -82,7 +86,11 @@ def _normalize_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 def _list_files(value: Any, folder: Path) -> Iterator[str]:
-    """Yield the user's files and modules that a value names. Dictionaries and lists are searched recursively."""
+    """Yield the user's files and modules that a value names. Dictionaries and lists are searched recursively.
+
+    A string of the form `module:name` names a module. Any other string names a file or a folder if it contains a slash
+    or a dot, and exists as a path from `folder`.
+    """
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list):

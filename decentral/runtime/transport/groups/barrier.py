@@ -1,8 +1,8 @@
 """The barrier of a `SharedMemoryGroup`: ranks on one host count their arrivals in shared memory.
 
-A rank that arrives last wakes the others by an empty notification on a Unix socket. The others sleep after a short
-while, which leaves the cores to ranks that compute. The kernel closes the sockets of a process that ends, which wakes
-them too.
+A rank that must wait watches the counts for a short while, and then sleeps, which leaves its core to ranks that
+compute. The rank that arrives last wakes each sleeper by one byte on a Unix socket. The kernel closes the sockets of a
+process that ends, which wakes the sleepers too: they read no byte, and so know that a rank is gone.
 """
 
 import select
@@ -96,6 +96,7 @@ class Barrier:
         while not self._have_all_arrived():
             self._asleep[self._rank] = 1
             self._order_memory()
+            # The last rank may have arrived before it could see the flag, and then sends no notification.
             if not self._have_all_arrived():
                 self._wait_for_notification(deadline)
             self._asleep[self._rank] = 0

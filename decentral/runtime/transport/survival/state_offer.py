@@ -1,4 +1,9 @@
-"""Lets other nodes fetch a node's state while it does not step: before the first step, or after the last."""
+"""Lets other nodes fetch a node's state while it does not step: before the first step, or after the last.
+
+Both callers are in `integrations/loop/state/`, and pass the offer through the job's store. `newest_state.py` gives a
+state to nodes whose checkpoint is older or missing, also without `survive`. `last_model.py` gives the last model to a
+node 0 that comes back after the run's end. A node that comes back while the others step uses `readmission.py` instead.
+"""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -22,7 +27,7 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
 
     def copy_at_once(copy: Copy[Any]) -> Future[Any]:
         outcome: Future[Any] = Future()
-        outcome.set_result(copy(0, state))
+        outcome.set_result(copy(0, state))  # no step is to be waited for; `fetch_state` ignores the round, here 0
         return outcome
 
     def serve(call: Call) -> None:
@@ -43,15 +48,23 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
 def fetch_state(
     port: Port, offer: bytes, node: int, present_state: Handover, notify: Callable[[str], None]
 ) -> Handover:
-    """Return the state that another node offers by `offer_state`. The last three arguments are those of `StateFetch`.
+    """Return the state that another node offers by `offer_state`. It does not try again after a failure.
+
+    Args:
+        offer: the text that `offer_state` has yielded, as read from the store.
+        node: the number of this node, for lines of progress; only the offer says which node is called.
+        present_state: this node's own state, which may be empty. Its constant tensors are overwritten where the
+            offered ones differ.
+        notify: called with lines of progress.
 
     Raises:
         BrokenLinkError, OSError: the node that offers the state has failed, or cannot be reached.
     """
 
     def call(_: int) -> SealedStream:
-        (end,) = port.call(Contact.from_text(offer), [], [True])
+        (end,) = port.call(Contact.from_text(offer), [], [True])  # no words, and one stream for bulk data
         return SealedStream(end, SILENT_S)
 
+    # `run` expects the number of a neighbor. Any number will do, since `call` ignores it.
     _, state = StateFetch(node, present_state, call, notify).run(node, helpers=[])
     return state

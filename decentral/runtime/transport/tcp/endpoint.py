@@ -2,6 +2,9 @@
 
 `Calls` and the job's replicated store send their messages over these sessions. An endpoint works in the thread of
 `event_loop.py`.
+
+A session carries only short messages. The tensors of a link travel over streams, which are separate connections that
+`Calls` arranges over a session, and that outlive it. A session `carries_links` if it may be used to arrange them.
 """
 
 import asyncio
@@ -28,11 +31,14 @@ SILENT_S = 5.0
 _BEAT_TICKS = 2  # without a sent message, after which a heartbeat is sent
 _SPARE_TICKS = 20  # after which a second session with the same peer is closed; no call that uses it takes so long
 _NEXT_ADDRESS_S = 0.25  # after which a further address is tried beside the earlier ones
-_LOOK_S = 0.02
+_LOOK_S = 0.02  # While it dials, `reach` looks for a session this often, because the peer may dial first.
 
 
 class WrongSecretError(RefusedError):
-    """The endpoint at an address has another secret; the message says what this process has, compared with the job."""
+    """The endpoint at an address has another secret.
+
+    The message completes the words "this process has", as in "no secret, and the job has one".
+    """
 
 
 class Hello(NamedTuple):
@@ -59,7 +65,8 @@ class Endpoint:
         id: a random name of this endpoint.
         handlers: by a message's first word, the function that is called with the session and the other words.
         on_change: called after a session has begun or ended.
-        known_addresses: by endpoint, addresses that are dialed in place of those given to `reach`.
+        known_addresses: by endpoint id, the addresses that the endpoint has published in the job's replicated store.
+            The store keeps them up to date, and they are dialed in place of those given to `reach`.
         refusals: how many incoming connections have failed the TLS handshake, which proves the secret.
 
     Raises:
@@ -224,7 +231,8 @@ class Endpoint:
         is_allowed_here = self.place.allows(session.own_host)
         session.carries_links = is_allowed_here and hello.allows_links
         if is_allowed_here:
-            # A router in between may forward the same port, as clouds do.
+            # Remember this endpoint's address as each end sees it, for `list_addresses`. If this end has dialed, the
+            # peer reports port 0. Assume then that a router in between forwards the listening port, as clouds do.
             seen_host, seen_port = hello.seen_as
             for address in (Address(session.own_host, self.port), Address(seen_host, seen_port or self.port)):
                 if address not in self._learned:
@@ -248,7 +256,11 @@ class Endpoint:
             self.on_change()
 
     async def _watch_sessions(self) -> None:
-        """Send heartbeats, and end silent sessions. Ticks count, not time: this process may have been paused."""
+        """Send heartbeats, and end silent sessions and spare ones.
+
+        A session is spare if this end has dialed it and `find_session` prefers another one. Durations are counted in
+        ticks and not by the clock, so that a pause of this process does not make its peers look silent.
+        """
         while True:
             await asyncio.sleep(TICK_S)
             for session in self.sessions:
