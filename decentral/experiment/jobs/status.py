@@ -42,8 +42,8 @@ def publish_status(world: World, folder: Path) -> Iterator[None]:
 
     def write() -> None:
         board = StatusBoard(world.shared_store)
-        with suppress(RuntimeError, OSError):  # the training itself reports a store or a disk that fails
-            while not is_over.wait(REPORT_EVERY_S):
+        while not is_over.wait(REPORT_EVERY_S):
+            with suppress(RuntimeError, OSError):  # the training itself reports a store or a disk that fails
                 board.refresh()
                 write_json(folder / STATUS_FILE, board.describe())
 
