@@ -1,4 +1,8 @@
-"""Numbers that describe a node's run so far. Reading them needs neither another node nor the store."""
+"""The numbers of `decentral.stats`, which describe a node's run so far.
+
+Reading them needs neither another node nor the store. For that, the distance to the neighbors' models is measured on
+the messages that the method receives anyway, by a hook that `measure_distances` installs when a model is wrapped.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from math import prod, sqrt
@@ -42,7 +46,8 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     count = peer.nodes - 1 if algorithm.centralized else len(neighbors)
     lost = count if driver.is_left_out else sum(neighbor in peer.lost for neighbor in neighbors)
     distance = peer.meter.read()
-    if distance != UNKNOWN:  # this rank's share is a sample of the model
+    # The meter sees only this rank's share of the model, so its norm is scaled up to estimate that of the whole model.
+    if distance != UNKNOWN:
         distance *= sqrt(node.ranks.size)
     if count == 0 or (distance == UNKNOWN and algorithm.centralized and algorithm.needs_equal_models):
         distance = 0.0
@@ -52,7 +57,7 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
 
 
 def measure_distances(node: Node) -> None:
-    """Let a node keep the distance to its neighbors from now on."""
+    """Start to measure how far the node's model is from its neighbors' models, for `read_statistics` to report."""
     node.peer.meter = DistanceMeter(node.x, [prod(block.shape) for block in node.peer.layout])
     node.register_effect_hook(MeteredMessages(node.peer).answer)
 
@@ -60,8 +65,9 @@ def measure_distances(node: Node) -> None:
 class MeteredMessages:
     """An effect hook of a `Node` that shows the peer's meter the neighbors' models as they arrive.
 
-    A neighbor's model is what arrives in the place where this node sends its own. Methods that send anything else tell
-    the meter themselves.
+    A payload is a tuple of tensors. If this node's payload has its model at some index, the tensors that arrive at that
+    index are taken for the neighbors' models. Methods that send anything else tell the meter themselves. A `Mix` does
+    not return the neighbors' models, so the meter infers the distance from how far the mixing moves this node's model.
     """
 
     def __init__(self, peer: Peer) -> None:
@@ -72,7 +78,8 @@ class MeteredMessages:
     def answer(self, perform: Perform, effect: Effect[Any]) -> object:
         """Answer one effect with the help of `perform`."""
         if isinstance(effect, Mix) and (scale := self._meter.find_scale(effect.x)):
-            row, lost = effect.row, self._peer.lost  # to which the exchange may add
+            # The exchange may add neighbors to `lost`, so the lambda sums the weights only after the exchange.
+            row, lost = effect.row, self._peer.lost
             with self._meter.follow(effect.x, lambda: scale * sum_neighbor_weights(row.without(lost) if lost else row)):
                 return perform(effect)
         answer = perform(effect)
@@ -88,9 +95,12 @@ class MeteredMessages:
         return answer
 
     def _compare(self, own: Payload, received: Mapping[int, Payload]) -> None:
+        """If `own` holds the model, record its difference from the weighted mean of the models in `received`."""
         for place, vector in enumerate(own if received else ()):
             if scale := self._meter.find_scale(vector):
-                row = self._peer.row().weights  # of another turn, if the method counts its own
+                # A method that counts its own turns of the graph may have used another row than this round's. If this
+                # row lacks one of the senders, all senders get the same weight.
+                row = self._peer.row().weights
                 weights = {j: row[j] if received.keys() <= row.keys() else 1.0 for j in received}
                 share = sum(weights.values())
                 terms = [(weights[j], received[j][place]) for j in received]

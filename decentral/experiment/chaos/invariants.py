@@ -34,6 +34,9 @@ def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm, pids: It
 def find_one_sided_exchanges(records: Iterable[LinkRecord]) -> Iterator[str]:
     """Yield a line for each link whose two ends used different numbers of exchanges, if both kept their models.
 
+    Each end of a link logs a record when it drops the link. The link is not checked if only one end has a record, or if
+    one of its nodes was left out and has to take a neighbor's model.
+
     If all numbers agree, mixing has changed the sum of all models only by what failed nodes took with them. The check
     finds an exchange that was used twice, at one end only, or with another incarnation (another life of a rank).
     """

@@ -1,4 +1,8 @@
-"""Export one model of a run: a node's model, the best one, or the average of all."""
+"""Export one model of a run: a node's model, the best one, or the average of all.
+
+`load_run_models` opens a run folder, `select_model` reads or computes one model, and `write_model` saves it. The
+`decentral export` command and the Python API reach the first two through `matched_export.load_model`.
+"""
 
 import json
 import warnings
@@ -96,6 +100,7 @@ def _load_checkpoint(run: Path, wanted: str | None) -> RunModels:
         return {name: deployed[stored_name] for name, stored_name in snapshot.names.items()}
 
     has_hub = _has_hub(experiment)
+    # If the hub's snapshot has running statistics that fit its model, they need not be averaged from the other nodes.
     has_hub_statistics = has_hub and checkpoints.read_snapshot(manifest, HUB).statistics
     return RunModels(
         name=str(experiment.get("name", run.name)),
@@ -170,6 +175,7 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
             "--model average: this run's nodes have separate models, which have no average; use --model best, or "
             f"node=0 to node={source.nodes - 1}"
         )
+    # Only asynchronous runs have `free_run`. Their `last.round` is a mean number of steps, so it is not compared.
     if which == "best" and last.free_run is None and last.round < source.round:
         warnings.warn(
             f"--model best: round {source.round} was not evaluated; the node is the one that was best after round "
@@ -178,6 +184,7 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
             stacklevel=2,
         )
     node = None if which == "average" else _parse_node(source, which)
+    # A hub's model is the run's averaged model. The hub does not train, so its own running statistics are not used.
     is_hub = source.has_hub and node == HUB
     model = build_averaged_model(source) if node is None or is_hub else source.read_model(node)
     metadata = {"format": "pt", "experiment": source.name, "round": str(source.round), "model": which}

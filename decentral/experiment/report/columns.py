@@ -117,7 +117,11 @@ SCRIPT_COLUMNS = [
 
 
 def select_scores(comparison: Comparison) -> list[Column]:
-    """Select the columns of the scores, with the main score first."""
+    """Select the columns of the scores, with the main score first.
+
+    The scores are the accuracy or the test loss, and the user's own `metric` if there is one. That metric is the main
+    score if `comparison.score` names it, or if the methods had a budget of time and no target.
+    """
     metric = comparison.metric
     if metric is None:
         return SCORES["test_loss" if comparison.score == "test_loss" else "accuracy"]
@@ -163,8 +167,8 @@ def _select_script_columns(comparison: Comparison) -> list[Column]:
 def select_main_columns(comparison: Comparison) -> list[Column]:
     """Select the columns for a terminal.
 
-    A comparison that times the merged model, or that has a limit, gets a few columns with short titles. Any other gets
-    all columns.
+    A comparison gets a few columns with short titles if it times when the merged model reaches the target, or if it
+    has a `limit`, which is a simulated run of all-reduce over a network that costs nothing. Any other gets all columns.
     """
     columns = select_columns(comparison)
     if comparison.target_model == "merged" and comparison.target is not None and comparison.clock != "none":
@@ -175,7 +179,7 @@ def select_main_columns(comparison: Comparison) -> list[Column]:
 
 
 def _shorten_for_merged_model(columns: list[Column]) -> list[Column]:
-    """Keep the main score, the seconds of the merged model and of every node, the speed-ups and epsilon."""
+    """Keep the main score, the seconds of the merged model and of every node, speed-up, efficiency and epsilon."""
     titles = {
         columns[0].key: "At the end",
         "seconds_to_target": "Merged",
@@ -198,7 +202,10 @@ def _shorten_for_merged_model(columns: list[Column]) -> list[Column]:
 
 
 def _shorten_for_limit(columns: list[Column]) -> list[Column]:
-    """Keep the first two columns, the seconds to the target, the speed-ups and epsilon; titles name no baseline."""
+    """Keep the first two columns, the seconds to the target, the speed-up, the efficiency and epsilon.
+
+    The speed-up's title loses the name of the baseline.
+    """
     keys = {column.key for column in columns[:2]} | {"seconds_to_target", "efficiency", "speedup_vs_best", "epsilon"}
     return [replace(column, title=column.title.partition(" vs ")[0]) for column in columns if column.key in keys]
 

@@ -1,6 +1,7 @@
 """The table that `decentral report` makes of several comparisons: a row per method, and a column per comparison.
 
-The cells have the final scores.
+A comparison is the result that one run folder holds. The cells have the final scores. The command reads the folders
+with `read_joint_comparison` and writes the page with `write_joint_report`; `terminal_table.py` shows the same rows.
 """
 
 import os
@@ -24,7 +25,10 @@ from decentral.experiment.results.reading import read_comparison
 
 @dataclass(frozen=True)
 class ScoreEntry:
-    """The result of a method in one comparison: its main score, and notes on its range, other scores and rate."""
+    """The result of a method in one comparison: its main score, and the notes that go with it.
+
+    The notes give the range over the seeds, the other scores, the privacy, and the tuned learning rate.
+    """
 
     cell: Cell
     notes: list[str]
@@ -62,6 +66,7 @@ class JointComparison:
         is_baseline = {}
         for comparison in self.comparisons.values():
             pairs = zip(tables.list_methods(comparison), tables.build_rows(comparison), strict=True)
+            # A row starts with the cells of the scores, so an index among the scores is also an index into the row.
             shown = [select_scores(comparison).index(column) for column in self._scores]
             entries = {method.name: _build_entry(method, row, self._scores, shown) for method, row in pairs}
             methods = _index_by_name(comparison, self._graphs_matter)
@@ -73,7 +78,11 @@ class JointComparison:
         ]
 
     def to_document(self) -> list[dict[str, Any]]:
-        """Return the table as numbers: for each method and comparison the scores with their ranges, and the rate."""
+        """Return the table as numbers, for printing as JSON.
+
+        Each method has a dict with an entry under the title of each comparison that ran it. The entry has the scores
+        with their ranges, the tuned learning rate (None without tuning), and the privacy of a private method.
+        """
         rows: dict[str, dict[str, Any]] = {}
         for title, comparison in self.comparisons.items():
             for name, method in _index_by_name(comparison, self._graphs_matter).items():
@@ -85,7 +94,10 @@ class JointComparison:
 
     @property
     def _graphs_matter(self) -> bool:
-        """Whether methods of one comparison would share a name without their graphs."""
+        """Whether methods of one comparison would share a name without their graphs.
+
+        If not, the names omit the graph, so that `dsgd ring` and `dsgd torus` from two comparisons share one row.
+        """
         for comparison in self.comparisons.values():
             names = [_name_without_graph(method) for method in comparison.methods]
             if len(set(names)) < len(names):
@@ -97,7 +109,8 @@ def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
     """Read the comparisons of several run folders, each titled by its path in the folder that contains them all.
 
     Raises:
-        ConfigError: a document cannot be read, is of a script or is given twice, or the kinds of scores differ.
+        ConfigError: a folder is given twice or contains all others, a comparison cannot be read or is of the variants
+            of a user's script, or the kinds of scores differ.
     """
     resolved = [folder.resolve() for folder in folders]
     common = Path(os.path.commonpath(resolved))

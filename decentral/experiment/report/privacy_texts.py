@@ -1,4 +1,7 @@
-"""Sentences on differential privacy: each method's epsilon and delta, what they mean, or why they are not claimed."""
+"""Sentences on differential privacy: each method's epsilon and delta, what they mean, or why they are not claimed.
+
+The tables of a report use them in cells and captions, and the command line prints them, for example after training.
+"""
 
 from collections.abc import Mapping
 
@@ -23,7 +26,7 @@ SCOPE = (
 
 
 def in_epsilon(value: float) -> tuple[str, str]:
-    """Format epsilon with three digits, rounded up."""
+    """Return epsilon as text with three digits, rounded up, and an empty unit, in the form that a `Column` takes."""
     return f"{round_up(value, 3):g}", ""
 
 
@@ -74,7 +77,7 @@ def describe_statements(statements: Mapping[str, Privacy | None]) -> list[str]:
 
 def _describe(privacy: Privacy) -> str:
     """Describe one method's epsilon and the parameters behind it, or the reasons why it is void."""
-    if privacy.epsilon_all_seeds is None:
+    if privacy.epsilon_all_seeds is None:  # No epsilon is claimed then, not even for a single seed.
         return f"{summarize_privacy(privacy)}: {'; '.join(map(to_printable, privacy.voided_by))}"
     text = (
         f"{summarize_privacy(privacy)} for {privacy.rounds:,} rounds "

@@ -22,7 +22,11 @@ from decentral.runtime.token_recovery import restore_lost_tokens
 
 
 def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[int, Peer]) -> FinalCallback | None:
-    """Build the callback that all nodes run after the last round; None unless tokens are passed with `survive`."""
+    """Build the callback that all living nodes run together after the last round, before the last evaluation.
+
+    The callback restores lost tokens in the states that it gets, in place, and returns `{"tokens": locations}` as
+    keywords for that evaluation. There is no callback unless the algorithm passes tokens and has `survive` set.
+    """
     method = cast(TokenMethod, algorithm)
 
     def conclude(states: Mapping[int, Any]) -> dict[str, Any]:
@@ -54,13 +58,16 @@ def _recover_and_locate(
                     number=number, visit=int(visit), generation=int(generation), holder=node, digest=f"{int(crc):08x}"
                 )
                 for number, (visit, generation, crc) in enumerate(triples)
-                if not math.isnan(visit) and visit >= 0
+                if not math.isnan(visit) and visit >= 0  # NaN means a failed node, and -1 a token that it does not hold
             ]
     return sorted(tokens, key=lambda token: token.number)
 
 
 def _describe_held_tokens(method: TokenMethod, state: Any) -> list[float]:
-    """Return visit, generation and digest of each token in one flat list; all -1 if the node does not hold it."""
+    """Return three numbers for each token in one flat list; all three are -1 if the node does not hold the token.
+
+    They are the number of its visits, its generation (how often it was restored), and the CRC-32 of its tensors.
+    """
     row = [-1.0] * (3 * method.tokens)
     for number, token in state.held.items():
         tensors = token.vectors if token.counts is None else [*token.vectors, token.counts]

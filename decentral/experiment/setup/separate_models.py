@@ -10,14 +10,19 @@ from decentral.interface.algorithm import Algorithm
 
 
 def has_averaged_model(algorithm: Algorithm, task: Task) -> bool:
-    """Whether the mean of all nodes' parameters is a model that the run trains."""
+    """Whether the mean of all nodes' parameters is a model that the run trains.
+
+    It is not if the method keeps the nodes' models separate, or if the nodes have different architectures, in which
+    case `task.groups` is not empty.
+    """
     return algorithm.has_averaged_model and not task.groups
 
 
 def check_models(algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod) -> None:
     """Raise ConfigError if nodes have different models, but the method needs the same model on all nodes.
 
-    Also warns of requested diagnostics that cannot be measured without an averaged model.
+    `preparation.py` calls this before training. It also warns if the user has set diagnostics that need an averaged
+    model, and the run has none. Only `predictions` can do without one: it then uses the votes of the nodes' models.
     """
     section = method.algorithm
     if task.groups and (isinstance(section, OwnCode) or not algorithm.allows_different_models):

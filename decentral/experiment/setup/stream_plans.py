@@ -1,6 +1,8 @@
 """Makes the plans for an experiment's methods with `topology: auto`.
 
-A plan says which groups of nodes average together in streams, and is chosen from the rates and latencies of the links.
+A stream is a group of nodes that average their models in the background. A plan lists these groups, and is chosen from
+the rates and latencies of the links. Before a run is prepared, `keep_plan` restores the plan of a run that resumes, and
+`add_plans` makes the missing plans. The preparation then gets each plan from `find_plan`, to build the graph.
 Finished plans are kept in `Experiment._plans`, under the JSON text of their `topology` section.
 """
 
@@ -27,6 +29,9 @@ from decentral.topology.auto.request import AUTO, convert_table
 def add_plans(experiment: Experiment, methods: Sequence[ResolvedMethod], world: World | None = None) -> Experiment:
     """Return the experiment with a plan for each `topology: auto` among `methods`.
 
+    The ranks of a real job may probe their links for this. If a section names a file that does not exist yet, the plan
+    is also written to that file.
+
     Args:
         world: the ranks of the job, which all call this together; None for a simulated run.
 
@@ -39,7 +44,7 @@ def add_plans(experiment: Experiment, methods: Sequence[ResolvedMethod], world: 
         request = gallery.read_request(section, experiment.nodes, experiment.folder)
         if world is None:
             plan = find_plan(experiment, section, is_simulated=True)
-            request.keep(plan)
+            request.keep(plan)  # This writes the section's file; `keep_plan` below is unrelated, and only reads.
             log_plan(plan)
         else:
             plan = agree_on_plan(world, f"plan/{number}", request, experiment._plans.get(key))
@@ -68,7 +73,10 @@ def find_plan(experiment: Experiment, section: config.Topology, is_simulated: bo
     """Return the plan for a `topology: auto` section, without probing any link.
 
     The plan that the experiment already has comes first, then a plan in the section's file. Otherwise a new plan is
-    made from the links that the experiment describes.
+    made from the links that the section gives, or else from those of `_assume_links`. A new plan is not stored.
+
+    Args:
+        is_simulated: whether to ignore `transport.emulate`, which applies only to real runs.
     """
     plan: Plan | None = experiment._plans.get(section.model_dump_json())
     if plan is not None:
@@ -91,7 +99,7 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
     for i, j in product(range(count), repeat=2):
         link = time.link(i, j)
         line_bytes_s = time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
-        # Rates are in bits a second. The diagonal holds the rate of a node's own line.
+        # Rates are in bits a second. The diagonal holds the rate of a node's own line, which all of its links share.
         table.rates[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s)
         table.latencies[i][j] = link.latency_s
     return convert_table(table, "the clock's links")

@@ -25,7 +25,7 @@ EVALUATION_BATCH = 1024
 MAX_JOINED_BYTES = 1 << 24
 """Outputs larger than about this many bytes are not joined; the loss is then called for each forward pass."""
 TIMEOUT_FACTOR = 10
-"""Another node counts as lost if its evaluation takes this many times as long as this node's evaluation."""
+"""The evaluators wait for other nodes for the usual timeout, plus this many times their own time of evaluation."""
 PROBES = 32
 """Largest number of test samples on which `check_metric` runs the model."""
 
@@ -43,7 +43,8 @@ class Score(NamedTuple):
 def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size: int = MAX_PASS_SIZE) -> Score:
     """Compute mean loss, accuracy, predictions and the user's metric on the test samples, in evaluation mode.
 
-    Loss and metric are in the units of the user's targets, also if these are scaled for training.
+    Loss and metric are in the units of the user's targets, also if these are scaled for training. Targets that equal
+    `data.ignored` do not count. Where the logits contain NaN, the predicted class is -1, which counts as wrong.
 
     Args:
         pass_size: number of samples that the model takes at once.
@@ -79,7 +80,7 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
     mean_loss = data.loss_scale * weighted_loss / total_weight
     if metric is None:
         return Score(mean_loss, accuracy, predictions)
-    if not metric.needs_outputs:
+    if not metric.needs_outputs:  # A built-in metric, such as perplexity, is a function of the loss.
         return Score(mean_loss, accuracy, predictions, metric.function(mean_loss))
     all_outputs, all_targets = map(torch.cat, zip(*for_metric, strict=True))
     return Score(mean_loss, accuracy, predictions, metric.compute(all_outputs, all_targets))
@@ -114,7 +115,8 @@ def select_counted(outputs: Any, targets: Tensor, data: Data) -> tuple[Tensor, T
 
     Returns:
         For classification, the logits `(K, classes)` and the classes `(K,)` of the K targets that count. For
-        regression, the predicted numbers in the shape of the targets, and the targets.
+        regression, the predicted numbers in the shape of the targets, and the targets. If no prediction is found in
+        the outputs, their first tensor and all targets are returned unchanged.
     """
     prediction_format = PredictionFormat.of(get_original_loss(data.loss), data.classes)
     prediction = prediction_format.find(outputs, targets)

@@ -1,10 +1,15 @@
-"""A hook that does nothing, to which models refer that release 0.1 saved whole with `torch.save`."""
+"""Lets `torch.load` read models that were saved whole, with `torch.save(model)`, under release 0.1.
+
+Such a file names `_unwatched` in this module, and pickle calls it to restore a forward hook of the model. No code here
+imports this module, but its path and that name must stay. The wrapper of a user's model is in `wrapped_model.py`.
+"""
 
 from collections.abc import Callable
 from typing import Any
 
 
 def _unwatched() -> Callable[..., None]:
+    """Return the hook that a loaded model gets; pickle calls this function by its name."""
     return _do_nothing
 
 

@@ -184,7 +184,10 @@ class RankDriver(Driver):
         return self.membership is not None and self.membership.is_left_out
 
     def leave_together(self) -> bool:
-        """Return whether the others go on without this node. All ranks of the node call this, and get one answer."""
+        """Leave the run if any rank of this node is left out, and return whether one is.
+
+        All ranks of the node call this together, and get the same answer.
+        """
         return self.membership is not None and self.membership.leave_together()
 
     def leave(self, reason: str) -> None:
@@ -193,7 +196,11 @@ class RankDriver(Driver):
             self.membership.leave(reason)
 
     def withdraw(self, reason: str) -> None:
-        """Leave the run in the middle of a step, so that nothing more of this step reaches a neighbor."""
+        """Leave the run in the middle of a step, so that nothing more of this step reaches a neighbor.
+
+        The node's `SpikeGuard` calls this. Unlike `leave`, it also stops `Send`, and makes sure that the node comes
+        back with a neighbor's state. It has nothing to do with `Node.withdraw`, which only gives up a step.
+        """
         assert self.membership is not None
         self._has_withdrawn = True
         self.membership.leave(reason, needs_state=True)
@@ -221,6 +228,7 @@ class RankDriver(Driver):
         return len(self._neighbors.links.keys() - self._neighbors.lost)
 
     def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:
+        """Come back if this node is left out; otherwise admit the neighbors that come back. See `Driver.rejoin`."""
         if self.membership is None:
             return None
         if self.leave_together():
@@ -317,7 +325,10 @@ class RankDriver(Driver):
                 raise TypeError(f"the rank driver does not answer {type(effect).__name__}")
 
     def check_loss(self, answer: object) -> None:
-        """Leave the run and raise DivergedError if the answer to a computation has a loss that is not finite."""
+        """Leave the run and raise DivergedError if the answer to a computation has a loss that is not finite.
+
+        The `Node` calls this only in runs that survive failures.
+        """
         if not isinstance(answer, LossAndGradient):
             return
         loss = answer.loss.item()

@@ -50,7 +50,8 @@ class _PostedExchange(NamedTuple):
 class SurvivingRoundSimulator(EventSimulator):
     """Simulator of gossip in rounds, whose nodes crash and come back at the outages of `time`.
 
-    Nodes that are down are left out of all measurements.
+    `setup/simulated_driver.py` chooses it for gossip with `transport.survive` and crashes. In each round, the training
+    loop calls `bring_back` and then `advance`. Nodes that are down are left out of all measurements.
     """
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
@@ -179,10 +180,11 @@ class SurvivingRoundSimulator(EventSimulator):
         self._end_step(node, loss, at_s)
 
     def _end_step(self, node: int, loss: Tensor, at_s: float) -> None:  # noqa: ARG002
-        """Keep the loss of a finished step. A subclass without rounds begins the node's next step instead."""
+        """Keep the loss of a finished step. Only a subclass in the tests, without rounds, overrides this."""
         self._losses[node] = loss
 
     def _wake(self, node: int) -> None:
+        """Schedule another try of the effect in which a node waits, since a message has arrived or a link closed."""
         if node in self._waiting and not isinstance(self._waiting[node].effect, Computation):
             wait = self._waiting.pop(node)
             self._queue.schedule(self._queue.now_s, Phase.POLL, node, partial(self._retry, node, wait))
@@ -204,6 +206,10 @@ class SurvivingRoundSimulator(EventSimulator):
         self._posted[node].clear()
 
     def finish_exchanges(self) -> None:
+        """Put the payloads of each uncollected `Post`, arrived or in flight, into its ticket, so that it can be saved.
+
+        No message is taken out of an inbox or a link. If the run goes on, `Collect` still waits for them as usual.
+        """
         ends = self.cluster.network.ends
         for node, exchanges in enumerate(self._posted):
             for key, posted in exchanges.items():
@@ -261,6 +267,7 @@ class SurvivingRoundSimulator(EventSimulator):
         """
         cluster = self.cluster
         messages, exchange_id, edges = self._posted[node][key]
+        # A neighbor whose link is newer than the exchange takes no part in it, and is not waited for.
         relinked = {j for j, edge in cluster.memberships[node].edges.items() if edge is not edges.get(j)}
         arrived = {packet.sender: packet for packet in cluster.inboxes[node] if packet.tag == exchange_id}
         missing = [j for j in messages.sources if j not in arrived and j not in relinked]

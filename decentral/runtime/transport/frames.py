@@ -39,8 +39,8 @@ class RunInfo:
     """What one node knows about its run: which run and node it is, and how long it waits for neighbors.
 
     Args:
-        digest: 64 bits of the experiment; all nodes must have the same.
-        epoch: number of the run in its job.
+        digest: a 64-bit hash of the experiment's settings; all nodes must have the same.
+        epoch: number of the run in its job, which may have several runs. It is not a pass over the data.
         timeout_s: seconds to wait for neighbors.
         survive: whether the node goes on when another one fails.
     """
@@ -69,8 +69,10 @@ class Header(NamedTuple):
     epoch: int  # number of the run in its job
     sender: int
     round: int
-    sequence: int  # exchanges that the sender began earlier in this round; of a single message, its number on the link
-    signature: int  # CRC of the payload's shapes and dtypes
+    # In an exchange, this is the number of exchanges that the sender began earlier in this round. In a message that is
+    # sent on its own, it is the message's number on its link.
+    sequence: int
+    signature: int  # CRC of the payload's shapes and dtypes, or a reserved value such as `CLOSE_SIGNATURE`
     payload_bytes: int
 
     @property
@@ -173,7 +175,8 @@ def claim_own_frame(header: Header, payload: Payload) -> Tensor | None:
     """Return a frame around the payload's last tensor, so that this tensor is sent without a copy.
 
     That works if `lend_frame` has left room before the tensor for the header and the other tensors. Otherwise the
-    result is None.
+    result is None. A tensor's frame can be claimed only once, and the caller must still write the header and the other
+    tensors into it, as `write_frame_directly` does.
     """
     memory = claim_frame(payload[-1]) if payload else None
     if memory is None:

@@ -1,4 +1,8 @@
-"""Allocates main memory for the shadow, the snapshots and the messages of free-running streams."""
+"""Allocates main memory for the shadow, the snapshots and the messages of free-running streams.
+
+The shadow (`shadow.py`) is the copy of the model that exchanges read, and a snapshot is a fresh copy of one fragment.
+Vectors that last come from `create_zeros` or `copy_to_host`. Those that each exchange needs come from a `VectorPool`.
+"""
 
 from collections import defaultdict
 from typing import Any
@@ -9,7 +13,7 @@ import torch
 from torch import Tensor
 
 LEAST_BYTES = 1 << 15
-"""The smallest vector that a pool reuses, unless it is pinned. The C library is faster for smaller ones."""
+"""Bytes from which a pool reuses a vector; `torch.empty` is faster for smaller ones. A pinned pool reuses all sizes."""
 _CACHE_LINE = 64
 
 
@@ -24,6 +28,7 @@ def copy_to_host(x: Tensor) -> Tensor:
 
 
 def _allocate_bytes(size: int) -> Any:
+    """Return a numpy array of `size` zero bytes that begins at a cache line."""
     memory = np.zeros(size + _CACHE_LINE, np.uint8)  # numpy asks for huge pages, and torch does not
     first = -memory.ctypes.data % _CACHE_LINE
     return memory[first : first + size]
@@ -54,6 +59,7 @@ class VectorPool:
             memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
         else:
             memory = _allocate_bytes(nbytes)
-        lent = memory[:]  # a view that lives as long as the tensors on it
+        # The tensor and its views keep `lent` alive. When the last of them is gone, `memory` returns to the free list.
+        lent = memory[:]
         finalize(lent, free.append, memory).atexit = False
         return torch.frombuffer(lent, dtype=dtype)

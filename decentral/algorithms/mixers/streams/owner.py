@@ -2,6 +2,13 @@
 
 An exchange that a node owns is called a poll. `begin_polls` sends the requests, `handle_answer` collects the answers,
 and `end_poll` averages. `StreamResponder` calls them, in whichever thread holds the driver's lock.
+
+A stream is a group of nodes, its members, that average the model one fragment (a slice) at a time. The owner of a
+fragment is the member that computes its mean. Each other member answers a request with its numbers (an offer), with the
+wish to copy the others' mean because it is out of date, or by declining; see `Act` and `member.py`.
+
+Offers and means are relative, that is, differences to the stream's last mean (the reference), or else whole, in 16
+bits. A tag names a fragment's reference, so that members can tell whether they have the same one as the owner.
 """
 
 from math import inf, nan
@@ -33,13 +40,14 @@ def begin_polls(node: StreamingNode, index: int) -> None:
     adaptation = stream.adaptation
     window = node.window if adaptation is None else adaptation.window
     bundle = 1 if adaptation is None else adaptation.bundle
+    # Wait until the window has room for a whole bundle: exchanges that begin together can share their messages.
     if stream.polls > window - bundle or index in node.closing:
         return
-    has_left = (index, me) in state.partners
+    has_left = (index, me) in state.partners  # whether this node has left the group for a pair with one partner
     present = [j for j in node.streams[index].members if not node.is_absent(j)]
     if state.partners:  # members that have left the group average among themselves, and so do those that have stayed
         present = [j for j in present if ((index, j) in state.partners) == has_left]
-    if present != stream.present:
+    if present != stream.present:  # which fragments a node owns depends on who is present
         stream.present = present
         phase = node.options.find_phase(index)
         stream.queue = list_owned(me, node.streams[index].members, present, index, phase, stream.turns_s)
@@ -87,6 +95,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     me = node.peer.node
     state.requests = state.requests % ((1 << 32) - 1) + 1  # fits 32 bits, and is never 0
     if state.pace.is_outdated(state.averaged_s[fragment]):
+        # The owner is out of date and will copy the others' mean, which takes more than a few bits.
         # No member has this new tag, so all offer their whole numbers, in 16 bits.
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
@@ -143,7 +152,11 @@ def handle_answer(node: StreamingNode, member: int, head: Head, packed: Tensor |
 
 
 def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
-    """End an exchange with the answers that have come, and send the replies. Members yet to answer count as late."""
+    """End an exchange with the answers that have come, and send the replies. Members yet to answer count as late.
+
+    This is called when no living member's answer is missing, or when the deadline has passed. It does not touch the
+    model: the owner's change goes to `state.pending`, which the model gets at the end of the step.
+    """
     state = node.state
     head = poll.request
     stream = state.streams[head.stream]
@@ -153,10 +166,13 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     for member in poll.awaited:
         state.pace.neighbors[member].overdue[head.number] = poll.began_s
     # If a member was busy with another stream, the fragment keeps its old time, so that its next request ranks early.
+    # Such a member declines with a finite `turn_s`. One that declines for any other reason sends an infinite one.
     if all(answer.act != Act.DECLINE or answer.turn_s == inf for answer in poll.answers.values()):
         stream.turns_s[head.fragment] = node.now_s
     fused = node.shadow.begin_pass(head.fragment)
     offer, outer_step, copies = node.take_snapshot(fused, poll)
+    # `copies` says that the owner itself is out of date. A mean needs a member that takes part, and numbers that are up
+    # to date: a member's offer, or the owner's own.
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
         change = _average(node, fused, poll, offer, copies)
         node.add_change(fused, poll, change, outer_step)
@@ -179,9 +195,12 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
 
 
 def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own_offer: Vector, copies: bool) -> Vector:
-    """Queue the mean for the members, and return the owner's change. Both have their numbers once `fused` has run.
+    """Queue the mean for the members, make it the reference, and return the owner's change.
 
-    The owner's change is minus the sum of the offering members' changes, so the sum of their models stays the same.
+    `fused` only collects the operations. The replies and the change have their numbers once the caller has run it.
+
+    The owner's change is minus the sum of the offering members' changes, so the sum of their models stays the same in
+    spite of rounding. An owner that copies also adds `mean - own_offer`, and then that sum does change.
 
     Args:
         own_offer: the owner's snapshot plus its outer step, a temporary that may be overwritten.

@@ -1,8 +1,9 @@
 """`RoundProgress`, the interface through which a wrapped model and its optimizer run rounds, and its hooks.
 
 A round is one step of the method: it begins at a forward pass and ends in `optimizer.step()`. An asynchronous method
-runs its rounds in segments, between which no message is in flight. `RoundRunner` implements the interface for
-decentralized methods, and `PlainRounds` for DDP and for training without messages.
+runs its rounds in segments, between which no message is in flight. `RoundRunner` in `rounds.py` implements the
+interface for decentralized methods, and `PlainRounds` in `ddp/plain_rounds.py` for DDP and for training without
+messages. A round may also ask for several minibatches, and then spans several calls of `optimizer.step()`, or for none.
 """
 
 from abc import ABC, abstractmethod
@@ -83,8 +84,11 @@ class RoundProgress(ABC):
     Attributes:
         round: number of rounds completed.
         origin: the round in which the algorithm last started anew; the algorithm counts its rounds from there.
-        step_count: number of steps that this process has begun. Loading a checkpoint does not change it.
-        answer_total: number of gradients that the loop has given by `optimizer.step()`.
+        step_count: number of steps that this process has begun. A step begins when the round gets a gradient or is told
+            to go without one, not at the forward pass. If `works_on_request`, each round that begins counts instead.
+            Loading a checkpoint does not change the number.
+        answer_total: number of gradients that the loop has given by `optimizer.step()`. Unlike `step_count`, it leaves
+            out the requests that `skip_gradient` and `finish_without_gradient` have answered.
         is_in_loop: True within a loop of `optimizer.steps`.
         has_just_returned: True from the node's return to the job until it begins a round with the others.
         shared: the objects whose states a node that comes back takes from a neighbor, by name.
@@ -144,7 +148,10 @@ class RoundProgress(ABC):
     @property
     @abstractmethod
     def committed(self) -> int:
-        """Number of rounds that the neighbors must take part in: completed rounds, and a round that communicates."""
+        """Number of rounds that the neighbors must take part in; ranks that have run out of data read it to keep up.
+
+        These are the completed rounds, and the round under way once it has communicated or while `commit` is in force.
+        """
 
     @property
     def keeps_gradients(self) -> bool:
@@ -171,7 +178,10 @@ class RoundProgress(ABC):
         """
 
     def begin_once(self) -> bool:
-        """Begin one round, if none is under way; return False if the round has ended without asking for a gradient."""
+        """Begin one round, if none is under way; return False if the round has ended without asking for a gradient.
+
+        Unlike `begin`, it does not go on until a round asks, so `optimizer.steps` can check its budget between rounds.
+        """
         return True
 
     def prepare(self) -> bool:
@@ -179,7 +189,10 @@ class RoundProgress(ABC):
         return False
 
     def admit_until(self, round: int) -> None:
-        """Readmit lost neighbors only for rounds before `round`; `NO_END` removes the limit."""
+        """Let lost nodes, this one too, rejoin only for rounds before `round`; `NO_END` removes the limit.
+
+        A loop of `optimizer.steps` that runs for a given time sets the limit to its present end.
+        """
         self.node.last_round = round
         # The limit moves while a node is away, and the node can learn the new limit only from a neighbor's state.
         self.node.needs_handover = round != NO_END

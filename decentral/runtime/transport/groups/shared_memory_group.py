@@ -4,6 +4,9 @@ Each rank has a segment, an anonymous shared memory file (memfd), which this ran
 pass through the segments in pieces. For each piece, every rank sums one part of it, and then copies the parts that the
 others have summed. A segment has two halves, used in turn: what is written before a barrier is read before the next
 one, so the half may be written again after that.
+
+A half holds a piece of the rank's own vector, and then the part that the rank has summed. After the two halves comes
+room for the barrier's counters. Only that of rank 0's segment is used, and there all ranks write.
 """
 
 import os
@@ -40,7 +43,7 @@ WHOLE_BYTES = 1 << 19
 """If the vectors of all ranks together have at most this size, every rank sums them whole, which saves a barrier."""
 _BLOCK = 1 << 15  # numbers that are summed at a time
 _ALIGNED = 16  # numbers: each part begins at a multiple of it
-_ROOM_BYTES = 32 * _ALIGNED  # by which a part may be longer than an equal share of its piece
+_ROOM_BYTES = 32 * _ALIGNED  # spare bytes in a half: alignment can make a part longer than an equal share of its piece
 
 
 class _Half(NamedTuple):
@@ -92,7 +95,8 @@ class SharedMemoryGroup(WorldGroup):
             _sum_into(out.detach().view(-1), vectors, divisor)
             return
         summing: Tensor | None = None  # receives the sum of the pieces written before the last barrier
-        # The sum of a piece and the writing of the next one share a barrier.
+        # Each turn sums this rank's part of the previous piece, writes the next piece, and passes one barrier for both.
+        # It then copies all ranks' sums of the previous piece into `out`. The extra last turn finishes the last piece.
         for piece, target in [*zip(_split(x), _split(out), strict=True), (None, None)]:
             if summing is not None:
                 self._sum_own_part(summing, divisor)
@@ -136,7 +140,10 @@ class SharedMemoryGroup(WorldGroup):
         return [_view(half.piece, piece) for half in self._written]
 
     def _wait_for_all(self, nbytes: int, deadline: float) -> None:
-        """Wait until all ranks have written their next halves, and swap the halves, so that those may be read."""
+        """Wait until all ranks have written their next halves, and swap the halves, so that those may be read.
+
+        `nbytes` is the size of the whole vector. The barrier only checks that it is the same on all ranks.
+        """
         self._barrier.wait(nbytes, deadline)
         self._written, self._next = self._next, self._written
 
@@ -202,7 +209,10 @@ class SeparateHostsError(Exception):
 
 
 def connect_host_group(store: Store, rank: int, size: int, timeout_s: float) -> SharedMemoryGroup:
-    """Connect the ranks of a group through shared memory.
+    """Connect the ranks of a group through shared memory. All of them call this together.
+
+    Each rank publishes its socket's address and its `memory_domain`, which is equal where memory can be shared. If the
+    domains differ, the caller falls back to gloo, unless the user has asked for the transport `shared-memory`.
 
     Args:
         store: store of this group alone.

@@ -1,5 +1,8 @@
 """Anonymous files in memory (memfd), through which the ranks of a host share memory.
 
+One rank creates a file and sends its descriptor over a Unix socket, and the others map it. The file is sealed: the
+kernel refuses to change its size. Otherwise its owner could shrink it, and reading past its end would kill the reader.
+
 The Pythons of conda and uv were built against old headers. They lack `os.memfd_create` and the names of its flags and
 seals, although the kernel and the C library that they run on have them. So the C library is called, with Linux's own
 numbers, which are the same on all processors.
@@ -23,7 +26,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def create_shared_file(name: str, size: int) -> int:
-    """Create an anonymous file of fixed size in memory, and return its descriptor."""
+    """Create a sealed file of `size` zero bytes in memory, and return its descriptor, which the caller must close.
+
+    The name is only a label in /proc. It need not be unique, and the file cannot be opened by it.
+    """
     file: int = _LIBC.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
     if file < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,4 +1,7 @@
-"""The port of a rank that has no supervisor's port to use. It opens at its first use, since most jobs never need it."""
+"""The TCP port through which a rank calls other nodes and is called by them, if the rank has no supervisor.
+
+A rank with a supervisor uses the supervisor's port. This one opens at its first use, since most jobs never need it.
+"""
 
 from collections.abc import Callable, Sequence
 from secrets import token_hex
@@ -18,7 +21,9 @@ class OwnPort:
     """A `Port` with an endpoint of its own, which closes by `close` or when the port is garbage-collected.
 
     Args:
-        store: the job's store, in which its ranks agree on the job's name.
+        place: where the endpoint listens.
+        store: the job's store, in which its ranks agree on a random name for the job. The first rank that opens its
+            port chooses the name, by which an endpoint recognizes and refuses the endpoints of other jobs.
     """
 
     def __init__(self, place: Place, store: Store) -> None:
