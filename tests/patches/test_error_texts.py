@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 import torch
-from torch.distributed import HashStore, TCPStore
+from torch.distributed import DistError, HashStore, TCPStore
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.patches.error_texts import (
@@ -36,7 +36,7 @@ def test_a_timeout_of_gloo_and_the_closed_connection_at_the_other_end() -> None:
 
 
 def test_a_timeout_of_a_store() -> None:
-    with pytest.raises(RuntimeError) as timeout:
+    with pytest.raises(DistError) as timeout:
         HashStore().wait(["missing"], INSTANT)
     assert find_connection_failure(timeout.value) is ConnectionFailure.TIMEOUT
 
@@ -47,7 +47,7 @@ def test_a_store_whose_host_has_ended() -> None:
     del host
     errors = []
     for _ in range(5):  # the first calls fail while they read
-        with pytest.raises(RuntimeError) as failure:
+        with pytest.raises(DistError) as failure:
             client.add("key", 1)
         errors.append(failure.value)
     assert is_broken_pipe(errors[-1])

@@ -16,6 +16,8 @@ from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
+from torch.distributed import DistError
+
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import (
@@ -213,7 +215,7 @@ def run_on_ranks(
 
 def _leave_store(world: "World") -> None:
     """Make rank 0 wait until all ranks have read their last results, since the store may end with its process."""
-    with suppress(RuntimeError):  # the work is done, and a rank that has failed says so itself
+    with suppress(DistError):  # the work is done, and a rank that has failed says so itself
         world.store.set(f"left/{world.rank}", "")
         if world.rank == 0:
             for rank in range(world.size):

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from torch.distributed import DistError
+
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
@@ -99,7 +101,7 @@ def choose_run_folder(
     starting = experiment.transport.list_starting_nodes(experiment.nodes)
     try:
         rounds = sorted({round for node in starting for round in json.loads(store.get(f"{_ROUNDS_KEY}/{node}"))})
-    except RuntimeError as error:
+    except DistError as error:
         raise LostNeighborError(
             "node 0 waited in vain for the others' checkpoints; check that all ranks run"
         ) from error

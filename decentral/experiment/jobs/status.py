@@ -11,6 +11,8 @@ from pathlib import Path
 from threading import Event, Thread
 from time import time
 
+from torch.distributed import DistError
+
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.running_job import JOB_FILE, parse_job_address, read_running_job
 from decentral.experiment.results.run_folder import write_json
@@ -42,10 +44,11 @@ def publish_status(world: World, folder: Path) -> Iterator[None]:
 
     def write() -> None:
         board = StatusBoard(world.shared_store)
-        while not is_over.wait(REPORT_EVERY_S):
-            with suppress(RuntimeError, OSError):  # the training itself reports a store or a disk that fails
+        with suppress(DistError):  # the store is gone, which the training itself reports
+            while not is_over.wait(REPORT_EVERY_S):
                 board.refresh()
-                write_json(folder / STATUS_FILE, board.describe())
+                with suppress(OSError):  # a full disk may have room again later; the training reports it too
+                    write_json(folder / STATUS_FILE, board.describe())
 
     thread = Thread(target=write, name="decentral status", daemon=True)
     thread.start()

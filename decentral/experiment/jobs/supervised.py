@@ -13,6 +13,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from torch.distributed import DistError
+
 from decentral.config import Experiment, Transport
 from decentral.config.loading import load_experiment
 from decentral.config.notices import print_stderr
@@ -135,7 +137,7 @@ def _receive_job(job: JobStore, who: str) -> RunningJob:
     """Wait for the job's description, which node 0 puts in the store; `who` names this process in the error."""
     try:
         return RunningJob.model_validate_json(job.store.get(JOB_KEY))
-    except RuntimeError as error:
+    except DistError as error:
         raise LostNeighborError(f"{who} got no run folder from node 0; see what rank 0 has printed") from error
 
 

@@ -12,6 +12,8 @@ from contextlib import suppress
 from time import sleep
 from types import TracebackType
 
+from torch.distributed import DistError
+
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
@@ -89,7 +91,7 @@ class CrashReport:
             sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
         if self._roster.claim_report(code):
             self._print(error, as_line=isinstance(error, LostNeighborError))
-            with suppress(RuntimeError):  # now, since the script's threads may keep this process alive
+            with suppress(DistError):  # now, since the script's threads may keep this process alive
                 self._roster.end_job(JobOutcome(code, f"{self._name} failed: {summary}"))
         else:
             sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
@@ -105,7 +107,7 @@ class CrashReport:
             return False
         if report_own_trouble(self._world, error):
             return True
-        with suppress(RuntimeError):
+        with suppress(DistError):
             return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)
         return True  # without the store, nobody can be told
 

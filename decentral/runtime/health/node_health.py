@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
+from torch.distributed import DistError
+
 from decentral.config import Transport
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.corroboration import Corroboration
@@ -84,7 +86,7 @@ class NodeHealth:
 
         If the store is gone, any node that is not left out counts.
         """
-        with suppress(RuntimeError):
+        with suppress(DistError):
             return self._quorum.is_reached(self.companions)
         return bool(self.companions)
 
@@ -102,7 +104,7 @@ class NodeHealth:
     def describe_minority(self) -> str:
         """Return words for how few companions this node has, such as `with 1 of 3 nodes`."""
         count = len(self.companions)
-        with suppress(RuntimeError):
+        with suppress(DistError):
             if count:
                 return f"with {count} of {count + len(self._quorum.list_missing(self.companions))} nodes"
         return "without the others"

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.distributed import DistError
 
 from decentral.errors import DivergedError
 from decentral.interface.distance_meter import start_copy_to_host
@@ -170,7 +171,7 @@ class SpikeGuard(NoGuard):
 
     def follow_return(self) -> None:
         self._sketch = self._paused_at = None
-        with suppress(RuntimeError):  # without the store, the limits stay as they are
+        with suppress(DistError):  # without the store, the limits stay as they are
             answers = map(self._health.reporter.reports.read, self._health.list_others())
             reports = [report for report in answers if report is not None]
             for quantity, history in self._histories.items():
@@ -210,7 +211,7 @@ class SpikeGuard(NoGuard):
                 self._report.jumps.pop(quantity, None)
         elif isfinite(size) or history.count or self._health.survives:
             # Without `survive`, a model stays NaN, and the condition keeps each further step from being a jump.
-            with suppress(RuntimeError):  # without the store, nobody can be asked
+            with suppress(DistError):  # without the store, nobody can be asked
                 self._handle_jump(quantity, size if isfinite(size) else inf)
 
     def _handle_jump(self, quantity: str, size: float) -> None:

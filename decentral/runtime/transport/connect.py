@@ -14,7 +14,7 @@ from socket import socket
 from time import monotonic
 from typing import Any, NamedTuple
 
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config.transports import TRANSPORTS
 from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
@@ -256,7 +256,7 @@ class Connector:
         try:
             self.store.wait([key], timedelta(seconds=count_seconds_left(deadline)))
             return str(self.store.get(key).decode())
-        except RuntimeError as error:
+        except DistError as error:
             raise self.build_error(neighbor, error) from error
 
     def connect_over_tcp(self, neighbors: Sequence[int], timeout_s: float) -> dict[int, TcpLink]:
@@ -266,7 +266,7 @@ class Connector:
             return {}
         try:
             outcomes = Pairing(self.node, self.port, self.store, timeout_s, is_bulk=self.is_bulk).connect(neighbors)
-        except RuntimeError as error:  # of the store
+        except DistError as error:
             raise self.build_error(neighbors[0], error) from error
         links = {j: TcpLink(end, self.pinned) for j, end in outcomes.items() if isinstance(end, StreamEnd)}
         for neighbor, outcome in outcomes.items():

@@ -5,7 +5,7 @@ from contextlib import closing
 from datetime import timedelta
 
 import pytest
-from torch.distributed import PrefixStore
+from torch.distributed import DistError, PrefixStore
 
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.store import mesh
@@ -35,7 +35,7 @@ def test_what_one_end_of_a_chain_writes_reaches_the_other_and_a_newcomer() -> No
         wait_until(lambda: read_number(members[3].store, "largest") == 10)
         with closing(JobStore.find(members[3].endpoint.list_addresses()[0], "", PATIENCE_S)) as newcomer:
             assert newcomer.store.add("part/count", 0) == 6
-        with pytest.raises(RuntimeError, match="wait timeout"):
+        with pytest.raises(DistError, match="wait timeout"):
             stores[1].wait(["missing"], timedelta(milliseconds=10))
 
 

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from torch.distributed import HashStore, PrefixStore
+from torch.distributed import DistError, HashStore, PrefixStore
 
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.store.signed_store import SignedStore
@@ -84,6 +84,6 @@ def test_what_a_stranger_writes_is_not_read(forgery: str) -> None:
     FORGERIES[forgery](server, next(key for key in server.list_keys() if key.endswith("/key")), seen)
     if forgery != "older":  # which was right once
         assert not newcomer.check(["key"])
-        with pytest.raises(RuntimeError, match=r"[Ww]ait timeout"):
+        with pytest.raises(DistError, match=r"[Ww]ait timeout"):
             newcomer.wait(["key"], timedelta(seconds=0.01))
     assert own.compare_set("key", "2", "3") == newcomer.get("key") == b"3"

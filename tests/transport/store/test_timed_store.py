@@ -5,7 +5,7 @@ from threading import Event
 from typing import Any, cast
 
 import pytest
-from torch.distributed import HashStore, PrefixStore, Store, TCPStore
+from torch.distributed import DistError, HashStore, PrefixStore, Store, TCPStore
 
 from decentral.runtime.transport.store.timed_store import TimedStore
 
@@ -26,7 +26,7 @@ def test_a_call_of_a_silent_store_fails() -> None:
     first = Unplugged()
     first.is_plugged.clear()
     store = TimedStore(lambda: cast(Store, first), 5.0, 0.05)
-    with pytest.raises(RuntimeError, match="no answer"):
+    with pytest.raises(DistError, match="no answer"):
         PrefixStore("job", store).get("key")
     first.is_plugged.set()
 
@@ -38,6 +38,6 @@ def test_a_store_that_has_closed_its_connection_is_not_asked_again(capfd: pytest
     store.set("key", "value")
     del server
     for _ in range(20):
-        with pytest.raises(RuntimeError):
+        with pytest.raises(DistError):
             store.add("count", 1)
     assert capfd.readouterr().err.count("sendBytes failed") <= 1

@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
+from torch.distributed import DistError
 
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import ModelAverage
@@ -50,7 +51,7 @@ def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
     is_substitute = first_node == world.rank and (world.rank > 0 or not health.stands_for_job)
     if last is None and first_node is not None and first_node != world.rank and health.stands_for_job:
         # Tell the supervisors, since the first node may save after all others have ended.
-        with suppress(RuntimeError):  # the store is gone
+        with suppress(DistError):  # the store is gone
             Roster(world.shared_store).name_saver(first_node * world.ranks.size)
     has_vector = vector is not None
     are_in_charge, have_vectors = world.ranks.agree("its end", is_substitute or has_vector, has_vector)
@@ -112,7 +113,7 @@ class LastModel:
             return
         if self._saved_steps == self.health.reporter.report.steps:
             return
-        with suppress(RuntimeError):  # the store is gone
+        with suppress(DistError):  # the store is gone
             if not self._script_has_asked and world.ranks.size == 1 and _serve_first_node(world, self.weights):
                 return
         _write(world, self.weights, FILE, "the job's model, since the node that was to save it is missing,")

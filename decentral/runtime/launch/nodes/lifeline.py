@@ -19,7 +19,7 @@ from socket import gethostname
 from threading import Event, Thread
 from time import monotonic, sleep
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError
@@ -147,7 +147,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
         ) from error
 
     def end_process() -> None:
-        with suppress(RuntimeError):  # the store may be gone
+        with suppress(DistError):  # the store may be gone
             Liveness(job_store).declare_dead(rank)
         if SOCKET_VARIABLE not in os.environ:  # a supervisor logs the loss itself
             log_event(logging.WARNING, "node_lost_rank", f"node {node} has lost a rank, so its rank {index} ends too")

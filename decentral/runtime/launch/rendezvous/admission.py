@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from secrets import token_hex
 from threading import Timer
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, Store  # type: ignore[attr-defined]
 
 from decentral import __version__
 from decentral.errors import ConfigError, LostNeighborError
@@ -163,7 +163,7 @@ def _read(store: Store, key: str, who: str, awaited: str) -> str:
         notice.start()
     try:
         return str(store.get(f"admission/{key}").decode())
-    except RuntimeError as error:
+    except DistError as error:
         raise _explain_absence(who, awaited) from error
     finally:
         notice.cancel()

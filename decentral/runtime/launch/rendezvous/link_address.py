@@ -6,7 +6,7 @@ Unless the user names an interface, a rank uses the address over which it has me
 import os
 from typing import NamedTuple
 
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError, MissingEnvironmentError
@@ -69,7 +69,7 @@ def choose_link_address(
         address = met_at if met_at in addresses else first_address
         may_keep = _agree_on_family(store, address, rank_count, transport.connect_timeout_s)
         return LinkAddress(interface, address if may_keep else first_address)
-    except RuntimeError as error:
+    except DistError as error:
         raise LostNeighborError(
             f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
         ) from error
@@ -119,7 +119,7 @@ def _agree_on_family(store: Store, address: str, rank_count: int, timeout_s: flo
         return True
     store.add("ranks with IPv6", 1)
     if not poll(lambda: store.check(["has IPv4"]) or store.add("ranks with IPv6", 0) >= rank_count, timeout_s):
-        raise RuntimeError("wait timeout")
+        raise DistError("wait timeout")
     return not store.check(["has IPv4"])
 
 

@@ -8,6 +8,8 @@ import logging
 from collections.abc import Iterable
 from contextlib import suppress
 
+from torch.distributed import DistError
+
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
@@ -25,7 +27,7 @@ def report_own_trouble(world: World, error: BaseException | None) -> str | None:
     trouble = describe_own_trouble(error) if world.transport.survive else None
     if trouble is None or world.one_machine:
         return trouble if trouble == INTERRUPTION else None
-    with suppress(RuntimeError):
+    with suppress(DistError):
         Roster(world.shared_store).report_leave(world.job.rank, trouble)
     return trouble
 
@@ -45,5 +47,5 @@ def report_minority(world: World, health: NodeHealth | None) -> None:
     if world.ranks.is_first:
         line = f"node {world.rank} {reason}, so its model is not the job's; look on the other hosts"
         log_event(logging.WARNING, "minority", line, node=world.rank)
-    with suppress(RuntimeError):
+    with suppress(DistError):
         Roster(world.shared_store).report_leave(world.job.rank, reason)

@@ -116,8 +116,11 @@ class ControlLink:
         """Return the fields and data of the next message; None if the link has ended, or a frame is malformed."""
         try:
             frame = self.link.receive(FRAME_BYTES)
+        except BrokenLinkError:
+            return None
+        try:
             fields, data = _decode_message(frame)
-        except (BrokenLinkError, IndexError, TypeError, ValueError):
+        except (IndexError, TypeError, ValueError):
             return None
         self.link.release(frame)
         return (fields, data) if fields else None

@@ -11,7 +11,7 @@ from threading import Thread
 from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, Store  # type: ignore[attr-defined]
 
 from decentral.runtime.handover import Handover
 from decentral.runtime.health.announcements import Announcements
@@ -178,7 +178,7 @@ def _wait_for_answer(answer: Future[T]) -> T | None:
     """Return the result of a call of the store; None if the store has failed, or does not answer in time."""
     try:
         return answer.result(RESPONSE_S)
-    except (RuntimeError, TimeoutError):
+    except (DistError, TimeoutError):
         return None
 
 

@@ -15,7 +15,7 @@ from threading import Lock, Thread
 from time import monotonic, sleep
 from typing import Any
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import DistError, Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.runtime.handover import Handover
@@ -39,7 +39,7 @@ NOTICE_S = 60.0
 _REQUEST = Struct("<qq?")  # a LinkRequest
 _ANSWER = Struct("<qqq")  # a LinkAnswer
 _RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
-_FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # an attempt fails, and a later one may not
+_FAILURES = BrokenLinkError, LostNeighborError, OSError, DistError  # an attempt fails, and a later one may not
 
 
 class Readmission:
@@ -318,7 +318,7 @@ class Readmission:
             edge.has_ended.wait(max(deadline - monotonic(), 0.0))
             edge.abort()
         if not self.membership.is_left_out:  # so that nodes that try to come back give up
-            with suppress(RuntimeError):  # the store may have ended already
+            with suppress(DistError):  # the store may have ended already
                 self._store.set("over", "1")
         self._relinker.stop_listening()
         for stream in self._serving.copy():

@@ -202,15 +202,17 @@ class Calls:
         session: Session | None = None,
     ) -> None:
         """Wait for the connections of an incoming call, and pass the streams to the line's function."""
-        with suppress(OSError):  # the caller learns of it too
+        try:
             ends = await _collect_ends(offers, arrivals, is_caller=False)
             if session is not None:
                 _choose_congestion_control(ends, session)
-            if (answer := self._lines.get(line)) is not None:
-                answer(Call(words, ends))
-            else:
-                for end in ends:
-                    end.close()
+        except OSError:  # the caller learns of it too
+            return
+        if (answer := self._lines.get(line)) is not None:
+            answer(Call(words, ends))
+        else:
+            for end in ends:
+                end.close()
 
     def _expect(self, offers: list[_Offer]) -> "list[asyncio.Future[socket.socket]]":
         """Return a future for the connection of each ticket, which the other endpoint will dial."""

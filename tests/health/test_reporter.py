@@ -1,0 +1,28 @@
+"""The reporter's thread ends quietly with its store, and with no other error."""
+
+import threading
+from queue import Queue
+
+import pytest
+from torch.distributed import DistNetworkError, HashStore
+
+from decentral.runtime.health.reporter import Reporter
+from decentral.runtime.health.reports import Reports
+
+
+@pytest.mark.parametrize(("error", "is_shown"), [(DistNetworkError("gone"), False), (RuntimeError("a mistake"), True)])
+def test_only_a_lost_store_is_passed_over(error: Exception, is_shown: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread took any RuntimeError, such as torch's for a wrong shape, for a lost store, and fell silent."""
+    shown: list[BaseException | None] = []
+    failed_threads: Queue[threading.Thread] = Queue()
+    monkeypatch.setattr(threading, "excepthook", lambda uncaught: shown.append(uncaught.exc_value))
+
+    def fail() -> None:
+        failed_threads.put(threading.current_thread())
+        raise error
+
+    reporter = Reporter(Reports(HashStore(), 0), node=1)
+    reporter.periodic_tasks.append(fail)
+    reporter.start()
+    failed_threads.get(timeout=60).join()
+    assert shown == ([error] if is_shown else [])
