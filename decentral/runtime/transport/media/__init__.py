@@ -6,5 +6,6 @@
     mpi.py                  MPI; `mpi_context.py` starts it, and `mpi_windows.py` carries pushes within a host
     process_group_links.py  between GPUs, over the process groups that `nccl.py` creates
 
-`interfaces.py` lists the host's network interfaces, and `active_waiting.py` waits briefly without sleeping.
+`transfer_queue.py` sends or receives in the background, for a medium whose calls block. `interfaces.py` lists the
+host's network interfaces, and `active_waiting.py` waits briefly without sleeping.
 """
