@@ -5,6 +5,7 @@ from time import perf_counter_ns
 
 from torch import Tensor
 
+from decentral.interface.peer import Payload
 from decentral.runtime.timeline import Span, Timeline
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import HEADER_BYTES, Header
@@ -39,6 +40,7 @@ class TracedLink(Link):
         self.name = link.name
         self.supports_messages = link.supports_messages
         self.needs_polling = link.needs_polling
+        self.sends_any_memory = link.sends_any_memory
         self._link = link
         self._neighbor = neighbor
         self._timeline = timeline
@@ -69,6 +71,9 @@ class TracedLink(Link):
 
     def check(self, frame: Tensor, expected: Header) -> None:
         self._link.check(frame, expected)
+
+    def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
+        return self._link.read(frame, expected, like)
 
     def deepen(self, size: int, depth: int) -> None:
         self._link.deepen(size, depth)
