@@ -334,15 +334,17 @@ class Node:
         except BaseException as error:
             self.abort(error)
             if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
-                self.segment += 1
-                self._must_resume = True
+                self._count_segment()
             raise
         finally:
             self.elapsed_s = self._rank.now_s()
             self.waited_s += monotonic() - began
+        self._count_segment()
+        self.guard.watch()
+
+    def _count_segment(self) -> None:
         self.segment += 1
         self._must_resume = True
-        self.guard.watch()
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
         """Initialize the method's state anew from the present model; `keep` has values of fields that are to stay."""

@@ -303,7 +303,7 @@ def write_comparison(
             consensus_step=method_run.consensus_step,
             tuning=tunings.get(method_run.label),
             steps_per_round=method_run.steps_per_round,
-            staleness_counts=method_run.algorithm.staleness_counts if method_run.algorithm else None,
+            staleness_counts=method_run.algorithm.staleness_counts,
             privacy=account_privacy(method_run, recording.folder, runs, is_tuned=method_run.label in tunings),
         )
 
