@@ -21,7 +21,7 @@ def test_only_a_lost_store_is_passed_over(error: Exception, is_shown: bool, monk
         failed_threads.put(threading.current_thread())
         raise error
 
-    reporter = Reporter(Reports(HashStore(), 0), node=1)
+    reporter = Reporter(Reports(HashStore(), run=0, nodes=2), node=1)
     reporter.periodic_tasks.append(fail)
     reporter.start()
     failed_threads.get(timeout=60).join()

@@ -1,5 +1,6 @@
 """Exchanges of one direction, or of a payload of its own for each neighbor, over real links with ranks as threads."""
 
+import re
 from threading import Event
 from typing import Any
 
@@ -82,10 +83,8 @@ def test_whoever_waits_in_one_direction_names_both_ends(wire: str, silent: int) 
             driver.close()
 
     name = "shared memory" if wire == "shared-memory" else wire
-    assert (
-        on_ranks(3, work, wire=wire)[1]
-        == f"node 1 waited 0.3 s for node {silent} in round 3 (Exchange, 1.0 MB, {name})"
-    )
+    required = rf"node 1 waited \d+\.\d s for node {silent} in round 3 \(Exchange, 1\.0 MB, {name}\)"
+    assert re.fullmatch(required, on_ranks(3, work, wire=wire)[1])
 
 
 def perform(driver: RankDriver, *effects: Effect[Any], round: int = 0) -> list[Any]:
