@@ -1,4 +1,8 @@
-"""The layers of a model as short texts, by which nodes find out whether they compute the same function."""
+"""The layers of a model as short texts, by which nodes find out whether they have built the same architecture.
+
+Each rank compares these texts with node 0's, in `wrap` and before the run of an experiment. They show neither the
+weights nor the code of `forward`, so equal texts do not prove that two models compute the same function.
+"""
 
 from torch import nn
 

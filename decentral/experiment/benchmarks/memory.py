@@ -1,8 +1,11 @@
 """`decentral bench memory`: a rank's peak memory in a plain loop, with DDP, in wrapped loops and in `decentral train`.
 
 Each of these subjects trains for the experiment's rounds on the same ranks, with a new model and optimizer. A subject's
-peak is the highest resident memory of the process during its run, minus the resident memory before. Wrapped loops end
-with `zero_grad` and with averaging their models.
+peak is the highest resident memory of the process during its run, minus the resident memory before.
+
+A wrapped loop ("own loop" in the results) is the plain loop with its model and optimizer wrapped as by
+`decentral.wrap`. There is one for each method that is neither centralized nor works on request. It ends with
+`zero_grad` and with averaging the models. `decentral train` runs only the experiment's main method.
 """
 
 from collections.abc import Callable
@@ -38,6 +41,9 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 def bench_memory(world: World, experiment: Experiment, folder: Path, report: Callable[[str], None]) -> dict[str, Any]:
     """Measure all subjects on this rank, and return a document with the largest peaks of all ranks.
 
+    All ranks call this together. The document's `explained_bytes` is what `decentral explain` predicts for the main
+    method, at the node with the most neighbors.
+
     Args:
         folder: run folder for the subject `decentral train`.
         report: called with the name of each subject before it runs.
@@ -47,7 +53,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
         MissingEnvironmentError: the system is not Linux.
     """
     world = replace(world, on_linked=None)
-    epochs = count(1)
+    epochs = count(1)  # numbers the runs of this job, not passes over the data; 0 is that of `decentral train`
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     main = prepared[0]
     gossip = [run for run in prepared if run.experiment_topology and not run.algorithm.works_on_request]
@@ -71,6 +77,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     frozen = sum(weight.nbytes for weight in main.task.initial_model.parameters() if not weight.requires_grad)
     if main.task.shares_frozen:
         # The loops' models share their frozen parameters with the experiment's model, so their peaks lack these bytes.
+        # `decentral train` builds a model of its own, so its peak has them.
         peaks = {name: peak if "decentral" in name else peak + frozen for name, peak in peaks.items()}
     return {
         "nodes": world.size,

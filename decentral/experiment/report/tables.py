@@ -45,9 +45,10 @@ class Row:
 
     Attributes:
         rate: the tuned learning rate and options; empty without tuning.
+        baseline: whether the method is one that the decentralized methods are measured against.
         failed: how many seeds failed, such as `1 of 3 seeds diverged`; empty if none did.
         failures: a line with the reason for each failed seed.
-        method: for a variant of a script, the method that it trained by.
+        method: if the rows are variants of a user's script, the algorithm that this variant used; otherwise empty.
     """
 
     name: str
@@ -74,13 +75,16 @@ def sort_methods(comparison: Comparison) -> list[MethodResult]:
 
 
 def list_methods(comparison: Comparison) -> list[MethodResult]:
-    """List the methods in the order of the table's rows: as in `sort_methods`, followed by the limit, if any."""
+    """List the methods in the order of the table's rows: as in `sort_methods`, followed by the limit, if any.
+
+    The limit is all-reduce over a network that costs nothing. It never counts as the best of a column.
+    """
     methods = sort_methods(comparison)
     return [*methods, comparison.limit] if comparison.limit else methods
 
 
 def cost_to_target(method: MethodResult, comparison: Comparison) -> float:
-    """Return the cost of reaching the target in seconds, without a clock in rounds; infinite if it was not reached."""
+    """Return the seconds until the target, or the rounds if the comparison has no clock; infinite if not reached."""
     cost = method.seconds_to_target if comparison.clock != "none" else method.rounds_to_target
     return math.inf if cost is None else cost
 
@@ -221,7 +225,7 @@ def _build_cell(method: MethodResult, column: Column, best: float | None) -> Cel
     if column.missing:
         missing = column.missing(method)
     elif column.subtext:
-        missing = NONE  # such a column is not a field of the seeds, so they cannot tell why
+        missing = NONE  # the results of single seeds lack this column's field, so they cannot tell why it is missing
     else:
         missing = describe_missing(method, column.key)
     text = format_value(column.quantity, value, missing)

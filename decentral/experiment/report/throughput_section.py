@@ -1,4 +1,8 @@
-"""The report's section on asynchronous runs: the nodes' throughputs, and the staleness of what they used."""
+"""The report's section on asynchronous runs: the nodes' throughputs, and the staleness of what they used.
+
+A *use* is one occasion on which a node used a value from another node, and its *staleness* is that value's age.
+`page.py` builds the section, and `report.html.j2` shows it under the name `pace`.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,9 +29,9 @@ class ThroughputSection:
     """Figures and texts of the section; a figure is empty if there is nothing to draw.
 
     Attributes:
-        paces: SVG of each node's steps per second.
+        paces: SVG of each node's steps per second, for all methods that have them, including the synchronous ones.
         staleness: SVG of the share of uses by staleness.
-        counts: what staleness counts, in words, and by method if the methods differ.
+        counts: the unit of staleness, in words that follow "It counts"; by method if the methods differ.
         hubs: names of the methods in which only node 0, the hub, uses what others send.
         oldest: the last bin of the histograms, which also counts everything older.
     """
@@ -43,9 +47,10 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
     """Build the section; return None if no method is asynchronous.
 
     Args:
-        series: one per method, in the table's order.
+        series: the name, color and marker of each method, in the order of `tables.sort_methods`.
     """
     methods = tables.sort_methods(comparison)
+    # `staleness_counts` holds no numbers. It is a text that names the unit, and only asynchronous methods have one.
     asynchronous = [method for method in methods if method.staleness_counts]
     if not asynchronous:
         return None
@@ -67,7 +72,11 @@ def _build_series(method: MethodResult, series: Series) -> ThroughputSeries:
 
 
 def _median_throughputs(runs: Sequence[SeedResult]) -> Floats:
-    """Return the median over the seeds, (nodes,); NaN for nodes without a value in half of the seeds or more."""
+    """Return each node's steps per second, (nodes,), as the median over the seeds.
+
+    A node gets NaN unless more than half of the seeds have a value for it. If no seed has recorded throughputs, the
+    result is a single NaN.
+    """
     known = [run.steps_per_second for run in runs if run.steps_per_second is not None]
     if not known:
         return np.full(1, np.nan)

@@ -2,6 +2,9 @@
 
 `prepare` builds the task, the graph, the local optimizer and the algorithm, and returns them as a `PreparedRun`.
 Commands call it before they train or predict, so that errors in the experiment are found before a run begins.
+
+A *method* is one entry of the experiment, with its sections for algorithm, optimizer and graph. Its *algorithm* is the
+object that takes the steps. The *task* is the data, its split among the nodes, and the initial model.
 """
 
 from collections.abc import Callable, Sequence
@@ -102,7 +105,7 @@ class PreparedRun:
 
     @property
     def is_timed(self) -> bool:
-        """Whether the run lasts for a time, and not for a number of rounds."""
+        """Whether the run lasts for a time, and not for a number of rounds. Only asynchronous runs do."""
         return self.is_asynchronous and self.training_schedule.duration_s is not None
 
     @property
@@ -188,7 +191,7 @@ class PreparedRun:
 
     @property
     def busiest_node(self) -> int:
-        """Node with the most neighbors."""
+        """The first node with the most neighbors; node 0 if there is no graph."""
         topology = self.topology
         return max(range(self.nodes), key=lambda node: len(topology.neighbors(node))) if topology else 0
 
@@ -211,8 +214,10 @@ def prepare(
     """Build the task, the graph, the local optimizer and the algorithm of a method.
 
     Args:
-        shared: the task of an earlier method at the same seed, which is reused instead of building a new task.
-        steps: consensus steps of this job, so that each is searched for once.
+        shared: the task of an earlier method at the same seed. It is reused, unless this method asks for another number
+            of nodes.
+        steps: remembers the consensus steps (the step sizes gamma of mixing) that this job has searched for, so that no
+            search is repeated.
         data: the local data that this process has loaded; by default all samples are loaded.
 
     Raises:
@@ -245,7 +250,7 @@ def _bind_to_task(
     algorithm: Algorithm, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
 ) -> Algorithm:
     """Check that the algorithm suits the nodes' samples and models, and return it configured for them."""
-    is_split = task.data.shards is not None and task.data.stream is None
+    is_split = task.data.shards is not None and task.data.stream is None  # the data set comes with its own split
     warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
     check_models(algorithm, task, experiment, method)
     check_samples_stay(algorithm, task, method)
@@ -254,6 +259,7 @@ def _bind_to_task(
     targets = task.data.train_targets
     prediction_shape: tuple[int, ...] | None = None
     if task.unlabeled is not None:
+        # This is the shape of a model's outputs on the unlabeled inputs that all nodes share.
         prediction_shape = (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
     samples = tuple(map(len, task.shards))
     all_nodes = tuple(range(experiment.nodes))
@@ -267,7 +273,11 @@ def _bind_to_task(
 
 
 def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
-    """Run the checks that need a `PreparedRun`: of the stragglers, and of whether the options suit the model."""
+    """Check the stragglers, and whether the algorithm's options suit the model, by trying both out.
+
+    A built-in algorithm runs its `init` on a vector without numbers. A user's own is simulated for a few rounds. The
+    results are discarded, since only the errors matter.
+    """
     prepared.build_straggler(0)  # checks the stragglers of all nodes
     if prepared.is_ddp:  # its optimizer steps the module, and is never bound to a flat vector
         return

@@ -2,6 +2,8 @@
 
 Each rank builds these inputs itself, from the experiment and its seed. They can still differ: the user's own code may
 draw random numbers without a seed, or another host may have another version of that code.
+
+The experiment's settings are compared earlier, when a process is admitted to the job; `list_settings` serves that.
 """
 
 import json
@@ -27,7 +29,10 @@ FAULTS = {
 
 
 def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
-    """Compare this rank's inputs with the inputs of node 0. All ranks call this together.
+    """Compare this rank's inputs with the inputs of node 0. All ranks call this together, before each run.
+
+    A rank that joins a running job calls it alone, and is then the only one to raise. `ALLOW_VARIABLE` permits other
+    descriptions of the layers, but no difference in the inputs that FAULTS names.
 
     Args:
         epoch: a number that keeps this run's keys in the job's store apart from the keys of the job's other runs.
@@ -43,7 +48,7 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
     fault = f"node {world.rank} {FAULTS[differing_key]}" if differing_key else ""
     if not fault and not allows_changes():
         fault = _describe_other_layers(world.rank, find_differences(layers, reference["layers"]))
-    if fault and world.returns:  # the job is already running, so the other ranks do not take part in this check
+    if fault and world.returns:  # the running job takes no part in this check, so tell it why this rank is refused
         world.open_announcements().post_event(fault)
     if first_fault := world.broadcast_first_text(f"inputs/{epoch}/faults", fault):
         error = ConfigError(first_fault)
@@ -73,7 +78,11 @@ def _flatten(section: dict[str, object], prefix: str) -> Iterator[tuple[str, str
 
 
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
-    """Compute a fingerprint of each input that FAULTS names."""
+    """Compute a fingerprint of each input that FAULTS names.
+
+    The model's covers the names, dtypes and shapes of its tensors, but not their values. The split's is 0 if each node
+    has a table of its own.
+    """
     task = prepared.task
     split = 0
     if not task.data.is_local:

@@ -2,6 +2,8 @@
 
 A collective runs at the machine's speed. Each rank then sleeps until gloo's algorithm would have ended on the network,
 counted from when the last rank joined. Frames on links at the same time do not slow a collective down.
+
+Under `transport.emulate`, `process_groups.py` builds this group in place of one over gloo or shared memory.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -67,7 +69,14 @@ class PacedGroup(WorldGroup):
 
     @contextmanager
     def _take_at_least(self, seconds: float, timeout_s: float) -> Iterator[None]:
-        """Leave the context `seconds` after the last member has entered it; raise BrokenLinkError after `timeout_s`."""
+        """Leave the context no earlier than `seconds` after the last member has entered it.
+
+        The members first gather their times of ending, by a collective that is not delayed. These times can be compared
+        because all ranks run on one machine, and read the same monotonic clock.
+
+        Raises:
+            BrokenLinkError: the delay would end more than `timeout_s` after entering. This is raised after that time.
+        """
         began_s = monotonic()
         deadline_s = began_s + timeout_s
         own_end_s = torch.tensor([began_s + seconds], dtype=torch.float64)

@@ -1,4 +1,9 @@
-"""The values that programs send, each a tensor or nested lists, tuples and dicts of tensors, and a call's label."""
+"""Takes apart the values that programs send, and writes the labels that are sent ahead of them.
+
+A program is an `async` function that gossips tensors without a model, by the calls in `peer.py`. A value is a tensor,
+or nested lists, tuples and dicts of tensors. A label has a fixed size, and describes one call, such as `mix`, with its
+shapes. A receiver compares it with the label of its own call, and so finds out if a neighbor makes another one.
+"""
 
 from collections.abc import Iterable
 from functools import cached_property, lru_cache, reduce
@@ -82,7 +87,10 @@ class Parts(Generic[V]):
 
 @lru_cache(maxsize=1 << 10)
 def write_label(call: str, device: torch.device) -> Tensor:
-    """Return a call's label, `(LABEL_BYTES,)` uint8: a checksum of its description, then as much text as fits."""
+    """Return a call's label, `(LABEL_BYTES,)` uint8: a checksum of its description, then as much text as fits.
+
+    The checksum tells apart calls whose texts differ only behind the cut. The tensor is cached, so do not change it.
+    """
     text = call.encode()
     room = LABEL_BYTES - CHECKSUM_BYTES
     shown = text.ljust(room) if len(text) <= room else text[: room - 3] + b"..."

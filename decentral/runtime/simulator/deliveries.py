@@ -1,5 +1,6 @@
-"""The delivery of single messages and pushes over links that never break.
+"""Delivers the simulator's messages, pushes and fragments of streams in virtual time.
 
+These links may lose messages, but never break: a sender tries until it is acknowledged, or an end stays down for good.
 A message whose acknowledgment is lost is sent again, so several copies may arrive. Each arrival is an event, and only
 the first copy is passed on.
 """
@@ -39,11 +40,11 @@ class Deliveries:
         *,
         is_fragment: bool = False,
     ) -> None:
-        """Send a message; `deliver` is called with the time of its arrival, if it ever arrives.
+        """Send a message at `at_s`; `deliver` is called with the time of its first arrival, if it ever arrives.
 
         Args:
             is_fragment: whether the message is a fragment of a stream. A method may choose very short fragments, so the
-                headers of their TCP packets take time on the link too.
+                headers of their TCP packets take time on the link too. They are not added to `bytes_sent`.
         """
         charged_bytes = count_charged_bytes(nbytes) if is_fragment else nbytes
         transfer = self.time.transfer(sender, receiver, charged_bytes, at_s)

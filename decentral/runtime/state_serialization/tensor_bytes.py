@@ -1,4 +1,8 @@
-"""Writes named tensors and a JSON document as the bytes of a safetensors file, and reads them back."""
+"""Writes named tensors and a JSON document as the bytes of a safetensors file, and reads them back.
+
+Processes send each other such bytes: the state for a node that comes back, parts of an optimizer, or a program's
+result. Checkpoints write their files themselves, and use only `unshare_memory`.
+"""
 
 import json
 from collections.abc import Mapping
@@ -26,7 +30,7 @@ def write_bytes(document: object, tensors: Mapping[str, Tensor]) -> bytes:
 
 
 def read_bytes(content: bytes) -> tuple[Any, dict[str, Tensor]]:
-    """Return the document and the tensors from bytes that `write_bytes` has made."""
+    """Return the document and the tensors, which are on the CPU, from bytes that `write_bytes` has made."""
     header_size = int.from_bytes(content[:8], "little")  # safetensors begins with the size of its JSON header
     header = json.loads(content[8 : 8 + header_size])
     return json.loads(header["__metadata__"]["document"]), load(content)

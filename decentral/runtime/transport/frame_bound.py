@@ -1,4 +1,7 @@
-"""The size of the receives that a gloo or MPI link posts ahead, before it knows the size of the next frame."""
+"""The size of the receives that a gloo or MPI link posts ahead, before it knows the size of the next frame.
+
+A frame is one message with its header. To post a receive ahead is to begin it before its exchange begins.
+"""
 
 from dataclasses import dataclass
 
@@ -7,11 +10,12 @@ from dataclasses import dataclass
 class FrameBound:
     """Upper bound on the frames of exchanges in one direction of a link.
 
-    Both ends see the same sizes in the same order, so they raise the bound at the same frame. The tag of a frame
-    depends on `growths`, so a larger frame never meets a receive that was posted for an earlier bound.
+    Both ends see the same sizes in the same order, so they raise the bound at the same frame, without a message.
+    A send is matched to a receive by a tag, which gloo links derive from `nbytes`, and MPI links from `growths`. So a
+    larger frame never meets a receive that was posted for an earlier bound.
 
     Args:
-        nbytes: the bound; 0 if receives are not posted ahead.
+        nbytes: the bound; 0 if receives are not posted ahead, and then it is never raised.
         growths: how often the bound has been raised.
     """
 

@@ -48,6 +48,9 @@ class DDPReducer:
     last is a guess from the step before. So gradients that are not averaged yet are watched, and averaged as soon as
     the loop uses them, as clipping does.
 
+    DDP averages only within a backward pass. To average at any other time, `_average` runs a backward pass of its own,
+    which adds zeros to the gradients and so fires DDP's hooks.
+
     DDP waits for a gradient of every parameter that was trainable when DDP was built. Parameters that a pass did not
     use, or that are frozen by now, therefore send zeros.
 
@@ -87,7 +90,8 @@ class DDPReducer:
         self._node = node
         communication.averager = self._averager
         self._ddp = build_ddp(_ModelHolder(module))
-        self._keeps_gradients = communication.every > 1  # then the node has zeros in place of no gradient
+        # With `every`, a step sums the gradients of several rounds. The node then keeps zeros in place of no gradient.
+        self._keeps_gradients = communication.every > 1
         self._always = always
         self._on_begin = on_begin
         self._on_wait = on_wait
@@ -106,7 +110,7 @@ class DDPReducer:
         self._steps = 0
         self._watch = GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
-        self._others_are_done = False  # with the passes of this step
+        self._others_are_done = False  # some ranks took an early average for the last one of this step
         self.has_edited_average = False
         self._averaged_version = 0  # of the gradients, when they were averaged
         self._has_error_feedback = communication.has_error_feedback
@@ -195,8 +199,9 @@ class DDPReducer:
     def _average_before_use(self) -> None:
         """Average the gradients now, because the loop is about to use them.
 
-        If this rank averages earlier than expected, it counts itself in the store. A rank that is not counted there has
-        taken the average for the last one of its step, so `see_forward` refuses a further pass.
+        If this rank averages earlier than expected, it counts itself in the store first. The average waits for all
+        ranks, so the count is complete afterwards. A rank that is not counted has not used its gradients, and has
+        taken the average for the last one of its step. It will not join another, so `see_forward` refuses more passes.
         """
         key = f"{self._steps}/{self._passes}"
         is_early = not self._is_prepared  # otherwise all ranks average after this pass, whether they use it or not
@@ -221,7 +226,8 @@ class DDPReducer:
         if self._is_averaged and self._read_gradient_version() != self._averaged_version:
             self.has_edited_average = True
         self._average()
-        # Not earlier: a loop that has seen a gradient, as GradScaler's, expects it to stay while it works on it.
+        # Zeros that stood in for missing gradients are removed only now: a loop that has seen a gradient, as
+        # GradScaler's, expects it to stay while it works on it.
         for parameter in self._parameters:
             if id(parameter) in self._zeroed and not _has_nonzero_gradient(parameter):
                 parameter.grad = None

@@ -6,6 +6,8 @@ R(x_j) + (x_i - R(x_i)) in place of the vector of neighbor j. Mixing is then, in
     x_i+ = x_i + sum_j w_ij (R(x_j) - R(x_i))
 
 Each remainder x_i - R(x_i) stays at its node, so the mean of all vectors is kept. Other tensors are sent unchanged.
+That includes copies of x_i: the model is recognized as the very tensor that the hook was given. A method with the trait
+`amplifies_rounding` gets no hook, and sends its model in float32.
 """
 
 from collections.abc import Mapping
@@ -56,6 +58,7 @@ class RoundedMessages:
         row = effect.row
         sent = self._x.to(self._dtype)
         received = perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
+        # The formula assumes weights that sum to 1. Otherwise its first term is x_i times their sum.
         scale = sum_weights(list(row.weights.values()))
         if scale != 1:
             x.mul_(scale)

@@ -1,7 +1,8 @@
 """Handles passes of `optimizer.steps` that end without `optimizer.step()`, as after a bad minibatch.
 
-A pass is one run of the loop's body. The neighbors still wait for this node's round, so `StepLoop` has the round
-finished without a gradient.
+A pass is one run of the loop's body. The neighbors still wait for this node's messages, so `StepLoop` calls
+`take_step` after such a pass. That answers the round's next request for a gradient without one. If the round asks for
+further gradients, later passes give them.
 """
 
 import warnings
@@ -16,6 +17,7 @@ class SkippedPasses:
     """Takes the step that a pass of `optimizer.steps` has left out, for one wrapped optimizer.
 
     Args:
+        rounds: the rounds of this optimizer.
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
     """
 
@@ -36,7 +38,8 @@ class SkippedPasses:
         """Take the step of a skipped pass, without a gradient of this node; warn the first time.
 
         Raises:
-            ConfigError: the loop also steps a second wrapped optimizer, for whose step the other ranks would wait.
+            ConfigError: since it began, the loop has also stepped a second wrapped optimizer whose method is
+                synchronous. The pass may have skipped that step too, and the other nodes would wait for it.
         """
         for number, other in self._list_rounds().items():
             is_stepped_too = other is not self._rounds and other.answer_total > self._answers_before.get(number, 0)
@@ -53,6 +56,7 @@ class SkippedPasses:
                 Notice,
                 stacklevel=find_stack_level(),
             )
+        # If the node has several ranks, they average their gradients in each step, so this rank must take part.
         self._rounds.gradients.finish(is_skipped=True)
         self._rounds.skip_gradient()
         self._rounds.gradients.end_step()

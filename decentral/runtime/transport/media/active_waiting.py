@@ -2,6 +2,8 @@
 
 Waking a process that sleeps takes as long as a step of a small model, above all in a virtual machine, whose idle cores
 halt. A process that only yields its core stays awake, and still lets other ranks on that core compute.
+
+Links and barriers in shared memory try this first, and go to sleep only if it returns False.
 """
 
 import os

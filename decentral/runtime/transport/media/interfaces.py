@@ -15,7 +15,7 @@ from decentral.errors import MissingEnvironmentError
 _GET_ADDRESSES = 0x8912  # SIOCGIFCONF
 _ENTRY_BYTES = 40  # of struct ifreq
 _MAX_ENTRIES = 1024
-_ANY_PORT = 9
+_ANY_PORT = 9  # looking up a name or a route needs a port, but nothing is sent to it
 _DEVICES = Path("/sys/class/net")
 
 
@@ -104,7 +104,10 @@ def find_interface(address: str) -> str | None:
 
 
 def list_interface_addresses(interface: str | None) -> list[str]:
-    """Return the addresses of an interface; gloo takes the first one if it is given only the interface's name."""
+    """Return the addresses of an interface; gloo takes the first one if it is given only the interface's name.
+
+    Loopback and link-local addresses are left out. So the list is empty for `lo`, as for None or an unknown name.
+    """
     return [address for name, address in list_addresses() if name == interface]
 
 
@@ -124,7 +127,12 @@ def _leaves_host(port: Path) -> bool:
 
 
 def find_reachable(hosts: Sequence[str], port: int, timeout_s: float) -> str:
-    """Return the first of another host's addresses that accepts a connection at `port`, or else its first address."""
+    """Choose among the addresses `hosts` of one other host: the first that accepts a connection at `port`.
+
+    Addresses that this host has too are left out, unless there are no others. If only one is left, it is returned
+    without a test. If none accepts, the first is returned, so the result may be unreachable. All tests share
+    `timeout_s`.
+    """
     our_addresses = {address for _, address in list_addresses()}
     # An address that both hosts have would lead back to this host.
     candidates = [host for host in hosts if host not in our_addresses] or [*hosts]

@@ -1,4 +1,7 @@
-"""Performs a link's blocking sends or receives in a thread, so that the node can compute while frames travel."""
+"""Performs a link's blocking sends or receives in a thread, so that the node can compute while frames travel.
+
+Each `TcpLink` has one queue for its sends, and one for its receives.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -15,7 +18,7 @@ from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 NO_FRAME = memoryview(bytearray())
 """The buffer of an empty message."""
 _BATCH_SHARE = 4
-"""A batch holds at most a quarter of the waiting messages: on a slow link, its first message waits for the others."""
+"""A batch takes further messages only up to a quarter of those that wait, since its first one waits for the others."""
 _IDLE_S = 2.0  # after which a queue's thread ends
 
 
@@ -23,8 +26,10 @@ class TransferQueue:
     """A queue of sends, or of receives, that a thread performs in order. The thread runs only while there is work.
 
     Args:
-        perform: transfers the buffers that it is given; raises BrokenLinkError.
-        batch_bytes: small transfers that have queued up are performed in one call, up to this many bytes.
+        name: the name of the thread.
+        perform: sends or fills the buffers that it gets as separate arguments; raises BrokenLinkError.
+        batch_bytes: small transfers that have queued up are performed in one call, up to this many bytes. With 0, each
+            call gets one buffer.
 
     Attributes:
         used_s: processor time that the transfers have taken so far.
@@ -41,7 +46,11 @@ class TransferQueue:
         self.used_s = 0.0
 
     def submit(self, buffer: memoryview) -> Wait:
-        """Queue a transfer, and return the function that waits for it."""
+        """Queue a transfer, and return the function that waits for it.
+
+        The buffer is not copied, so the caller must leave it alone until the transfer has ended. A wait that times out
+        raises BrokenLinkError, but does not cancel the transfer.
+        """
         outcome: Future[None] = Future()
         with self._changed:
             if self._is_closed:
@@ -83,7 +92,7 @@ class TransferQueue:
             return batch
 
     def close(self) -> None:
-        """Take no further transfer; those in the queue fail, since their stream is closed."""
+        """Refuse further transfers. Queued ones are still tried; they fail if the caller has closed their stream."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()

@@ -7,6 +7,13 @@ exchange. So both ends of each edge skip the same exchanges, and the mean of all
 A node that is left out comes back like a new process. It asks one neighbor for a link, and is granted a new
 incarnation and a first round. Then it asks its other neighbors. `link_policy.py` has the rules for that.
 
+An *incarnation* numbers a node's stays in the run; it rises with each return. A *notice* is a message between two
+memberships (`notices.py`). A *rumor* is a notice that some node is gone or back, which is passed on through the graph.
+A *bridge* is an extra link around missing nodes, under `transport.heal` (`bridges.py`).
+
+Losing a neighbor has two stages. `give_up` closes the link at once, in any thread. The thread that steps adds the
+neighbor to `lost` later, usually by `lose`, and only from then on does the method go on without it.
+
 Nothing here waits. Ranks call it from several threads under one lock (`surviving_neighbors.py`), and the simulator
 calls it from its events (`simulator/cluster.py`).
 """
@@ -43,7 +50,9 @@ from decentral.runtime.transport.survival.partitions import Census
 
 
 class Membership(Generic[E]):
-    """Which neighbors of one node take part, and whether the node itself does. A new membership is left out.
+    """Which neighbors of one node take part, and whether the node itself does.
+
+    The node counts as left out until `start` is called, or until `take_answer` accepts its return to a running job.
 
     Args:
         graph: the directed graph of all nodes.
@@ -55,7 +64,8 @@ class Membership(Generic[E]):
     Attributes:
         edges: by neighbor, the last link that the node has used.
         quarantined: the neighbors with which the node never links again.
-        round: the current round, for messages to the user; in an asynchronous run, the node's own step.
+        round: the current round, which the caller sets; in an asynchronous run, the node's own step. This class uses it
+            only in messages to the user, and begins new links by `policy.round`.
         keeps_state: whether the node, if it is left out, comes back with its own state.
         departure: the line that says why the node was last left out.
         guide: the node in another part of the graph whose round this node is to take, if it has left for that.
@@ -102,7 +112,8 @@ class Membership(Generic[E]):
     def start(self, edges: Iterable[E]) -> None:
         """Take part from the beginning of the run, over the edges to the neighbors that do so too."""
         self._table.start(edges)
-        for edge in self.edges.values():  # the neighbor may still be linking with others
+        # A neighbor may still be linking with others, so its silence counts only after the time allowed for that.
+        for edge in self.edges.values():
             edge.heard_s = self.activity.read_clock() + self._transport.connect_timeout_s
         self.is_left_out = False
 
@@ -195,12 +206,14 @@ class Membership(Generic[E]):
         """Close a link and leave its neighbor out, from any thread. `reason` is None if it has left by itself."""
         if not edge.is_open:
             return
+        # A departure with an empty line only closes a bridge (see `admit`); its sender still takes part.
         is_needless_bridge = edge.departure is not None and not edge.departure.line
         if not self.is_left_out and not edge.has_failed and not is_needless_bridge:
             line = edge.departure.line if edge.departure else self._describe_exclusion(edge.neighbor, reason)
             self._listener.on_left_out(edge.neighbor, edge.incarnation, line)
             if reason is not None:
                 edge.send(Expulsion(line))
+            # If a newer link to this neighbor is pending, it has come back already, and must not be reported as gone.
             is_back = self._table.pending.get(edge.neighbor, edge) is not edge
             if not is_back:
                 self._spread(self._census.build_rumor(edge.neighbor, is_gone=True))
@@ -218,7 +231,15 @@ class Membership(Generic[E]):
             self._check_connected()
 
     def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:
-        """`lose` the neighbors that have sent something wrong; `others` counts those whose messages were right."""
+        """`lose` the neighbors that have sent something wrong, and quarantine those refused `max_refusals` times.
+
+        If at least two messages are wrong, and more are wrong than right, this node takes the fault for its own and
+        leaves. The refusals then do not count against the neighbors.
+
+        Args:
+            faults: by neighbor, what was wrong with its message.
+            others: the number of neighbors whose messages were right in the same exchange.
+        """
         if len(faults) > max(others, 1):  # then it is this node that is wrong
             self.leave("it refused what most neighbors sent")
         limit = self._transport.max_refusals
@@ -250,7 +271,10 @@ class Membership(Generic[E]):
             self._table.close(edge)
 
     def leave(self, reason: str, keeps_state: bool = False) -> None:
-        """Let the others go on without this node, unless they do already."""
+        """Tell the neighbors to go on without this node, unless it is left out already.
+
+        The links stay open, so that exchanges that have begun can end. The next `begin_exchange` closes them.
+        """
         if not self.is_left_out:
             self._depart(self._describe_exclusion(self.node, reason), keeps_state)
 
@@ -266,6 +290,7 @@ class Membership(Generic[E]):
             self.leave(reason, keeps_state=self._transport.late == "skip")
 
     def _depart(self, line: str, keeps_state: bool) -> None:
+        """Mark this node as left out, and tell its neighbors. If it is left out already, only set `keeps_state`."""
         self.keeps_state = keeps_state
         if not self.is_left_out:
             self.is_left_out = True
@@ -303,6 +328,9 @@ class Membership(Generic[E]):
 
     def admit(self, round: int, rounds: float | None) -> list[E]:
         """Begin to use the new links that are due, and return them. Call this before each step; raises as `lose` does.
+
+        This also closes the bridges that the node has too many of, and checks whether the graph has fallen apart if
+        rumors have made that check due.
 
         Args:
             round: the round of that step; in an asynchronous run, the number of the segment.
