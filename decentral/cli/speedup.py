@@ -27,7 +27,7 @@ from decentral.cli.options import (
     add_emulation,
 )
 from decentral.errors import ConfigError
-from decentral.experiment.report.console import print_captioned, stdout
+from decentral.experiment.report.console import PIPE_WIDTH, print_captioned, stdout
 from decentral.experiment.report.progress import show_progress
 
 if TYPE_CHECKING:
@@ -171,7 +171,7 @@ def report_comparison(folder: Path, json: bool) -> None:
     for table in filter(None, (build_table_of_sites(comparison), build_predicted_table(comparison))):
         stdout().print()
         print_captioned(table)
-    stdout().print(f"\n{build_headline(comparison)}")
+    stdout(PIPE_WIDTH).print(f"\n{build_headline(comparison)}")
     for note in comparison.script.notes if comparison.script else ():
         stdout().print(f"note: {note}")
     stdout().print(f"report: {page}", soft_wrap=True)

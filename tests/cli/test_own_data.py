@@ -78,7 +78,7 @@ def test_runs_say_it_once_and_record_it(own, tmp_path: Path) -> None:  # type: i
     result = own("speedup", "one-hot", "--simulated", "--out", "all")
     assert result.err.startswith(said)
     assert result.err.count("targets of") == 1
-    assert "Final accuracy" in result.out
+    assert "test accuracy" in result.out
     result = own("simulate", "one-hot", "--out", "one")
     assert "decentral: this runs one method at seed 0; `decentral speedup` runs seeds 1 too\n" in result.err
     assert result.err.count(said) == 1

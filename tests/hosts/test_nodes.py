@@ -127,8 +127,8 @@ def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: Create
         print(nodes, kind, {key: [float(f"{each:.4g}") for each in found[kind][key]] for key in shown})
     alone = found.pop("alone")
     for divided in found.values():
-        # `sent` is what the host's line carried. `bytes_sent` leaves out the headers of TCP and the heartbeats, of which
-        # two ranks have more than one, so less of a full line is left for it.
+        # `sent` is what the host's line carried. `bytes_sent` leaves out the headers of TCP and the heartbeats, of
+        # which two ranks have more than one, so less of a full line is left for it.
         for key, share in (("loss", 0.0), ("sent", 0.05), ("bytes_sent", 0.1)):
             spread = max(max(runs) - min(runs) for runs in (alone[key], divided[key]))
             assert mean(divided[key]) == pytest.approx(mean(alone[key]), abs=spread, rel=share), key

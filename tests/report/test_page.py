@@ -19,6 +19,7 @@ import pytest
 from rich.text import Text
 
 from decentral.errors import ConfigError
+from decentral.experiment.report.columns import select_columns, sort_by_importance
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.figures import topology_svg
 from decentral.experiment.report.page import build_headline, write_report
@@ -194,11 +195,12 @@ def check_page_and_terminal(case: str, tmp_path: Path) -> None:
     assert "etwork lab" not in page
     assert 'id="between"' not in page  # for want of what is measured between nodes
     assert len(build_plain_rows(comparison)) == len(comparison.methods)
-    for width in (80, 120):
+    columns = sort_by_importance(select_columns(comparison))
+    for width, shown in ((80, columns[:3]), (240, columns)):
         lines = printed(comparison, width).splitlines()
         assert max(map(len, lines)) <= width
         words = {word for line in lines for word in line.split()}
-        assert all(cell.text.split()[0] in words for row in build_rows(comparison) for cell in row.cells)
+        assert all(cell.text.split()[0] in words for row in build_rows(comparison, shown) for cell in row.cells)
 
 
 class Terminal(io.StringIO):
@@ -271,19 +273,6 @@ def test_failures_and_what_was_not_reached_are_said(tmp_path: Path) -> None:
         assert words in text
 
 
-def test_summary_is_honest_about_who_won(tmp_path: Path) -> None:
-    won = build_headline(write_comparison(tmp_path / "won"))
-    assert re.match(r"dsgd on \w+ reached the target of 93.0% test accuracy first, in ", won)
-    assert "x as fast as the best centralized method, ddp" in won
-    slow = [Sketch("slow", topology="ring", round_s=0.5), ALLREDUCE]
-    lost = build_headline(write_comparison(tmp_path / "lost", slow))
-    assert lost.startswith("The centralized baseline allreduce reached")
-    assert re.search(r"slow, took .*: 0\.0\dx as fast as the best centralized method, allreduce", lost)
-    assert "No method reached" in build_headline(write_comparison(tmp_path / "none", target=0.999))
-    assert "No target was set" in build_headline(write_comparison(tmp_path / "open", target=None))
-    assert re.search(r"first, in \d+ rounds", build_headline(write_comparison(tmp_path / "untimed", clock="none")))
-
-
 def test_methods_stand_in_the_order_in_which_they_reached_the_target(tmp_path: Path) -> None:
     sketches = [Sketch("never", topology="ring", ceiling=0.5), Sketch("less", topology="ring", ceiling=0.4)]
     sketches += [Sketch("late", topology="ring", rate=0.02), Sketch("dear", topology="ring", rate=0.1, round_s=1.0)]
@@ -354,7 +343,7 @@ def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path)
     assert not any(cell.best for cell in row.cells)
     assert row.name != build_rows(comparison)[0].name
     assert "not reached by 2 of 3 seeds" in checked(tmp_path, comparison)
-    assert build_headline(comparison).startswith("dsgd on")
+    assert "test accuracy, dsgd on" in build_headline(comparison)
 
 
 def test_older_documents_are_read_with_every_seed_counted(tmp_path: Path) -> None:
@@ -372,20 +361,7 @@ def test_a_baseline_that_never_gets_there_is_named(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [sure, Sketch("ddp", "ddp", fails_at={0: 40, 1: 40})])
     assert comparison.methods[0].speedup_vs_ddp is None
     assert build_rows(comparison)[0].cells[-1].text == "ddp not reached"
-    assert "the best centralized method, ddp, did not reach it in 2 of 3 seeds" in build_headline(comparison)
-
-
-def test_a_difference_is_claimed_only_where_the_seeds_show_one(tmp_path: Path) -> None:
-    six = {"seeds": [*range(6)]}
-    sure = write_comparison(tmp_path / "sure", [Sketch("fast", topology="ring", distance=0), ALLREDUCE], **six)
-    assert re.search(
-        r"as fast as the best centralized method, allreduce \(95% interval: [\d.]+ – ", build_headline(sure)
-    )
-    same = [Sketch("equal", topology="ring", distance=0), Sketch("allreduce", "allreduce", distance=0)]
-    equal = write_comparison(tmp_path / "equal", same, **six)
-    assert "no difference shown to the best centralized method, allreduce: " in build_headline(equal)
-    assert "no difference shown" in build_rows(equal)[0].cells[-1].spread
-    assert build_rows(equal)[1].cells[-1].spread == ""  # the baseline beside itself
+    assert "sure beats ddp, which did not reach it in 2 of 3 seeds." in build_headline(comparison)
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from decentral.experiment.report.missing_values import NOT_REACHED, describe_missing
+from decentral.experiment.report.missing_values import describe_missing
 from decentral.experiment.report.privacy_texts import (
     describe_delta,
     describe_missing_epsilon,
@@ -32,7 +32,7 @@ from decentral.experiment.report.speedup_texts import (
     describe_missing_speedup,
 )
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.method_result import MethodResult
+from decentral.experiment.results.method_result import MethodResult, Speedup
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Column:
     Attributes:
         key: name of the field or property of `MethodResult` that the column shows.
         quantity: formats a value with its unit.
-        better: which values are better, so that the best is highlighted; None if neither.
+        better: which values are better, so that a clear best can be marked; None if neither.
         subtext: returns the text under a method's value; by default that is the range over the seeds.
         missing: returns the text in place of a missing value; by default that says why the seeds have none.
         note: a sentence about the column for the table's caption.
@@ -84,6 +84,18 @@ EFFICIENCY_COLUMN = Column(
     "Efficiency is the time of all-reduce over a free network, which is simulated, over that of the method.",
 )
 NEEDS_A_CLOCK = {"seconds_to_target", "seconds"}
+_MOST_IMPORTANT = (
+    "speedup_over_ddp",
+    "speedup_vs_best",
+    "epsilon",
+    "seconds_to_target",
+    "efficiency",
+    "steps_per_second",
+    "final_metric",
+    "rounds_to_target",
+    "bytes_to_target",
+    "bytes_per_node",
+)
 
 
 def format_throughput_range(method: MethodResult) -> str:
@@ -148,7 +160,7 @@ def select_columns(comparison: Comparison) -> list[Column]:
         columns = [column for column in columns if column.key not in NEEDS_A_CLOCK]
     if any(method.over_limit for method in comparison.methods):
         columns.append(EFFICIENCY_COLUMN)
-    columns += _select_speedup(comparison)
+    columns += _select_speedups(comparison)
     if has_throughputs(comparison):
         columns.append(THROUGHPUT_COLUMN)
     return columns
@@ -160,54 +172,14 @@ def _select_script_columns(comparison: Comparison) -> list[Column]:
     if comparison.metric:
         columns.append(replace(TO_TARGET[-1], title=f"Seconds to {describe_script_target(comparison)}"))
     columns += SCRIPT_COLUMNS
-    # The note on speed-ups speaks of centralized methods, and a script's baseline need not be one.
-    return columns + [replace(column, note="") for column in _select_speedup(comparison)]
+    return columns + _select_speedups(comparison)
 
 
-def select_main_columns(comparison: Comparison) -> list[Column]:
-    """Select the columns for a terminal.
-
-    A comparison gets a few columns with short titles if it times when the merged model reaches the target, or if it
-    has a `limit`, which is a simulated run of all-reduce over a network that costs nothing. Any other gets all columns.
-    """
-    columns = select_columns(comparison)
-    if comparison.target_model == "merged" and comparison.target is not None and comparison.clock != "none":
-        return _shorten_for_merged_model(columns)
-    if comparison.limit is not None:
-        return _shorten_for_limit(columns)
-    return columns
-
-
-def _shorten_for_merged_model(columns: list[Column]) -> list[Column]:
-    """Keep the main score, the seconds of the merged model and of every node, speed-up, efficiency and epsilon."""
-    titles = {
-        columns[0].key: "At the end",
-        "seconds_to_target": "Merged",
-        "seconds_to_every_node": "Every node",
-        "speedup_vs_best": "Speed-up",
-        "efficiency": "Efficiency",
-        "epsilon": "Epsilon",
-    }
-    missing: dict[str, Callable[[MethodResult], str]] = {
-        "seconds_to_target": lambda _: NOT_REACHED,
-        "seconds_to_every_node": lambda _: NOT_REACHED,
-        "speedup_vs_best": lambda _: "",
-        "efficiency": lambda _: "",
-    }
-    return [
-        replace(column, title=titles[column.key], missing=missing.get(column.key, column.missing))
-        for column in columns
-        if column.key in titles
-    ]
-
-
-def _shorten_for_limit(columns: list[Column]) -> list[Column]:
-    """Keep the first two columns, the seconds to the target, the speed-up, the efficiency and epsilon.
-
-    The speed-up's title loses the name of the baseline.
-    """
-    keys = {column.key for column in columns[:2]} | {"seconds_to_target", "efficiency", "speedup_vs_best", "epsilon"}
-    return [replace(column, title=column.title.partition(" vs ")[0]) for column in columns if column.key in keys]
+def sort_by_importance(columns: list[Column]) -> list[Column]:
+    """Sort a comparison's columns in the order in which a narrow terminal takes them, with the main score first."""
+    main_score, *others = columns
+    places = {key: place for place, key in enumerate(_MOST_IMPORTANT)}
+    return [main_score, *sorted(others, key=lambda column: places.get(column.key, len(places)))]
 
 
 def _select_costs(comparison: Comparison) -> list[Column]:
@@ -241,13 +213,28 @@ def _select_samples(comparison: Comparison) -> list[Column]:
     return [Column("final_batch_size", "Final batch size", in_rounds, None, note=note), samples, *rate]
 
 
-def _select_speedup(comparison: Comparison) -> list[Column]:
-    """Return the column of the speed-up over the best baseline, if there is one."""
-    baselines = {method.speedup.over for method in comparison.methods if method.speedup}
-    if not baselines:
+def _select_speedups(comparison: Comparison) -> list[Column]:
+    """Select the columns of the speed-ups over DDP and over the best baseline; only one if DDP is the best."""
+
+    def build_column(key: str, read: Callable[[MethodResult], Speedup | None]) -> Column | None:
+        speedup = next(filter(None, map(read, comparison.methods)), None)
+        if speedup is None:
+            return None
+        return Column(
+            key,
+            f"Speed-up vs {format_name(speedup.over)}",
+            in_times,
+            "higher",
+            lambda method: describe_interval(method, read(method)),
+            lambda method: describe_missing_speedup(method, read(method)),
+        )
+
+    over_best = build_column("speedup_vs_best", lambda method: method.speedup)
+    if over_best is None:
         return []
-    title = f"Speed-up vs {format_name(baselines.pop())}"
-    return [Column("speedup_vs_best", title, in_times, "higher", describe_interval, describe_missing_speedup, NOTE)]
+    over_best = replace(over_best, note=NOTE)
+    over_ddp = build_column("speedup_over_ddp", lambda method: method.over_ddp)
+    return [over_best] if over_ddp is None or over_ddp.title == over_best.title else [over_ddp, over_best]
 
 
 def has_throughputs(comparison: Comparison) -> bool:

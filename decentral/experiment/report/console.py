@@ -1,4 +1,7 @@
-"""Prints results and tables on stdout. Tables are fitted to a terminal's width, and never wrapped in a file or pipe."""
+"""Prints results and tables on stdout. Tables are fitted to a terminal's width.
+
+In a file or a pipe, the tables of a comparison are fitted to `PIPE_WIDTH`, and nothing else is wrapped.
+"""
 
 import re
 import sys
@@ -14,6 +17,8 @@ if TYPE_CHECKING:
     from decentral.experiment.report.terminal_table import TerminalTable
 
 UNLIMITED = 10**6  # width in characters of a file or a pipe
+PIPE_WIDTH = 80
+UNBROKEN_WIDTH = 16  # of the longest line of a cell that `fits_table` keeps whole, such as a range or a name
 GAP = 2  # spaces between two columns
 _WORD = re.compile(r"\S*\d [^\W\d]+|\S+")  # a number and its unit are one word
 
@@ -36,20 +41,32 @@ class _Column:
         return max((len(line) for cell in self.cells for line in cell.plain.split("\n")), default=0)
 
 
-def stdout() -> Console:
-    """Return the console for results, which prints names as they are, and wraps lines only on a terminal."""
+def stdout(pipe_width: int | None = None) -> Console:
+    """Return the console for results, which prints names as they are.
+
+    It wraps lines at a terminal's width. In a file or a pipe it wraps them at `pipe_width`, and by default never.
+    """
     options: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
-    return Console(**options) if sys.stdout.isatty() else Console(**options, soft_wrap=True, width=UNLIMITED)
+    if sys.stdout.isatty():
+        return Console(**options)
+    return Console(**options, soft_wrap=pipe_width is None, width=pipe_width or UNLIMITED)
 
 
 def print_captioned(table: "TerminalTable") -> None:
     """Print a table between its heading and its caption."""
-    out = stdout()
+    out = stdout(PIPE_WIDTH)
     if table.heading:
         out.print(table.heading)
-    print_table(table.titles, table.rows)
+    _print_columns(out, _build_columns(table.titles, table.rows))
     out.print()
     out.print(table.caption)
+
+
+def fits_table(titles: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> bool:
+    """Return whether `print_captioned` can print a table in one piece, and without breaking short lines of cells."""
+    columns = _build_columns(titles, rows)
+    widths = [max(column.word_width, min(column.cell_width, UNBROKEN_WIDTH)) for column in columns]
+    return sum(widths) + GAP * (len(columns) - 1) <= stdout(PIPE_WIDTH).width
 
 
 def print_table(
@@ -64,13 +81,22 @@ def print_table(
         titles: titles of the columns; empty for a table of text without titles.
         text_titles: titles of the columns that are aligned to the left; by default the first.
     """
-    out = stdout()
+    _print_columns(stdout(), _build_columns(titles, rows, text_titles))
+
+
+def _build_columns(
+    titles: Sequence[str], rows: Iterable[Sequence[str | Text]], text_titles: Collection[str] | None = None
+) -> list[_Column]:
     left_aligned = titles[:1] if text_titles is None else text_titles
     columns = []
     for index, cells in enumerate(zip(*rows, strict=True)):
         title = titles[index] if titles else ""
         texts = [cell if isinstance(cell, Text) else Text(cell) for cell in cells]
         columns.append(_Column(title, texts, is_text=not titles or title in left_aligned))
+    return columns
+
+
+def _print_columns(out: Console, columns: Sequence[_Column]) -> None:
     for number, group in enumerate(_split_columns(columns, out.width)):
         if number:
             out.print()
@@ -101,9 +127,10 @@ def _build_table(columns: Sequence[_Column], width: int) -> Table:
     """Build a table of at most `width` characters."""
     widths = _compute_min_widths(columns, width)
     spare = _compute_spare_width(columns, width)
-    # What is left goes to the cells of numbers, then to those of text, then to titles.
+    # What is left goes to short lines of cells, then to long ones, then to titles; each time first to those of numbers.
     order = sorted(range(len(columns)), key=lambda index: columns[index].is_text)
-    wanted = [(index, columns[index].cell_width) for index in order]
+    wanted = [(index, min(columns[index].cell_width, UNBROKEN_WIDTH)) for index in order]
+    wanted += [(index, columns[index].cell_width) for index in order]
     wanted += [(index, len(columns[index].title)) for index in order]
     for index, wanted_width in wanted:
         extra = max(0, min(spare, wanted_width - widths[index]))

@@ -1,4 +1,4 @@
-"""The first sentence of a report: which method reached the target first, and how it compares with the baseline."""
+"""The verdict of a comparison: how the best decentralized method compares with DDP, and with the best baseline."""
 
 import math
 
@@ -15,37 +15,76 @@ from decentral.experiment.report.quantities import (
     to_printable,
 )
 from decentral.experiment.report.script_texts import describe_script_target, describe_variants
-from decentral.experiment.report.speedup_texts import describe_speedup
+from decentral.experiment.report.speedup_texts import describe_outcome
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.method_result import MethodResult
-from decentral.experiment.results.speedups import find_best_baseline
+from decentral.experiment.results.method_result import MethodResult, Speedup
+from decentral.experiment.results.paired_ratio import FEWEST_PAIRS
+from decentral.experiment.results.speedups import find_best_baseline, find_ddp
 
 
 def build_headline(comparison: Comparison) -> str:
-    """Name the method that reached the target first, and compare it with the best baseline."""
+    """Return the verdict: one sentence about DDP, and one about the best centralized method.
+
+    If nothing can be compared with them, the verdict says what the methods have reached.
+    """
     if comparison.script:
         return describe_variants(comparison)
+    decentralized = [method for method in tables.sort_methods(comparison) if not method.baseline]
     fastest = _find_fastest(comparison, comparison.methods)
-    fastest_decentralized = _find_fastest(comparison, [method for method in comparison.methods if not method.baseline])
-    with_speedup = [
-        method for method in tables.sort_methods(comparison) if not method.baseline and method.speedup_vs_best
-    ]
-    if comparison.target is None and with_speedup:
-        best = with_speedup[0]
-        return f"{format_name(best.name)} gets to the same loss {describe_speedup(best, leads_with_finding=False)}."
+    if fastest and fastest[0].rounds_to_target == 0:
+        return f"The model meets {describe_target(comparison)} before any training; compare methods by a harder one."
+    if decentralized and decentralized[0].speedup and decentralized[0].has_arrived:
+        return _compare_times(decentralized[0], decentralized[0].speedup, comparison)
     if not fastest:
         return _describe_final_scores(comparison)
-    if fastest[0].rounds_to_target == 0:
-        return f"The model meets {describe_target(comparison)} before any training; compare methods by a harder one."
-    opening = f"reached {describe_target(comparison)} first, in {_format_cost(fastest[0], comparison)}"
-    if fastest[0] in fastest_decentralized:
-        return f"{_join_names(fastest)} {opening}: {_compare_with_best_baseline(fastest[0], comparison)}."
-    opening = f"The {_name_baselines(fastest)} {opening}"
-    if not fastest_decentralized:
-        return f"{opening}; no decentralized method reached it{_describe_partial_success(comparison, baseline=False)}."
-    cost = _format_cost(fastest_decentralized[0], comparison)
-    behind = f"the fastest decentralized method, {_join_names(fastest_decentralized)}, took {cost}"
-    return f"{opening}; {behind}: {_compare_with_best_baseline(fastest_decentralized[0], comparison)}."
+    if fastest_decentralized := _find_fastest(comparison, decentralized):
+        return _compare_rounds(fastest_decentralized, comparison)
+    seeds = _describe_partial_success(comparison, baseline=False)
+    failure = f"No decentralized method reached {describe_target(comparison)}{seeds}."
+    return f"{failure} The {_name_baselines(fastest)} took {_format_cost(fastest[0], comparison)}."
+
+
+def _compare_times(method: MethodResult, over_best: Speedup, comparison: Comparison) -> str:
+    """Return the verdict on the fastest decentralized method of a comparison that has a clock and a baseline."""
+    baselines = {baseline.name: baseline for baseline in comparison.methods if baseline.baseline}
+
+    def describe(speedup: Speedup, title: str = "") -> str:
+        name = f"{title}{format_name(speedup.over)}"
+        if speedup.median is None:
+            return f"beats {name}, which did not reach it{_describe_missed_seeds(baselines[speedup.over])}"
+        return describe_outcome(speedup, name)
+
+    goal = "the same loss" if comparison.target is None else describe_target(comparison)
+    subject = f"To reach {goal}, {format_name(method.name)}{_describe_lost_seeds(method)}"
+    best = describe(over_best, "the best centralized method, ")
+    if method.over_ddp is None:
+        verdict = f"{subject} {best}. DDP was not run."
+    elif method.over_ddp.over != over_best.over:
+        verdict = f"{subject} {describe(method.over_ddp)}. It {best}."
+    else:
+        others = "did better" if len(baselines) > 1 else "was run"
+        verdict = f"{subject} {describe(method.over_ddp)}. No other centralized method {others}."
+    if over_best.pairs < FEWEST_PAIRS:
+        verdict += f" It takes {FEWEST_PAIRS} seeds to show a difference, and this comparison has {over_best.pairs}."
+    return verdict
+
+
+def _compare_rounds(fastest: list[MethodResult], comparison: Comparison) -> str:
+    """Return the verdict on the fastest decentralized methods of a comparison that lacks a clock or a baseline."""
+
+    def describe(baseline: MethodResult) -> str:
+        if baseline.rounds_to_target is None:
+            return f"did not reach it{_describe_missed_seeds(baseline)}"
+        return f"took {_format_cost(baseline, comparison)}"
+
+    success = f"{_join_names(fastest)} reached {describe_target(comparison)} in {_format_cost(fastest[0], comparison)}"
+    best = find_best_baseline(comparison.methods, "rounds_to_target")
+    if best is None:
+        return f"{success}. No centralized method was run."
+    ddp = find_ddp(comparison.methods)
+    if ddp is not None and ddp is not best:
+        success += f", and {format_name(ddp.name)} {describe(ddp)}"
+    return f"{success}. The best centralized method, {format_name(best.name)}, {describe(best)}."
 
 
 def describe_target(comparison: Comparison) -> str:
@@ -98,24 +137,15 @@ def _format_cost(method: MethodResult, comparison: Comparison) -> str:
     seconds = method.seconds_to_target
     rounds = method.rounds_to_target
     text = format_value(in_seconds, seconds) if timed else f"{format_value(in_rounds, rounds)} rounds"
-    missing = count_missing(method, "rounds_to_target").total()
-    seeds = len(method.per_seed)
-    finished_short = missing - sum(run.failure is not None for run in method.per_seed)
-    missed = f"{NOT_REACHED} by {finished_short} of {seeds} seeds" if finished_short else ""
-    notes = ", ".join(note for note in (describe_failures(method), missed) if note)
-    return f"{text} ({notes})" if notes else text
+    return text + _describe_lost_seeds(method)
 
 
-def _compare_with_best_baseline(method: MethodResult, comparison: Comparison) -> str:
-    """Return the clause that compares a method that reached the target with the best baseline."""
-    timed = comparison.clock != "none"
-    best = find_best_baseline(comparison.methods, "seconds_to_target" if timed else "rounds_to_target")
-    if best is None:
-        return "no centralized method was run"
-    name = f"the best centralized method, {format_name(best.name)},"
-    if best.rounds_to_target is None:
-        return f"{name} did not reach it{_describe_missed_seeds(best)}"
-    return describe_speedup(method) if timed else f"{name} took {_format_cost(best, comparison)}"
+def _describe_lost_seeds(method: MethodResult) -> str:
+    """Count the seeds that failed or missed the target, such as ` (1 of 6 seeds diverged)`; empty if none did."""
+    missed = len([run for run in method.per_seed if not (run.failure or run.rounds_to_target or run.efficiency)])
+    misses = f"{NOT_REACHED} by {missed} of {len(method.per_seed)} seeds" if missed else ""
+    notes = ", ".join(note for note in (describe_failures(method), misses) if note)
+    return f" ({notes})" if notes else ""
 
 
 def _describe_missed_seeds(method: MethodResult) -> str:
@@ -126,7 +156,7 @@ def _describe_missed_seeds(method: MethodResult) -> str:
 
 
 def _describe_final_scores(comparison: Comparison) -> str:
-    """Return the headline for a comparison in which no method reached a target: name the best final score."""
+    """Return the verdict on a comparison in which no method reached a target: name the best final score."""
     column = select_columns(comparison)[0]
     opening = "No target was set"
     if comparison.target is not None:

@@ -1,4 +1,4 @@
-"""The speed-up over the best centralized baseline in words, for tables and for the first sentence of a report."""
+"""Speed-ups in words, for the cells of tables and for the verdict."""
 
 from decentral.experiment.report.missing_values import NOT_REACHED, describe_missing
 from decentral.experiment.report.quantities import (
@@ -12,20 +12,19 @@ from decentral.experiment.results.method_result import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
 
 NOTE = (
-    f"Speed-ups are over the fastest centralized method at the same seeds, with the {CONFIDENCE:.0%} confidence "
-    f"interval of their median; it takes {FEWEST_PAIRS} seeds to show a difference."
+    f"Under a speed-up is its {CONFIDENCE:.0%} confidence interval, which takes {FEWEST_PAIRS} seeds. "
+    "A tie means that no difference is shown."
 )
 
 
-def describe_interval(method: MethodResult) -> str:
+def describe_interval(method: MethodResult, speedup: Speedup | None) -> str:
     """Return the text under a speed-up, such as `1.90 – 2.75`; empty for the baseline itself and without a speed-up."""
-    speedup = method.speedup
-    if speedup is None or speedup.over == method.name or method.speedup_vs_best is None:
+    if speedup is None or speedup.over == method.name or speedup.median is None or not method.has_arrived:
         return ""
     if speedup.pairs < FEWEST_PAIRS:
         return f"too few {method.run_kind}s"
     interval = format_interval(speedup)
-    return interval if speedup.finding != "no difference shown" else f"{interval}\n{speedup.finding}"
+    return f"{interval}\ntie" if speedup.finding == "no difference shown" else interval
 
 
 def describe_efficiency_interval(method: MethodResult) -> str:
@@ -36,38 +35,30 @@ def describe_efficiency_interval(method: MethodResult) -> str:
     return format_ends(in_share, [end for end in (ratio.low, ratio.high) if end is not None])
 
 
-def describe_missing_speedup(method: MethodResult) -> str:
+def describe_missing_speedup(method: MethodResult, speedup: Speedup | None) -> str:
     """Return the text in place of a missing speed-up: whether the method or the baseline missed the target."""
-    if method.speedup is None and method.has_arrived:
+    if speedup is None and method.has_arrived:
         return ""
-    if method.speedup is None or not method.has_arrived:
+    if speedup is None or not method.has_arrived:
         return describe_missing(method, "seconds_to_target")
-    return f"{format_name(method.speedup.over)} {NOT_REACHED}"
+    return f"{format_name(speedup.over)} {NOT_REACHED}"
 
 
-def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> str:
-    """Return a clause such as `2.10x as fast as the best centralized method, ddp`, with the confidence interval.
+def describe_outcome(speedup: Speedup, baseline: str) -> str:
+    """Return the predicate of a sentence about a method, such as `is 2.10x as fast as ddp (95% interval: 1.90 – 2.75)`.
 
     Args:
-        leads_with_finding: whether `no difference shown`, if that is the finding, begins the clause or ends it.
-
-    Raises:
-        ValueError: the method has no median speed-up.
+        speedup: must have a median.
+        baseline: the words that name the baseline in the sentence.
     """
-    speedup = method.speedup
-    if speedup is None or speedup.median is None:
-        raise ValueError(f"{method.name} has no speed-up")
-    baseline = f"the best centralized method, {format_name(speedup.over)}"
-    times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
+    times = f"{format_value(in_times, speedup.median)} as fast"
     if speedup.pairs < FEWEST_PAIRS:
-        seeds = "1 seed is" if speedup.pairs == 1 else f"{speedup.pairs} seeds are"
-        return f"{times}, but {seeds} too few to show a difference; it takes {FEWEST_PAIRS}"
-    interval = f"({CONFIDENCE:.0%} interval: {format_interval(speedup)})"
-    if speedup.finding == "no difference shown" and not leads_with_finding:
-        return f"{times} {interval}: no difference shown"
-    if speedup.finding == "no difference shown":
-        return f"no difference shown to {baseline}: {format_value(in_times, speedup.median)} as fast {interval}"
-    return f"{times} {interval}"
+        return f"is {times} as {baseline}"
+    interval = f"{CONFIDENCE:.0%} interval: {format_interval(speedup)}"
+    if speedup.finding == "faster":
+        return f"is {times} as {baseline} ({interval})"
+    verb = "is slower than" if speedup.finding == "slower" else "ties with"
+    return f"{verb} {baseline} ({times}; {interval})"
 
 
 def format_interval(speedup: Speedup) -> str:

@@ -7,6 +7,7 @@ import math
 from dataclasses import dataclass
 
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
+from decentral.experiment.report.best_values import find_best
 from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
 from decentral.experiment.report.missing_values import count_missing, describe_failures, describe_missing
 from decentral.experiment.report.privacy_texts import (
@@ -32,7 +33,7 @@ OLDER_SPEEDUPS = ("speedup_vs_allreduce", "speedup_vs_ddp")
 
 @dataclass(frozen=True)
 class Cell:
-    """A formatted median, the smaller text under it, such as its range, and whether it is the best of its column."""
+    """A formatted median, the smaller text under it, such as its range, and whether it is marked as the best."""
 
     text: str
     spread: str = ""
@@ -122,7 +123,7 @@ def format_rate(trial: Candidate | TuningResult) -> str:
 def build_rows(comparison: Comparison, columns: list[Column] | None = None) -> list[Row]:
     """Build the table's rows in the order of `list_methods`; by default with all columns."""
     columns = columns or select_columns(comparison)
-    bests = [_find_best_value(comparison.methods, column) for column in columns]
+    bests = [find_best(comparison.methods, column) for column in columns]
     return [_build_row(method, columns, bests) for method in list_methods(comparison)]
 
 
@@ -171,7 +172,7 @@ def build_caption(comparison: Comparison) -> str:
     runs = max(len(method.per_seed) for method in comparison.methods) if comparison.script else len(comparison.seeds)
     if runs == 1:
         return f"One {kind}: no spread can be given."
-    return f"Median of {runs} {kind}s; under it their range, and how many have no value."
+    return f"Cells have the median of {runs} {kind}s, and under it their range."
 
 
 def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> list[str]:
@@ -185,11 +186,11 @@ def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> 
             f"Models are evaluated every {every:,} rounds: a target may have been reached up to {every - 1:,} earlier."
         )
     if comparison.target is not None and comparison.target_model is not None:
-        merge = "The merged model is charged one merge, unless a hub or every node has it"
-        notes.append(f"To target: until {describe_judged_model(comparison)} has it. {merge}.")
+        notes.append(f"The target counts as reached once {describe_judged_model(comparison)} has it.")
     notes += [column.note for column in columns or select_columns(comparison) if column.note]
-    if comparison.target is None and comparison.limit is not None:
-        notes.append("Times are to the same test loss of the merged model, with one merge where it is needed.")
+    is_merge_timed = comparison.target_model == "merged" if comparison.target else comparison.limit is not None
+    if is_merge_timed and comparison.clock != "none":
+        notes.append("Times include the averaging of all models at the end, if a method needs it.")
     if separate := [format_name(method.name) for method in comparison.methods if not method.has_averaged_model]:
         which = "" if len(separate) == len(comparison.methods) else f" with {', '.join(separate)}"
         notes.append(f"There is no averaged model{which}: its scores are replaced by the means of the nodes' own.")
@@ -201,17 +202,8 @@ def build_full_caption(comparison: Comparison) -> str:
     return " ".join([build_caption(comparison), *build_notes(comparison), *describe_transports(comparison)])
 
 
-def _find_best_value(methods: list[MethodResult], column: Column) -> float | None:
-    """Return the value to highlight in a column; None if all are equal, or if neither direction is better."""
-    values = [read_value(method, column) for method in methods]
-    known = [value for value in values if value is not None]
-    if len(set(known)) < 2 or column.better is None:
-        return None
-    return max(known) if column.better == "higher" else min(known)
-
-
-def _build_row(method: MethodResult, columns: list[Column], bests: list[float | None]) -> Row:
-    cells = [_build_cell(method, column, best) for column, best in zip(columns, bests, strict=True)]
+def _build_row(method: MethodResult, columns: list[Column], bests: list[MethodResult | None]) -> Row:
+    cells = [_build_cell(method, column, is_best=method is best) for column, best in zip(columns, bests, strict=True)]
     failures = [f"{method.run_kind} {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure]
     name = format_name(method.name)
     rate = describe_learning_rate(method)
@@ -219,9 +211,8 @@ def _build_row(method: MethodResult, columns: list[Column], bests: list[float | 
     return Row(name, rate, method.baseline, cells, describe_failures(method), failures, script_method)
 
 
-def _build_cell(method: MethodResult, column: Column, best: float | None) -> Cell:
+def _build_cell(method: MethodResult, column: Column, is_best: bool) -> Cell:
     value = read_value(method, column)
-    is_best = value is not None and value == best
     if column.missing:
         missing = column.missing(method)
     elif column.subtext:

@@ -4,8 +4,8 @@ from dataclasses import dataclass, replace
 
 from rich.text import Text
 
-from decentral.experiment.report.columns import select_main_columns, select_scores
-from decentral.experiment.report.headline import describe_target
+from decentral.experiment.report.columns import Column, select_columns, sort_by_importance
+from decentral.experiment.report.console import fits_table
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
@@ -22,6 +22,8 @@ from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import Comparison
 
+_FEWEST_COLUMNS = 3  # the main score and both speed-ups
+
 
 @dataclass(frozen=True)
 class TerminalTable:
@@ -34,26 +36,41 @@ class TerminalTable:
 
 
 def build_comparison_table(comparison: Comparison) -> TerminalTable:
-    """Build the table of medians, with the seeds' range dimmed under each, and the best of a column in green."""
-    columns = select_main_columns(comparison)
+    """Build the table of medians, with the seeds' range dimmed under each, and the best of a column in green.
+
+    The table has as many of the most important columns as fit the terminal. The report has all.
+    """
+    all_columns = select_columns(comparison)
+    columns = _select_fitting_columns(comparison, all_columns)
     rows = build_rows(comparison, columns)
-    lines = [build_caption(comparison), *build_notes(comparison, columns), *describe_tuning(comparison)]
-    lines += describe_transports(comparison)
-    caption = Text("\n".join(lines), style="dim")
+    notes = [build_caption(comparison), *build_notes(comparison, columns), *describe_tuning(comparison)]
+    notes += describe_transports(comparison)
+    if len(columns) < len(all_columns):
+        notes.append("The report has further columns.")
+    caption = Text(" ".join(notes), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
-    heading = []
-    if comparison.network:
-        heading.append(f"{comparison.network.kind}: {describe_network(comparison.network)}")
-    is_merged = comparison.target_model == "merged" and comparison.target is not None
-    has_short_titles = columns[0].title != select_scores(comparison)[0].title
-    if is_merged and has_short_titles:  # such titles do not say that the columns are times
-        heading.append(f"Time to {describe_target(comparison)}, of the merged model and of every node")
-    return TerminalTable(
-        "\n".join(heading),
-        ["Method", *(column.title for column in columns)],
-        [[_format_name(row), *map(_format_cell, row.cells)] for row in rows],
-        caption,
-    )
+    network = comparison.network
+    heading = f"{network.kind}: {describe_network(network)}" if network else ""
+    return TerminalTable(heading, _list_titles(columns), [_format_row(row) for row in rows], caption)
+
+
+def _select_fitting_columns(comparison: Comparison, columns: list[Column]) -> list[Column]:
+    """Drop the least important columns until the others fit side by side, but keep `_FEWEST_COLUMNS`."""
+    ranked = sort_by_importance(columns)
+    while True:
+        kept = [column for column in columns if column in ranked]
+        rows = [_format_row(row) for row in build_rows(comparison, kept)]
+        if len(kept) <= _FEWEST_COLUMNS or fits_table(_list_titles(kept), rows):
+            return kept
+        ranked.pop()
+
+
+def _list_titles(columns: list[Column]) -> list[str]:
+    return ["Method", *(column.title for column in columns)]
+
+
+def _format_row(row: Row) -> list[Text]:
+    return [_format_name(row), *map(_format_cell, row.cells)]
 
 
 def build_predicted_table(comparison: Comparison) -> TerminalTable | None:

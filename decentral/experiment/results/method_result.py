@@ -109,12 +109,12 @@ class RepulsionSettings(Document):
 class Speedup(Document):
     """Speed-up of a method: the baseline's seconds to the target divided by the method's, seed by seed.
 
-    The baseline is the best centralized method, or the comparison's `limit`. A run that misses the target counts as the
-    worst. `paired_ratio.py` has the statistics.
+    The baseline is DDP, the best centralized method, or the comparison's `limit`. A run that misses the target counts
+    as the worst. `paired_ratio.py` has the statistics.
     """
 
     over: str
-    """Name of the baseline: the fastest by its median."""
+    """Name of the baseline."""
     median: float | None
     """Null if the baseline missed the target too often."""
     low: float | None
@@ -168,6 +168,8 @@ class MethodResult(Document):
     step_bytes: float | None = None
     speedup: Speedup | None = None
     """Speed-up over the best baseline; null without a clock, a target or a baseline."""
+    over_ddp: Speedup | None = None
+    """Speed-up over the first baseline that is `ddp`; without one, as in simulations, over the first `allreduce`."""
     over_limit: Speedup | None = None
     """Speed-up over the comparison's `limit`, which is all-reduce over a network that costs nothing."""
     spread: dict[str, Spread]
@@ -206,6 +208,11 @@ class MethodResult(Document):
     def speedup_vs_best(self) -> float | None:
         """Median speed-up over the best centralized baseline; None if this method or the baseline did not arrive."""
         return self.speedup.median if self.speedup and self.has_arrived else None
+
+    @property
+    def speedup_over_ddp(self) -> float | None:
+        """Median of `over_ddp`; None if this method or that baseline did not arrive."""
+        return self.over_ddp.median if self.over_ddp and self.has_arrived else None
 
     @property
     def efficiency(self) -> float | None:

@@ -65,6 +65,22 @@ def compare_runs(costs: Mapping[int, float | None], baseline: Mapping[int, float
     return compare_pairs([costs[run] for run in shared], [baseline[run] for run in shared]) if shared else None
 
 
+def is_lower(values: Mapping[int, float | None], others: Mapping[int, float | None], margin: float = 1.0) -> bool:
+    """Return whether values are lower than others at so many of their common seeds that a difference is shown.
+
+    This is the test of `compare_pairs`, also for values that may be negative. None is higher than any number.
+
+    Args:
+        margin: factor by which a value must be lower, for positive values.
+    """
+
+    def wins(value: float | None, other: float | None) -> bool:
+        return value is not None and (other is None or value * margin < other)
+
+    outcomes = [wins(values[seed], others[seed]) for seed in values.keys() & others.keys()]
+    return outcomes.count(False) < count_outside(len(outcomes))
+
+
 def to_finite(value: float | None) -> float | None:
     """Return the value if it is finite, and else None: JSON has neither infinity nor NaN."""
     return value if value is not None and isfinite(value) else None

@@ -37,11 +37,33 @@ def add_speedups(
 
 
 def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodResult]:
-    """Return the methods with their speed-ups over the best baseline; unchanged without a baseline or any time."""
-    best = find_best_baseline(methods, "seconds_to_target")
-    if best is None or all(read_time(run) is None for method in methods for run in method.per_seed):
+    """Return the methods with their speed-ups over the best baseline and over DDP.
+
+    Without a baseline, or without any time to compare, the methods are unchanged.
+    """
+    has_efficiencies = any(run.efficiency for method in methods for run in method.per_seed)
+    has_times = any(read_time(run) is not None for method in methods for run in method.per_seed)
+    baselines = [method for method in methods if method.baseline]
+    if not baselines or not (has_efficiencies or has_times):
         return list(methods)
-    return [method.model_copy(update={"speedup": _compare(method, best)}) for method in methods]
+    if has_efficiencies:
+        best = max(baselines, key=lambda method: median(run.efficiency or 0.0 for run in method.per_seed))
+    else:
+        best = find_best_baseline(baselines, "seconds_to_target") or baselines[0]
+    ddp = find_ddp(methods)
+    return [
+        method.model_copy(update={"speedup": _compare(method, best), "over_ddp": ddp and _compare(method, ddp)})
+        for method in methods
+    ]
+
+
+def find_ddp(methods: Sequence[MethodResult]) -> MethodResult | None:
+    """Return the first baseline that is DDP. Without one, as in simulations, return the first all-reduce, if any."""
+    for algorithm in ("ddp", "allreduce"):
+        for method in methods:
+            if method.baseline and method.algorithm == algorithm:
+                return method
+    return None
 
 
 def add_efficiencies(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:
@@ -66,19 +88,14 @@ def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[Met
         return method.model_copy(update={"per_seed": [_add_efficiency(run, limits) for run in method.per_seed]})
 
     limit = rate_runs(limits[-1])
-    rated_methods = [rate_runs(method) for method in methods]
-    baselines = [method for method in rated_methods if method.baseline]
-    best = max(baselines, key=lambda method: median(run.efficiency or 0.0 for run in method.per_seed), default=None)
 
-    def compare_with_limit(method: MethodResult) -> Speedup | None:
+    def compare_with_limit(method: MethodResult) -> MethodResult:
         # The method's costs are already relative to the limit, whose own cost is therefore 1.
-        return _compare(method, limit, dict.fromkeys(_read_costs(method), 1.0))
+        over_limit = _compare(method, limit, dict.fromkeys(read_costs(method), 1.0))
+        return method.model_copy(update={"over_limit": over_limit})
 
-    results = [limit.model_copy(update={"over_limit": compare_with_limit(limit)})]
-    for method in rated_methods:
-        speedup = _compare(method, best) if best else None
-        results.append(method.model_copy(update={"over_limit": compare_with_limit(method), "speedup": speedup}))
-    return results
+    rated_methods = compare_with_best_baseline([rate_runs(method) for method in methods])
+    return [compare_with_limit(method) for method in (limit, *rated_methods)]
 
 
 def _add_efficiency(run: SeedResult, limits: Sequence[MethodResult]) -> SeedResult:
@@ -128,7 +145,7 @@ def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodRes
     return min((method for method in methods if method.baseline), key=rank, default=None)
 
 
-def _read_costs(method: MethodResult) -> dict[int, float | None]:
+def read_costs(method: MethodResult) -> dict[int, float | None]:
     """Return each run's cost by seed: the inverse of its efficiency if it has one, and else its time."""
     return {run.seed: 1 / run.efficiency if run.efficiency else read_time(run) for run in method.per_seed}
 
@@ -140,7 +157,7 @@ def read_time(run: SeedResult) -> float | None:
 
 def _compare(method: MethodResult, baseline: MethodResult, costs: Mapping[int, float] | None = None) -> Speedup | None:
     """Return a method's speed-up over a baseline, or None without a common seed; `costs` replace the baseline's."""
-    ratio = compare_runs(_read_costs(method), costs or _read_costs(baseline))
+    ratio = compare_runs(read_costs(method), costs or read_costs(baseline))
     if ratio is None:
         return None
     has_interval = ratio.pairs >= FEWEST_PAIRS
