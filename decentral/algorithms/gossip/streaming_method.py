@@ -39,6 +39,12 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
+        """Return the parts of a run's label: the method's name, its groups, its bits and its schedule, if given.
+
+        Args:
+            options: the method's validated section of the experiment, and not an instance of this class.
+            graph: the label's words for the topology, such as `ring`; empty for a centralized method.
+        """
         schedule = options.schedule
         pace = f"{schedule.fragments_per_step:g}/step delay={schedule.delay}" if schedule else ""
         return [options.name, cls.describe_groups(options, graph), *given(options, "bits"), pace]

@@ -79,9 +79,11 @@ class RunResult:
 
     @cached_property
     def curves(self) -> dict[str, Floats]:
-        """Arrays by name, such as `curves["accuracy"]`: `(evaluations,)`, or `(evaluations, nodes)` for `node_...`.
+        """Arrays by name, such as `curves["accuracy"]`: `(evaluations,)`, or `(evaluations, nodes)` if by node.
 
-        What was not measured is NaN, or missing if it was never measured.
+        The curves by node are `node_accuracy`, `node_test_loss`, `node_metric`, `bytes_sent`, `batch_sizes` and
+        `samples`. The curve `loss` is the training loss. A value that was not measured is NaN, and a curve that was
+        never measured is left out.
         """
         curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
         curves["loss"] = np.array([row.loss for row in self.evaluations], dtype=float)
@@ -109,6 +111,8 @@ class RunResult:
 
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
         """Draw one curve against another; by default the accuracy, or the test loss if there are no classes.
+
+        `x` and `y` are keys of `curves`, but `loss`, `moved_units` and the curves by node cannot be drawn.
 
         Raises:
             ConfigError: there is no such curve.

@@ -46,7 +46,7 @@ def load(experiment: ExperimentSource, /, **settings: Any) -> LoadedExperiment:
         document = Document("", to_plain(experiment), {(): (1, 1)})  # without a file, all keys are at line 1, column 1
     else:
         document = Document.read(find_experiment(Path(experiment)))
-    document = replace(document, flag="")
+    document = replace(document, flag="")  # errors then quote a setting without the command line's `-s` before it
     for key, value in settings.items():
         document = document.override(f"{key}={json.dumps(to_plain(value))}")
     return validate_document(document, Path(document.source) if document.source else None)
@@ -62,7 +62,8 @@ def to_plain(value: Any) -> Any:
         return value
     if isinstance(value, Mapping):
         section = {str(key): to_plain(item) for key, item in value.items()}
-        # A networkx graph as the `name` has become a section itself, whose keys join the others.
+        # In `{"name": graph, "weights": "uniform"}`, the networkx graph has just become the section
+        # `{"name": "edges", "edges": [...]}`. The two sections are merged into one.
         return {**section, **section["name"]} if isinstance(section.get("name"), dict) else section
     if isinstance(value, list | tuple):
         return [to_plain(item) for item in value]
@@ -100,8 +101,11 @@ def _name_code(code: Any) -> str:
 def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[Path, list[str]]]:
     """Yield a file from which another process can load the experiment, and the overrides to apply, as `key=value`.
 
-    An experiment that came from a file yields that file. An experiment that came from a mapping is written into the run
-    folder; if the folder was created for this and nothing else is written there, it is removed at the end.
+    `experiments.py` uses both to start real ranks, and in a simulation to state the command that reproduces the run.
+
+    For an experiment that came from a file, nothing is written: that file is yielded, with the settings given to `load`
+    as overrides. An experiment that came from a mapping is written with its settings into the run folder `folder`. If
+    the folder was created for this and nothing else is written there, it is removed at the end.
     """
     document = loaded.document
     if document.source:

@@ -1,4 +1,7 @@
-"""Keeps the result of each run of a comparison in a small file, so that `--resume` repeats none."""
+"""Keeps the result of each run of a comparison in a small file, so that `--resume` repeats none.
+
+The runs of the compared methods and the trials that tune them all go through `FinishedRuns.find_or_run`.
+"""
 
 import json
 from collections.abc import Callable
@@ -22,7 +25,8 @@ class FinishedRuns:
     """The results of finished runs in the subfolders of a folder, each stored with a digest of its settings.
 
     Args:
-        where: describes what else all results depend on, such as the links of a network lab.
+        where: a text that tells where the runs take place, such as "simulated" or the settings of a network lab. It is
+            only a part of the digest, so that a result from another place is not reused.
         writes: whether this process reads and writes the files; exactly one process does.
         broadcast: called as broadcast(key, text) by all processes; returns the text of the process that `writes`.
     """

@@ -1,7 +1,9 @@
 """The description of a running job that survives failures: where it answers, and which command it runs.
 
 The process that begins the job writes the description to the run folder and to the job's store. The other supervisors,
-`decentral join` and `decentral status` read it there.
+`decentral join` and `decentral status` read it there. A supervisor is a process that starts and watches ranks. On a
+further host, it writes a copy to that host's run folder, with its own `working_folder`, and with the address at which
+it has joined the job as `host` and `port`.
 """
 
 import os
@@ -37,14 +39,15 @@ class RunningJob(BaseModel):
     host: str
     port: int = Field(gt=0, lt=1 << 16)
     machine: str  # name of the first host
-    working_folder: Path
-    folder: Path
-    file: Path
-    overrides: list[str]
-    options: list[str]
-    secret_file: Path | None
-    stores: list[Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]] = []  # hosts and ports of all nodes, as far as known
-    start: str = ""  # content of the run's started.json
+    working_folder: Path  # the current folder of the command, in which relative paths start
+    folder: Path  # the run folder
+    file: Path  # the experiment file
+    overrides: list[str]  # the command's `-s` settings, each as `key=value`
+    options: list[str]  # the command's further options, such as `--resume`
+    secret_file: Path | None  # holds the generated secret; None if the user gave a secret
+    # Further addresses at which the job answers, each as "host port". `add_addresses` fills the list.
+    stores: list[Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]] = []
+    start: str = ""  # content of started.json, which identifies the run; other hosts write it to their run folders
 
     def write(self) -> None:
         """Write the description to `JOB_FILE` in the run folder."""
@@ -93,7 +96,10 @@ def announce_job(
 
 
 def add_addresses(folder: Path, addresses: list[Address]) -> None:
-    """Add the addresses of members to the description in a run folder, so that no single host is needed to join."""
+    """Add further addresses of the job to the description in a run folder, so that no single host is needed to join.
+
+    A supervisor calls this once all ranks are linked. Nothing happens if the file cannot be read or written.
+    """
     with suppress(ConfigError, OSError):
         running = read_running_job(folder)
         stores = [*dict.fromkeys([*(f"{host} {port}" for host, port in addresses), *running.stores])]

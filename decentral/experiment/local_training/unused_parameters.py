@@ -18,7 +18,11 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 
 def skip_unused_parameters(algorithm: Algorithm, task: Task) -> Algorithm:
-    """Return the algorithm with a local optimizer that skips parameters without a gradient, as torch's do."""
+    """Return the algorithm with a local optimizer that skips parameters without a gradient, as torch's do.
+
+    This is called before training, and tries one backward pass on a copy of each model. The parameters that get no
+    gradient there are not frozen: the optimizer skips one of them only in steps in which its gradient is all zeros.
+    """
     # Under torch's DDP the optimizer reads the parameters' own gradients, and not a flat vector.
     if algorithm.uses_torch_ddp or not isinstance(algorithm.local, TorchOptimizerFactory):
         return algorithm
@@ -28,7 +32,10 @@ def skip_unused_parameters(algorithm: Algorithm, task: Task) -> Algorithm:
 
 
 def _list_unused_parameters(module: nn.Module, data: Data) -> list[str]:
-    """Return the names of the trained parameters that get no gradient from two samples."""
+    """Return the names of the trained parameters that get no gradient from the first two training samples.
+
+    The list is empty if the forward or backward pass fails.
+    """
     module = deepcopy(module)
     module.zero_grad()
     with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]), torch.enable_grad():

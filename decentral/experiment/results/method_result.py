@@ -1,6 +1,10 @@
 """The results of one method in a comparison: `SeedResult` for each run, and `MethodResult` over all seeds.
 
-`summary.py` computes them from a run's evaluations, and `speedups.py` adds the speed-ups.
+`summary.py` computes them from a run's evaluations, and `speedups.py` adds the speed-ups. For a comparison of a user's
+script, `scripts/results.py` builds them: a variant of the script is then a method, and a repetition is a seed.
+
+The target is the accuracy, test loss or own score that a run is to reach. The merged model is the mean of all nodes'
+models. A run "without a clock" is a simulation without virtual time, whose seconds have no meaning.
 """
 
 from typing import Literal
@@ -61,7 +65,7 @@ class SeedResult(Document):
     seconds: float | None
     """Training seconds of the whole run."""
     seconds_with_merge: float | None = None
-    """Training seconds plus those of a final merge, if the run needs one and has measured it."""
+    """Training seconds plus those of a final merge; the same as `seconds` if no merge is needed or was measured."""
     efficiency: float | None = None
     """Seconds that the comparison's `limit` needs for this run's final test loss, divided by `seconds_with_merge`. Set
     only for runs with a budget and without a target."""
@@ -167,7 +171,7 @@ class MethodResult(Document):
     waited_s: float | None = None
     step_bytes: float | None = None
     speedup: Speedup | None = None
-    """Speed-up over the best baseline; null without a clock, a target or a baseline."""
+    """Speed-up over the best baseline; null without a baseline, or without times to compare, as `Speedup` lists."""
     over_ddp: Speedup | None = None
     """Speed-up over the first baseline that is `ddp`; without one, as in simulations, over the first `allreduce`."""
     over_limit: Speedup | None = None
@@ -178,7 +182,7 @@ class MethodResult(Document):
     run_kind: Literal["seed", "repetition"] = "seed"
     """What tells the runs apart: a script has its own seeds, and is repeated."""
     pace: ThroughputSpread | None = None
-    """Steps per second; null without a clock, if no run finished, and in older documents."""
+    """Steps per second; null without a clock, if half of the runs or more failed, and in older documents."""
     staleness_counts: str | None = None
     """What staleness counts, in words; null unless the method is asynchronous."""
     privacy: Privacy | None = None

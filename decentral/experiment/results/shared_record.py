@@ -1,6 +1,7 @@
 """Keeps a copy of a run's evaluations on every host.
 
-Hosts may share no disk, and after failures any host may be the only one that is left.
+Hosts may share no disk, and after failures any host may be the only one that is left. `run_main_method` uses this
+writer in place of `MetricsWriter` if the run spans several hosts or survives failures.
 """
 
 from pathlib import Path
@@ -25,14 +26,17 @@ class SharedMetricsWriter(MetricsWriter):
         self._new_row = format_metrics([row])
 
     def share(self, driver: RankDriver, patience_s: float) -> None:
-        """Give all ranks the new row, and give returning ranks the earlier rows too. All ranks call this together.
+        """Pass the new row to all ranks, and write it. All ranks call this together after each evaluation.
+
+        A rank that has rejoined the run after a failure gets the earlier rows too.
 
         Args:
             patience_s: seconds that other ranks may take longer than in a round to get here.
         """
         new_row = self._new_row
         self._new_row = b""
-        # The file counts only if all ranks that knew the earlier rows are gone.
+        # `pool` leaves out empty contents. The longest history that a living rank has in memory is taken. Only if no
+        # rank has one, as when all have been restarted, does this rank go on from the rows in its own file.
         on_disk = b"" if self.content else self.read_file()
         histories, new_rows = pool(driver, [self.content, new_row], patience_s)
         history = max(histories, key=len, default=on_disk)

@@ -24,8 +24,9 @@ def load_consensus_steps(
     """Load the consensus steps that a run folder holds. Steps that are found later are saved there too.
 
     Args:
-        folder: run folder; None if there is none yet.
-        world: ranks of the job, of which rank 0 reads and writes; None for one process.
+        folder: run folder; None if there is none yet. Nothing is saved then, until `write_consensus_steps` is called.
+        world: ranks of the job; None for one process. Only node 0 reads the file, and only its first rank writes it.
+            The other nodes get each step from node 0 in `ConsensusSteps.resolve`.
         log: called with one line for each consensus step.
 
     Raises:
@@ -34,13 +35,14 @@ def load_consensus_steps(
     if folder is None or (world is not None and world.rank != 0):
         return ConsensusSteps(world, log=log)
     if world is not None and not world.ranks.is_first:
-        # The other ranks of node 0 read the file, but neither log nor write.
+        # `world.rank` is the number of the node, which may consist of several ranks. This is a further rank of node 0,
+        # which reads the file, but neither logs nor writes.
         return ConsensusSteps(world, _read(folder))
     return ConsensusSteps(world, _read(folder), log, lambda known: _write(folder, known))
 
 
 def write_consensus_steps(steps: ConsensusSteps, folder: Path) -> None:
-    """Save the consensus steps that were found before the run folder existed."""
+    """Save all known steps in a folder, such as a run folder that was made after the search for them."""
     if steps.known:
         _write(folder, steps.known)
 

@@ -3,6 +3,9 @@
 Each rank computes the gradient of a slice of the node's minibatch, and the ranks add up their gradients. The method of
 each rank sees only a share of the model, which it exchanges with the rank's counterparts in other nodes. In the shapes
 below, d is the size of the model and n that of the share.
+
+`hosted_share.py` creates one `RankShare` for each rank. It gives the object to the method as its local optimizer, and
+`RankShare.gradient` to the `DividedNode` as the function that answers the method's requests for gradients.
 """
 
 from collections.abc import Mapping
@@ -75,7 +78,9 @@ class RankShare:
         self.whole = local.bind(start.clone(), objective.layout)
         self._objective = objective
         self._local = local
-        self._on_share: FlatOptimizer = self.whole  # after `bind`, a copy whose `x` is the method's vector
+        # After `bind`, this is a shallow copy of `whole` whose `x` is the method's vector. It never takes a step: it
+        # only holds that vector, and computes the vector's weight decay in `decay_`.
+        self._on_share: FlatOptimizer = self.whole
         self._latest: _LatestGradient | None = None
 
     def gather(self, own: Tensor) -> Tensor:
@@ -85,7 +90,14 @@ class RankShare:
         return self.whole.x
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> LossAndGradient:
-        """Return the node's loss `()` and this rank's share `(n,)` of the gradient, at the model's share `at: (n,)`."""
+        """Return the node's loss `()` and this rank's share `(n,)` of the gradient, at the model's share `at: (n,)`.
+
+        Args:
+            computation: None to use the next minibatch, or a `RepeatedGradient` to use the last one again.
+
+        Raises:
+            ConfigError: the method asks for any other computation.
+        """
         if computation is not None and not isinstance(computation, RepeatedGradient):
             kind = type(computation).__name__
             raise ConfigError(f"found {kind} in the method; ranks of a node compute only gradients of minibatches")
@@ -134,7 +146,7 @@ class RankShare:
         """
         latest = self._latest
         self._latest = None
-        self.gather(self._on_share.x)
+        self.gather(self._on_share.x)  # the method may have changed its vector since the gradient, as by mixing
         if latest is not None and gradient is latest.share and gradient._version == latest.version:
             whole_gradient = latest.whole
         else:

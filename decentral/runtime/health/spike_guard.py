@@ -1,8 +1,9 @@
 """Keeps one node's bad step from reaching the other nodes, whether a gradient, the optimizer or the script made it.
 
 Before a node sends anything, its guard measures how far the model has moved by the node's own doing; changes by mixing
-do not count. If the method does more with its gradient than take a step, the gradient is measured too. A change is a
-jump if it is far larger than the node's recent changes, and larger than any so far.
+are never refused. If the method does more with its gradient than take a step, the gradient is measured too. A change is
+a jump if it is far larger than the node's recent changes, and larger than any so far. The guard does not copy a large
+model: it compares sketches, which are short vectors that `ChangeMeter` computes from the model.
 
 A jump is accepted if most nodes show a similar one. Otherwise it is a spike. Under `survive`, the node then leaves
 before it sends, and comes back with a neighbor's model. Without `survive`, there is only a warning. `Node` calls the
@@ -47,7 +48,9 @@ MODEL = "step"
 GRADIENT = "gradient"
 """The quantity for the norm of the gradient."""
 MIXING = "mixing"
-"""The quantity for a change of the model by the method. It is never a jump, and counts as a usual `MODEL` change."""
+"""The quantity for a change of the model between `pause` and `watch`, while the node communicates. It is measured only
+if the method reads its gradient, since such a method may make its whole step there. It is never a jump, but it is added
+to the history of `MODEL`, and so may raise that limit."""
 _LOOK_S = 0.02  # between two readings of the other nodes' reports
 
 
@@ -138,7 +141,7 @@ class SpikeGuard(NoGuard):
         self._has_rounds = not algorithm.is_asynchronous
         self._reads_gradient = algorithm.reads_gradient  # such a method may move the model only between messages
         self._paused_at: Tensor | None = None  # the sketch at `pause`, for such a method
-        self._sketch: Tensor | None = None  # None while changes do not count
+        self._sketch: Tensor | None = None  # of the model at the last `watch` or `check`; None while paused
         self._histories = {MODEL: History(), GRADIENT: History()}
         self._pending_sizes = deque[_PendingSize]()
         self._spikes = 0  # in a row, with less than a block of ordinary changes between any two
@@ -206,11 +209,13 @@ class SpikeGuard(NoGuard):
         if isfinite(size) and (size <= history.limit or not is_checked):
             history.add(size)
             if history.count >= FIRST_CHANGES:
+                # Another node whose jump is no larger than this size counts this node as showing a similar one.
                 self._report.usual[quantity] = max(history.limit, SIMILAR * history.latest)
             if history.count == BLOCK * BLOCKS:  # the other nodes have had time to see the last jump
                 self._report.jumps.pop(quantity, None)
         elif isfinite(size) or history.count or self._health.survives:
-            # Without `survive`, a model stays NaN, and the condition keeps each further step from being a jump.
+            # Without `survive`, a model that has become NaN stays so. Its first NaN is a jump, which empties the
+            # history. `history.count` then stays 0, so the further steps are not reported as jumps again.
             with suppress(DistError):  # without the store, nobody can be asked
                 self._handle_jump(quantity, size if isfinite(size) else inf)
 
@@ -231,6 +236,7 @@ class SpikeGuard(NoGuard):
             health.reporter.send()
             self._refuse(what)
             return
+        # The jump was accepted, or the node goes on without `survive`. Changes of this size count as usual now.
         self._histories[quantity] = History(inherited=OVER_RECENT * size)
 
     def _await_answer(self, corroboration: Corroboration) -> bool:

@@ -1,4 +1,9 @@
-"""One rank's part of an optimizer's state, so that a node's ranks send or save each number of that state once."""
+"""One rank's part of an optimizer's state, so that a node's ranks send or save each number of that state once.
+
+Training is not divided here: ranks that have the same parameters all keep the same optimizer state for them. The state
+is divided only when it is saved in a checkpoint or sent to another node, such as one that comes back to the job.
+`divide_optimizer` creates a `DividedOptimizer` for a wrapped training loop, and `DividedNode` for an experiment.
+"""
 
 from collections.abc import Mapping
 from itertools import accumulate
@@ -16,7 +21,9 @@ _PLACE = "the load of an optimizer"  # names these collectives in errors
 
 
 class DividedOptimizer:
-    """Saves and loads an optimizer's state in parts: each rank has the state of some parameters, as plain tensors.
+    """Saves and loads an optimizer's state in parts: each rank saves the state of some parameters.
+
+    A part has plain tensors. Of a state that is sharded, as under FSDP, it has this rank's shard.
 
     Args:
         ranks: the ranks of the node that have the same parameters, or the same shards of them.
@@ -37,7 +44,8 @@ class DividedOptimizer:
         saved = self._optimizer.state_dict()
         part = {}
         for index, state in saved["state"].items():
-            # The trained numbers are divided evenly, and a parameter belongs to the rank that has its middle.
+            # The elements of all trained parameters, laid end to end, are cut into equal ranges, one for each rank. A
+            # parameter's whole state goes to the rank whose range contains the parameter's middle.
             middle = starts[index] + sizes[index] // 2
             if middle * self._ranks.size // (starts[-1] + 1) == self._ranks.index:
                 part[index] = {key: get_shard(value) for key, value in state.items()}

@@ -1,13 +1,19 @@
 """Duration of an all-reduce in virtual time, by the algorithms that communication libraries use.
 
-With n nodes, latency a, and b seconds for the whole vector on a link:
+The simulator (`durations.py`) uses the ring, or `compute_fastest_s` with `clock.all_reduce: fastest`. Real ranks on an
+emulated network (`paced_groups.py`) use the ring and all links at once, to know how long a collective must take.
+
+A link connects two nodes. A line is one node's own connection to the network, which all its links share. With n nodes,
+latency a, and b seconds for the whole vector on a link:
 
     ring                 2 (n-1) (a + b/n)
     halving, doubling    2 log2(n) a + 2 (n-1)/n b      n a power of two; else two more whole vectors are sent
     all links at once    2 a + 2 (n-1)/n b              each node sums one part, and a slow link carries only two parts
 
-The second is never slower than the first if n is a power of two. gloo uses the ring, and NCCL chooses by size. A merge
-uses all links, or a tree, in which a slow line carries the vector once in each direction, and both at the same time.
+The second is never slower than the first if n is a power of two. gloo uses the ring, and NCCL chooses by size.
+
+A merge, which averages the models of all nodes, uses all links or a tree. In a tree, a slow line carries the vector
+once in each direction, and both at the same time. `compute_fastest_s` imitates that by making the slowest node a leaf.
 
 Reference: Thakur, Rabenseifner and Gropp 2005, Optimization of collective communication operations in MPICH.
 """
@@ -18,7 +24,8 @@ from itertools import permutations
 from decentral.runtime.transport.groups.spanning_tree import TREE_PIECES
 
 TimeFunction = Callable[[int, int, float], float]
-"""Called with sender, receiver and bytes; returns a message's seconds. From a node to itself, those of its own line."""
+"""Called with sender, receiver and bytes; returns the seconds of one message. If sender and receiver are the same node,
+it returns the seconds that the message takes on that node's line."""
 
 
 def compute_ring_s(members: Sequence[int], nbytes: int, send_s: TimeFunction) -> float:

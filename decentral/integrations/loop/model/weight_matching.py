@@ -53,9 +53,13 @@ def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> 
 def match_summand(
     matching: WeightMatching, flat: FlatModel, driver: RankDriver, summand: Tensor, weight: float | None
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Return this node's summand of the average `(d,)` and its buffers, permuted into the order of node 0's units.
+    """Return this node's summand of the average `(d,)` and its buffers, with their hidden units permuted.
+
+    The units are put into the order of the first living node's model. The module itself is not changed.
 
     All ranks call this function together. `summand` and `weight` are the results of `RoundProgress.averaging_weight`.
+    If `weight` is None, the summand is the node's model. Otherwise it may differ from the model and is matched
+    separately, while the buffers still follow the model's permutation.
     """
     (node,) = driver.hosted_nodes
     shares = {} if weight is None else {node: (summand, weight)}

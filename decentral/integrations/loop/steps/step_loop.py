@@ -4,7 +4,13 @@ The loop has one pass (one run of its body) for each gradient that this node has
 each other on the job's steps: two calls of `steps(100)` are steps 0 to 99 and 100 to 199. Steps that are done already,
 after a load or after the node has come back, are skipped, so a script can always run from its top.
 
+With a synchronous method, the job's step is the number of rounds. With an asynchronous method, each node has its own
+pace, and the job's step is the mean of the nodes' steps, which `StepTotal` counts. Such a method runs in segments,
+between which no message is in flight; `rounds.drain()` ends a segment.
+
 The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
+
+`session.py` creates one `StepLoop` for each wrapped optimizer, and `GossipOptimizer.steps` returns its `iterate`.
 """
 
 import logging
@@ -78,10 +84,10 @@ class StepLoop:
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
         self._end: LoopEnd | None = None  # the end of the last loop, until the ranks have agreed on its step
         self._has_warned = False
-        self._is_skipping = not world.returns  # True until the first loop that still has steps to take
+        self._is_skipping = not world.returns  # for an asynchronous method: True until a loop has steps to take
         self._max_in_node = partial(world.ranks.max, "optimizer.steps")
         self._spent_s = 0.0  # seconds spent in the latest loop, as the node's ranks have last agreed
-        rounds.shared["steps"] = self
+        rounds.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
 
     @property
     def job_step(self) -> int:
@@ -96,6 +102,7 @@ class StepLoop:
 
     @job_step.setter
     def job_step(self, step: int) -> None:
+        # This has an effect only for an asynchronous method. Otherwise the job's step is `rounds.round`.
         self._finished_steps = step - (self._rounds.step_count - self._step_count)
 
     def skip_to(self, step: int) -> None:
@@ -125,7 +132,10 @@ class StepLoop:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job is further along in the script than this node, so that no node waits for it here."""
+        """Whether the job is further along in the script than this node, so that no node waits for it here.
+
+        All ranks of the node must read this together: if one of them is left out of the run, the others leave too.
+        """
         return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
 
     def check_outside(self, action: str) -> None:
@@ -138,7 +148,11 @@ class StepLoop:
             )
 
     def finish_left_loop(self, *, moves_schedulers: bool = True) -> None:
-        """If a rank has left the last loop early, wait for all ranks, and bring them to the same step of the job."""
+        """Complete the end of an asynchronous method's last loop: end its segment, and agree on the job's step.
+
+        All ranks call this together. After a loop that a rank has left early, this is where they wait for each other.
+        It does nothing for a synchronous method, or if the ranks have agreed already.
+        """
         if self._end is None:
             return
         self._rounds.drain()
@@ -181,7 +195,7 @@ class StepLoop:
             self.finish_left_loop()
         self.agree_on_start(scheduler, optimizers)
         self._calls += 1
-        if self._calls < self._budget.call:
+        if self._calls < self._budget.call:  # this node has come back, and the job is in a later loop of the script
             return
         self._open(steps, seconds, scheduler, optimizers)
         rounds.is_in_loop = True
@@ -189,7 +203,7 @@ class StepLoop:
             while self._has_step():
                 if rounds.begin_once():
                     yield from self._run_pass()
-                else:
+                else:  # the round has ended without asking this node for a gradient, so it has no pass
                     self._count_step()
         except GeneratorExit:  # by a `break`, or an exception of the script
             self._leave()
@@ -265,7 +279,7 @@ class StepLoop:
                 return self._has_asynchronous_step() if rounds.is_asynchronous else self._has_round()
             except ExcludedNodeError:  # the node comes back in `prepare`
                 if is_timed:
-                    self._budget.end += 1
+                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
         return True
 
     def _keep_shared_state(self) -> None:

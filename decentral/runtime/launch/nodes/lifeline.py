@@ -6,7 +6,10 @@ breaks. The other nodes then see all of this node's links close. Supervisors sta
 processes meet in a store of their own on their host.
 
 A frozen rank breaks no connection, and the node's other ranks would wait for it, perhaps between two steps. So the
-connections also carry heartbeats, and the other ranks leave the job when the heartbeats stop.
+connections also carry heartbeats. When these stop, the other ranks do not end their processes. They call
+`Lifeline.on_silence`, which `driver_building.py` sets to a function that makes the node leave the run.
+
+`forming.py` calls `meet_node` once in each rank, when the process joins a job whose nodes have several ranks.
 """
 
 import logging
@@ -120,6 +123,8 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
     """Wait for the other ranks of this node, and return a store that only they share, and their lifeline.
 
     Args:
+        job_store: the store of the whole job, in which the node's first rank publishes how it can be called.
+        port: this rank's means to take and make calls over TCP; it is not a port number.
         rank: number of this rank in the job.
         count: number of ranks in a node.
 
@@ -183,7 +188,7 @@ def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: fl
         with suppress(ConnectionError, BrokenLinkError):
             if job_store.check([key]):
                 contact = Contact.from_text(job_store.get(key))
-                ends = port.call(contact, [index], [False])
+                ends = port.call(contact, [index], [False])  # says which rank calls; one stream, not for bulk data
                 stream = SealedStream(ends[0])
                 return stream, int(stream.receive(_MAX_MESSAGE_BYTES))
         sleep(_RETRY_S)

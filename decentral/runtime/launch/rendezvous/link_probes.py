@@ -1,6 +1,7 @@
 """Measure the links between ranks: whether two ranks reach each other, their round trip time and their rate.
 
-The planner of streams calls `probe_links` at the start of a run. `decentral doctor` uses `Probe` for its own links.
+With `topology: auto`, `stream_plans.py` calls `probe_links` before it makes a new plan, unless the links are given or
+emulated, or all ranks are on one machine. `decentral doctor` uses `choose_pairs` and `Probe` for its own links.
 """
 
 import json
@@ -120,7 +121,7 @@ class Probe:
     def _echo(self) -> float:
         """Send every message back, until a ping announces the size 0."""
         while size := int(self._send_back(_PING_BYTES).view(torch.int64)):
-            if size > _PING_BYTES:
+            if size > _PING_BYTES:  # otherwise the next message is a further ping, which the loop's condition handles
                 self._send_back(size)
         return nan
 
@@ -167,7 +168,8 @@ def _tabulate(measurements: Sequence[_Measurement], world: World, *, has_graph: 
     may_fail = not has_graph and any(link.rate_bit_s == 0 for link in measurements)
     rates = np.full(shape, 0.0 if may_fail else nan)
     latencies = np.zeros(shape)
-    # A vacant place counts as a host on the slowest link, so that it gets groups with the others, not a pair with one.
+    # A vacant node is not started with the job and may join later, so its links cannot be measured. They all count as
+    # the slowest link that was measured, so that the plan puts the node in groups with others, not in a pair with one.
     vacant = world.transport.vacant
     lowest_rate = min((link.rate_bit_s for link in measurements if link.rate_bit_s), default=inf)
     longest_round_trip_s = max((link.round_trip_s for link in measurements), default=0.0)
@@ -198,7 +200,10 @@ def _select_pairs(ranks: Sequence[int], graph: nx.Graph | None) -> nx.Graph:
 
 
 def _probe_own_links(world: World, key: str, pairs: nx.Graph) -> list[_Measurement]:
-    """Connect this rank's links all at once, then measure them one at a time. Return the results for higher ranks."""
+    """Connect this rank's links all at once, then measure them one at a time.
+
+    Only the lower rank of a pair times the messages, so the result has only this rank's links to higher ranks.
+    """
     rank = world.rank
     timeout_s = world.transport.connect_timeout_s
     # All ranks go through the matchings in the same order, so that both ends of a link are ready at the same time.

@@ -16,10 +16,14 @@ from decentral.runtime.transport.media.tcp import TcpLink
 
 
 class LinkedGroup(WorldGroup):
-    """Process group of all nodes of a run that ends with the first failure.
+    """Process group of all nodes, over a TCP link between each pair. It cannot go on after a node has failed.
+
+    `build_linked_group` makes it at the start of a run whose nodes are linked by TCP, if the run has no graph, or one
+    that is complete or not connected. Other graphs get a `GraphGroup`, and graphs under `survive` a group of their own.
 
     Args:
-        links: to all other nodes, for this group alone.
+        node: the number of this node.
+        links: the link to each other node, by its number. Nothing else may use them, and `close` closes them.
     """
 
     name = TcpLink.name

@@ -1,4 +1,8 @@
-"""Where an endpoint listens, and the addresses that it tells others to dial."""
+"""Where an endpoint listens, and the addresses that it tells others to dial.
+
+An endpoint is a process's listening TCP port with its TLS sessions; see `endpoint.py`. Ranks and supervisors choose a
+`Place` when they start, mostly with `Place.read`, and give it to their `Endpoint`.
+"""
 
 import errno
 import os
@@ -73,7 +77,8 @@ class Place:
         needs_port: whether it is an error if `port` is taken; otherwise a free port is used.
         announced: if given, the only address that others are told; its port 0 stands for the port listened at.
         interface: if given, the only network interface that links may use.
-        known_as: a name or address by which other hosts know this host.
+        known_as: a name or address by which other hosts know this host, such as MASTER_ADDR on rank 0. Others are told
+            it in addition to the host's own addresses, unless `announced`, `loopback` or `interface` is given.
     """
 
     loopback: str = ""
@@ -124,6 +129,7 @@ class Place:
         except OSError as error:
             if self.port and not self.needs_port:
                 return self._bind(0)
+            # Without DECENTRAL_PORT, the only port that is required is MASTER_PORT, where the others meet rank 0.
             variable = PORT_VARIABLE if os.environ.get(PORT_VARIABLE) else "MASTER_PORT"
             problem = f"this process cannot listen at port {self.port} ({error.strerror})"
             if error.errno == errno.EADDRINUSE:
