@@ -113,8 +113,9 @@ class RepulsionSettings(Document):
 class Speedup(Document):
     """Speed-up of a method: the baseline's seconds to the target divided by the method's, seed by seed.
 
-    The baseline is DDP, the best centralized method, or the comparison's `limit`. A run that misses the target counts
-    as the worst. `paired_ratio.py` has the statistics.
+    The baseline is DDP, the best centralized method, a script's baseline variant, or the comparison's `limit`. A run
+    that misses the target counts as the worst. Without a target, runs with a budget of time are compared by their
+    `efficiency`, and runs of a script by their `step_s`. `paired_ratio.py` has the statistics.
     """
 
     over: str
