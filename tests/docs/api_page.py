@@ -79,9 +79,17 @@ def format_docstring(text: str) -> str:
         body = re.sub(r"^([\w*, ]+): ", r"- `\1`: ", re.sub(r"\n +", " ", body), flags=re.M)
         return f"{title}:\n\n{body}\n"
 
-    return re.sub(
-        r"^(Args|Attributes|Returns|Raises|Example):\n((?: +.*\n?)+)", format_section, text, flags=re.M
-    ).strip()
+    sections = r"^(Args|Attributes|Returns|Raises|Example):\n((?: +.*\n?)+)"
+    return re.sub(sections, format_section, fence_equations(text), flags=re.M).strip()
+
+
+def fence_equations(text: str) -> str:
+    """Turn the indented paragraphs of a docstring into blocks of code. Below a list, Markdown would reflow them."""
+
+    def fence(match: re.Match[str]) -> str:
+        return f"```text\n{textwrap.dedent(match[0])}\n```"
+
+    return re.sub(r"(?<=\n\n)    .*(?:\n    .*)*", fence, text)
 
 
 def format_signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
@@ -119,5 +127,5 @@ def build_page() -> str:
                 parts += [f"`{signature}`", format_docstring(ast.get_docstring(definition) or "")]
             if path.startswith(("decentral.nn", "decentral.optim")) and module not in explained:
                 explained.add(module)
-                parts += (ast.get_docstring(tree) or "").split("\n\n")[1:]  # the equations and the paper
+                parts += fence_equations(ast.get_docstring(tree) or "").split("\n\n")[1:]  # the equations and the paper
     return "\n\n".join(parts) + "\n"
