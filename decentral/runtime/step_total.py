@@ -11,10 +11,9 @@ from threading import Event, Thread
 from typing import NamedTuple
 from zlib import crc32
 
-from torch.distributed import DistError
-
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import read_secret
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import raise_number, read_number
 from decentral.runtime.transport.store.timed_store import OPTIONAL
 
@@ -93,7 +92,7 @@ class StepTotal:
         own_steps = self._own_steps
         try:
             self._reading = self._report_and_read(own_steps)
-        except DistError:
+        except StoreError:
             # The store is gone. From now on, the other nodes are assumed to be as fast as this node.
             self._reading = _Reading(first_step=self._compute_steps(own_steps), total=0, nodes=1, own_steps=own_steps)
             self._is_closed.set()

@@ -16,8 +16,6 @@ from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
-from torch.distributed import DistError
-
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import (
@@ -53,6 +51,7 @@ from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator, resolve_device, select_device
+from decentral.runtime.transport.store.errors import StoreError
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
@@ -215,7 +214,7 @@ def run_on_ranks(
 
 def _leave_store(world: "World") -> None:
     """Make rank 0 wait until all ranks have read their last results, since the store may end with its process."""
-    with suppress(DistError):  # the work is done, and a rank that has failed says so itself
+    with suppress(StoreError):  # the work is done, and a rank that has failed says so itself
         world.store.set(f"left/{world.rank}", "")
         if world.rank == 0:
             for rank in range(world.size):

@@ -9,8 +9,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from torch.distributed import DistError
-
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
@@ -28,6 +26,7 @@ from decentral.experiment.results.run_folder import (
 )
 from decentral.runtime.launch.launchers.detection import count_restarts
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.store.errors import StoreError
 
 _ROUNDS_KEY = "checkpoints of"
 
@@ -101,7 +100,7 @@ def choose_run_folder(
     starting = experiment.transport.list_starting_nodes(experiment.nodes)
     try:
         rounds = sorted({round for node in starting for round in json.loads(store.get(f"{_ROUNDS_KEY}/{node}"))})
-    except DistError as error:
+    except StoreError as error:
         raise LostNeighborError(
             "node 0 waited in vain for the others' checkpoints; check that all ranks run"
         ) from error

@@ -11,8 +11,6 @@ from pathlib import Path
 from threading import Event, Thread
 from time import time
 
-from torch.distributed import DistError
-
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.running_job import JOB_FILE, parse_job_address, read_running_job
 from decentral.experiment.results.run_folder import write_json
@@ -22,6 +20,7 @@ from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import Address
 
 STATUS_FILE = "status.json"
@@ -44,7 +43,7 @@ def publish_status(world: World, folder: Path) -> Iterator[None]:
 
     def write() -> None:
         board = StatusBoard(world.shared_store)
-        with suppress(DistError):  # the store is gone, which the training itself reports
+        with suppress(StoreError):  # the store is gone, which the training itself reports
             while not is_over.wait(REPORT_EVERY_S):
                 board.refresh()
                 with suppress(OSError):  # a full disk may have room again later; the training reports it too

@@ -13,8 +13,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from torch.distributed import DistError
-
 from decentral.config import Experiment, Transport
 from decentral.config.loading import load_experiment
 from decentral.config.notices import print_stderr
@@ -67,6 +65,7 @@ from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.supervision.script_job import SCRIPT_DIGEST
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.liveness import read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import is_loopback
 
@@ -137,7 +136,7 @@ def _receive_job(job: JobStore, who: str) -> RunningJob:
     """Wait for the job's description, which node 0 puts in the store; `who` names this process in the error."""
     try:
         return RunningJob.model_validate_json(job.store.get(JOB_KEY))
-    except DistError as error:
+    except StoreError as error:
         raise LostNeighborError(f"{who} got no run folder from node 0; see what rank 0 has printed") from error
 
 

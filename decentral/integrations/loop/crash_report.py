@@ -12,8 +12,6 @@ from contextlib import suppress
 from time import sleep
 from types import TracebackType
 
-from torch.distributed import DistError
-
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
@@ -25,6 +23,7 @@ from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.liveness import Liveness
 
 LINGER_S = 5.0
@@ -91,7 +90,7 @@ class CrashReport:
             sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
         if self._roster.claim_report(code):
             self._print(error, as_line=isinstance(error, LostNeighborError))
-            with suppress(DistError):  # now, since the script's threads may keep this process alive
+            with suppress(StoreError):  # now, since the script's threads may keep this process alive
                 self._roster.end_job(JobOutcome(code, f"{self._name} failed: {summary}"))
         else:
             sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
@@ -107,7 +106,7 @@ class CrashReport:
             return False
         if report_own_trouble(self._world, error):
             return True
-        with suppress(DistError):
+        with suppress(StoreError):
             return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)
         return True  # without the store, nobody can be told
 

@@ -30,7 +30,7 @@ def name_output() -> str:
 
 
 class Announcements:
-    """Prints and posts lines for one process. The methods raise DistError if the store is gone.
+    """Prints and posts lines for one process. The methods raise StoreError if the store is gone.
 
     Each line has a key. Lines with the same key count as the same line.
 

@@ -8,14 +8,13 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from torch.distributed import DistError
-
 from decentral.config import Transport
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.corroboration import Corroboration
 from decentral.runtime.health.quorum import Quorum
 from decentral.runtime.health.reporter import Reporter
 from decentral.runtime.health.reports import Activity
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 
 _MAX_NAMED_NODES = 8  # in one line for the user
@@ -86,7 +85,7 @@ class NodeHealth:
 
         If the store is gone, any node that is not left out counts.
         """
-        with suppress(DistError):
+        with suppress(StoreError):
             return self._quorum.is_reached(self.companions)
         return bool(self.companions)
 
@@ -104,7 +103,7 @@ class NodeHealth:
     def describe_minority(self) -> str:
         """Return words for how few companions this node has, such as `with 1 of 3 nodes`."""
         count = len(self.companions)
-        with suppress(DistError):
+        with suppress(StoreError):
             if count:
                 return f"with {count} of {count + len(self._quorum.list_missing(self.companions))} nodes"
         return "without the others"

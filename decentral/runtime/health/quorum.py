@@ -19,7 +19,7 @@ _VOTERS = "voters"
 
 
 class Quorum:
-    """Reads and updates the voters in the store. The methods raise DistError if the store is gone.
+    """Reads and updates the voters in the store. The methods raise StoreError if the store is gone.
 
     Args:
         store: the job's store; if nodes have several ranks, the part for the ranks with this rank's index.

@@ -12,9 +12,8 @@ from threading import Event, Lock, Thread
 from time import monotonic, monotonic_ns
 from typing import NamedTuple
 
-from torch.distributed import DistError
-
 from decentral.runtime.health.reports import Activity, Report, Reports
+from decentral.runtime.transport.store.errors import StoreError
 
 REPORT_EVERY_S = 1.0
 SPEED_READINGS = 10
@@ -94,7 +93,7 @@ class Reporter:
             self.set_activity(before)
 
     def send(self) -> None:
-        """Send the report now; raises DistError if the store is gone."""
+        """Send the report now; raises StoreError if the store is gone."""
         with self._sending:
             snapshot = replace(self.report, usual=self.report.usual.copy(), jumps=self.report.jumps.copy())
             snapshot.number = monotonic_ns()
@@ -112,7 +111,7 @@ class Reporter:
             self.report.waiting_share = round((latest.waited_s - first.waited_s) / seconds, 2)
 
     def _run(self) -> None:
-        with suppress(DistError):  # the store has ended with its process
+        with suppress(StoreError):  # the store has ended with its process
             if self.node == 0:
                 self.reports.announce_run()
             self.send()

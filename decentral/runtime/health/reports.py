@@ -62,7 +62,7 @@ class Report:
 
 @dataclass(frozen=True)
 class Reports:
-    """Reads and writes the reports of one run in the store. The methods raise DistError if the store is gone.
+    """Reads and writes the reports of one run in the store. The methods raise StoreError if the store is gone.
 
     Args:
         store: the store that all ranks of the job and their supervisors share.

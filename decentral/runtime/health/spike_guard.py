@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed import DistError
 
 from decentral.errors import DivergedError
 from decentral.interface.distance_meter import start_copy_to_host
@@ -31,6 +30,7 @@ from decentral.runtime.health.change_meter import ChangeMeter
 from decentral.runtime.health.corroboration import SIMILAR, Corroboration
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.reports import Activity, Jump
+from decentral.runtime.transport.store.errors import StoreError
 
 OVER_RECENT = 30.0
 """A jump exceeds the largest recent change by this factor, which makes it about a hundred times the typical change."""
@@ -174,7 +174,7 @@ class SpikeGuard(NoGuard):
 
     def follow_return(self) -> None:
         self._sketch = self._paused_at = None
-        with suppress(DistError):  # without the store, the limits stay as they are
+        with suppress(StoreError):  # without the store, the limits stay as they are
             answers = map(self._health.reporter.reports.read, self._health.list_others())
             reports = [report for report in answers if report is not None]
             for quantity, history in self._histories.items():
@@ -216,7 +216,7 @@ class SpikeGuard(NoGuard):
         elif isfinite(size) or history.count or self._health.survives:
             # Without `survive`, a model that has become NaN stays so. Its first NaN is a jump, which empties the
             # history. `history.count` then stays 0, so the further steps are not reported as jumps again.
-            with suppress(DistError):  # without the store, nobody can be asked
+            with suppress(StoreError):  # without the store, nobody can be asked
                 self._handle_jump(quantity, size if isfinite(size) else inf)
 
     def _handle_jump(self, quantity: str, size: float) -> None:

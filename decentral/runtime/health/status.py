@@ -28,7 +28,7 @@ class StatusBoard:
         self._latest: dict[int, tuple[Report, float]] = {}  # by node, with the time at which it was first read
 
     def refresh(self) -> None:
-        """Read the reports; call it about once a second. Raises DistError if the store is gone."""
+        """Read the reports; call it about once a second. Raises StoreError if the store is gone."""
         if (reports := Reports.find_latest(self._store)) is None:
             return
         self._nodes = reports.nodes

@@ -17,11 +17,12 @@ from threading import Event, Thread
 from time import monotonic, sleep
 from typing import Protocol
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.events import log_event
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import is_first_to_ask, raise_number, read_number
 
 LOOK_S = 0.25
@@ -98,7 +99,7 @@ class StepCounts:
             self._thread.join(timeout=1.0)  # the thread may hang in a call to a store whose host is gone
 
     def _watch(self) -> None:
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             for look in count(1):
                 if self._is_stopped.wait(LOOK_S):
                     return
@@ -168,18 +169,18 @@ class StepCounts:
 
     def report_end(self, number: int, rounds: int) -> None:
         """Publish that this node ends normally, after `rounds` rounds of a model."""
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             self._store.set(f"ended/{number}/{self._node}", str(rounds))
             self._store.set(f"ended/{number}", f"node {self._node} has ended after {rounds} steps")
 
     def report_failure(self, summary: str) -> None:
         """Report an error that ends this node, unless another node has reported one before."""
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             self._store.compare_set("failure", "", f"node {self._node} failed: {summary}")
 
     def find_failure(self) -> str | None:
         """Return the first error that a node reported, as `node 1 failed: ValueError: ...`, or None."""
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             return self._store.get("failure").decode() if self._store.check(["failure"]) else None
         return None
 
@@ -199,7 +200,7 @@ class StepCounts:
         """Return an error that says why a neighbor was lost, or `error` itself if no node has published a reason."""
         if (failure := self.find_failure()) is not None:
             return LostNeighborError(f"node {self._node} ends, since {failure}")
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             for neighbor in neighbors:
                 key = f"ended/{number}/{neighbor}"
                 if self._store.check([key]):

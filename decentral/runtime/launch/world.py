@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.distributed import DistError, HashStore, Store  # type: ignore[attr-defined]
+from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
@@ -55,6 +55,7 @@ from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.media.mpi import MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import add_prefix
 from decentral.runtime.transport.survival.liveness import was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
@@ -271,7 +272,7 @@ class World:
             return value
         try:
             return str(self.store.get(key).decode())
-        except DistError as error:
+        except StoreError as error:
             raise LostNeighborError(
                 f"node {self.rank} waited for node 0's {key!r} until the timeout, or until that node ended"
             ) from error
@@ -292,7 +293,7 @@ class World:
             self.store.set(f"{key}/{self.rank}", value)
             texts = (self.store.get(f"{key}/{rank}").decode() for rank in starting_ranks)
             first_text = next(filter(None, texts), "") if self.rank == 0 else ""
-        except DistError as error:
+        except StoreError as error:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
         return self.broadcast_text(f"{key}/verdict", first_text)
 
@@ -308,7 +309,7 @@ class World:
             if not self.returns:
                 self.store.set(f"{key}/{self.rank}", value)
             return [self.store.get(f"{key}/{rank}").decode() for rank in range(self.size)]
-        except DistError as error:
+        except StoreError as error:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
 
     def open_store(self, name: str) -> Store:

@@ -14,7 +14,7 @@ from socket import socket
 from time import monotonic
 from typing import Any, NamedTuple
 
-from torch.distributed import DistError, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config.transports import TRANSPORTS
 from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
@@ -31,6 +31,7 @@ from decentral.runtime.transport.media.shared_memory import (
     connect_locally,
 )
 from decentral.runtime.transport.media.tcp import TcpLink
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.pairing import Pairing
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
@@ -256,7 +257,7 @@ class Connector:
         try:
             self.store.wait([key], timedelta(seconds=count_seconds_left(deadline)))
             return str(self.store.get(key).decode())
-        except DistError as error:
+        except StoreError as error:
             raise self.build_error(neighbor, error) from error
 
     def connect_over_tcp(self, neighbors: Sequence[int], timeout_s: float) -> dict[int, TcpLink]:
@@ -266,7 +267,7 @@ class Connector:
             return {}
         try:
             outcomes = Pairing(self.node, self.port, self.store, timeout_s, is_bulk=self.is_bulk).connect(neighbors)
-        except DistError as error:
+        except StoreError as error:
             raise self.build_error(neighbors[0], error) from error
         links = {j: TcpLink(end, self.pinned) for j, end in outcomes.items() if isinstance(end, StreamEnd)}
         for neighbor, outcome in outcomes.items():

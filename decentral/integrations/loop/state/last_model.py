@@ -13,7 +13,6 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
-from torch.distributed import DistError
 
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import ModelAverage
@@ -25,6 +24,7 @@ from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
 
@@ -51,7 +51,7 @@ def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
     is_substitute = first_node == world.rank and (world.rank > 0 or not health.stands_for_job)
     if last is None and first_node is not None and first_node != world.rank and health.stands_for_job:
         # Tell the supervisors, since the first node may save after all others have ended.
-        with suppress(DistError):  # the store is gone
+        with suppress(StoreError):  # the store is gone
             Roster(world.shared_store).name_saver(first_node * world.ranks.size)
     has_vector = vector is not None
     are_in_charge, have_vectors = world.ranks.agree("its end", is_substitute or has_vector, has_vector)
@@ -113,7 +113,7 @@ class LastModel:
             return
         if self._saved_steps == self.health.reporter.report.steps:
             return
-        with suppress(DistError):  # the store is gone
+        with suppress(StoreError):  # the store is gone
             if not self._script_has_asked and world.ranks.size == 1 and _serve_first_node(world, self.weights):
                 return
         _write(world, self.weights, FILE, "the job's model, since the node that was to save it is missing,")

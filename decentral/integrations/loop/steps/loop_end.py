@@ -10,9 +10,8 @@ collective of the script. So the first rank to end the loop decides for all, by 
 
 from contextlib import suppress
 
-from torch.distributed import DistError
-
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import raise_number, read_number
 
 
@@ -31,13 +30,13 @@ class LoopEnd:
 
     def announce(self, *, has_spent_budget: bool) -> bool:
         """Tell the other ranks that this rank ends the loop; return whether all ranks end the segment now."""
-        with suppress(DistError):  # the store is gone
+        with suppress(StoreError):  # the store is gone
             raise_number(self._store, "step", self._step)
             return self._store.compare_set("has spent budget", "", str(has_spent_budget)) == b"True"
         return has_spent_budget
 
     def read_common_step(self) -> int:
         """Return the job's step at which all ranks go on; call it after the end of the segment."""
-        with suppress(DistError):  # the store is gone
+        with suppress(StoreError):  # the store is gone
             return max(self._step, read_number(self._store, "step"))
         return self._step

@@ -25,7 +25,6 @@ from numbers import Integral, Real
 from time import monotonic
 from typing import Any
 
-from torch.distributed import DistError
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -41,6 +40,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
+from decentral.runtime.transport.store.errors import StoreError
 
 
 class StepLoop:
@@ -343,7 +343,7 @@ class StepLoop:
         """Return whether the loop is done already. The first rank to ask decides, since saved steps may differ."""
         budget = self._budget
         is_done = budget.seconds is None and budget.first >= budget.end
-        with suppress(DistError):  # the store is gone
+        with suppress(StoreError):  # the store is gone
             store = self._world.run_store(self._run_index, "skipped loops")
             is_done = store.compare_set(str(budget.call), "", str(is_done)) == b"True"
         return bool(self._max_in_node(int(is_done)))

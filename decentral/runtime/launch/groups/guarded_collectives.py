@@ -14,7 +14,6 @@ from threading import Event, Thread
 from typing import Any, TypeVar
 
 import torch.distributed as dist
-from torch.distributed import DistError
 
 from decentral.errors import LostNeighborError
 from decentral.patches.distributed_calls import TRANSFERS, name_running_call, replace_operations
@@ -23,6 +22,7 @@ from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.liveness import Liveness
 
@@ -66,7 +66,7 @@ class CollectiveGuard:
         self._heartbeat_thread.start()
 
     def _send_heartbeats(self) -> None:
-        with suppress(DistError):  # the store may have ended with its process
+        with suppress(StoreError):  # the store may have ended with its process
             while not self._is_closed.wait(BEAT_S):
                 self._store.add(f"heartbeat/{self._world.rank}", 1)
 
@@ -115,7 +115,7 @@ class CollectiveGuard:
         """Return a text that names a rank which the store lists as lost or restarted; None if there is no such rank."""
         try:
             lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
-        except DistError:
+        except StoreError:
             return "the job's store is gone"
         return None if lost is None else f"{self._name(lost)} has failed or was left out"
 
@@ -145,7 +145,7 @@ class CollectiveGuard:
             beats: by rank, the last heartbeat that was read, and the number of checks since it changed. Is updated.
         """
         patience_s = self._world.transport.patience_s
-        with suppress(DistError):  # the store is gone, which `_find_loss` reports
+        with suppress(StoreError):  # the store is gone, which `_find_loss` reports
             for rank, (last_beat, silent_checks) in beats.items():
                 beat = self._store.add(f"heartbeat/{rank}", 0)
                 beats[rank] = (beat, silent_checks + 1) if beat == last_beat else (beat, 0)
@@ -180,7 +180,7 @@ class CollectiveGuard:
         """Stop the heartbeat, tell the other ranks that this rank has ended, and restore torch's methods."""
         self._is_closed.set()
         self._heartbeat_thread.join(timeout=1.0)  # it may ask a store whose host is gone
-        with suppress(DistError):
+        with suppress(StoreError):
             self._store.set(f"heartbeat/ended/{self._world.rank}", "1")
         self._restore_methods()
 

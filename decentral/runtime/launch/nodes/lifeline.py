@@ -22,7 +22,7 @@ from socket import gethostname
 from threading import Event, Thread
 from time import monotonic, sleep
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError
@@ -30,6 +30,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, connect_to_store, host_store
 from decentral.runtime.launch.supervision.supervisor_socket import SOCKET_VARIABLE
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.activity import compute_silence_s
 from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
@@ -152,7 +153,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
         ) from error
 
     def end_process() -> None:
-        with suppress(DistError):  # the store may be gone
+        with suppress(StoreError):  # the store may be gone
             Liveness(job_store).declare_dead(rank)
         if SOCKET_VARIABLE not in os.environ:  # a supervisor logs the loss itself
             log_event(logging.WARNING, "node_lost_rank", f"node {node} has lost a rank, so its rank {index} ends too")

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from secrets import token_hex
 from threading import Timer
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral import __version__
 from decentral.errors import ConfigError, LostNeighborError
@@ -22,6 +22,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import wait_for_keys
@@ -163,7 +164,7 @@ def _read(store: Store, key: str, who: str, awaited: str) -> str:
         notice.start()
     try:
         return str(store.get(f"admission/{key}").decode())
-    except DistError as error:
+    except StoreError as error:
         raise _explain_absence(who, awaited) from error
     finally:
         notice.cancel()

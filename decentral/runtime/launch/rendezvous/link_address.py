@@ -6,7 +6,7 @@ Unless the user names an interface, a rank uses the address over which it has me
 import os
 from typing import NamedTuple
 
-from torch.distributed import DistError, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError, MissingEnvironmentError
@@ -24,6 +24,7 @@ from decentral.runtime.transport.media.interfaces import (
     list_outward_addresses,
     resolve_host,
 )
+from decentral.runtime.transport.store.errors import StoreError
 
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 NCCL_FAMILY_VARIABLE = "NCCL_SOCKET_FAMILY"
@@ -69,7 +70,7 @@ def choose_link_address(
         address = met_at if met_at in addresses else first_address
         may_keep = _agree_on_family(store, address, rank_count, transport.connect_timeout_s)
         return LinkAddress(interface, address if may_keep else first_address)
-    except DistError as error:
+    except StoreError as error:
         raise LostNeighborError(
             f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
         ) from error
@@ -119,7 +120,7 @@ def _agree_on_family(store: Store, address: str, rank_count: int, timeout_s: flo
         return True
     store.add("ranks with IPv6", 1)
     if not poll(lambda: store.check(["has IPv4"]) or store.add("ranks with IPv6", 0) >= rank_count, timeout_s):
-        raise DistError("wait timeout")
+        raise StoreError("wait timeout")
     return not store.check(["has IPv4"])
 
 

@@ -9,10 +9,11 @@ from contextlib import suppress
 from threading import Thread
 from typing import NoReturn
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.transport.gpu.transfer_watch import Explain
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.liveness import Liveness, name_record
 
 STORE_PATIENCE_S = 2.0
@@ -21,7 +22,7 @@ STORE_PATIENCE_S = 2.0
 
 def report_fault(store: Store, epoch: int, rank: int, error: DecentralError) -> None:
     """Store the error with which a rank ends the run, unless the others go on without that rank."""
-    with suppress(DistError):  # the store may have ended with its process; the others then see closed links
+    with suppress(StoreError):  # the store may have ended with its process; the others then see closed links
         if not Liveness(store).is_dead(rank):
             store.set(f"fault of/{rank}/{error.exit_code}", "1")
             write_first_fault(store, epoch, error.exit_code, str(error))
@@ -68,7 +69,7 @@ def has_reported(store: Store, rank: int, exit_code: int) -> bool:
 def read_first_fault(store: Store, epoch: int) -> tuple[int, str] | None:
     """Return exit code and text of the first error that a node reported in a run; None without errors."""
     key = f"run/{epoch}/fault/first"
-    with suppress(DistError):  # the store is gone
+    with suppress(StoreError):  # the store is gone
         if store.check([key]):
             code, _, text = store.get(key).decode().partition(" ")
             return int(code), text

@@ -8,14 +8,13 @@ import logging
 from collections.abc import Iterable
 from contextlib import suppress
 
-from torch.distributed import DistError
-
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.own_trouble import INTERRUPTION, describe_own_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.store.errors import StoreError
 
 
 def report_own_trouble(world: World, error: BaseException | None) -> str | None:
@@ -27,7 +26,7 @@ def report_own_trouble(world: World, error: BaseException | None) -> str | None:
     trouble = describe_own_trouble(error) if world.transport.survive else None
     if trouble is None or world.one_machine:
         return trouble if trouble == INTERRUPTION else None
-    with suppress(DistError):
+    with suppress(StoreError):
         Roster(world.shared_store).report_leave(world.job.rank, trouble)
     return trouble
 
@@ -47,5 +46,5 @@ def report_minority(world: World, health: NodeHealth | None) -> None:
     if world.ranks.is_first:
         line = f"node {world.rank} {reason}, so its model is not the job's; look on the other hosts"
         log_event(logging.WARNING, "minority", line, node=world.rank)
-    with suppress(DistError):
+    with suppress(StoreError):
         Roster(world.shared_store).report_leave(world.job.rank, reason)

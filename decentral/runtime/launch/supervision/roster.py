@@ -3,15 +3,16 @@
 from contextlib import suppress
 from socket import gethostname
 
-from torch.distributed import DistError, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.runtime.health.announcements import name_output
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import is_first_to_ask
 
 
 class Roster:
-    """Lets supervisors and ranks tell each other how a job ends. The methods raise DistError if the store is gone.
+    """Lets supervisors and ranks tell each other how a job ends. The methods raise StoreError if the store is gone.
 
     Args:
         store: the job's store.
@@ -49,7 +50,7 @@ class Roster:
 
         Of the supervisors and ranks that write to one terminal or file, only the first to ask gets True.
         """
-        with suppress(DistError):
+        with suppress(StoreError):
             return is_first_to_ask(self._store, f"reports/{name_output()}/{code}")
         return True  # without the store, every process prints the reason
 

@@ -9,11 +9,12 @@ import socket
 from contextlib import closing, suppress
 from threading import Thread
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
@@ -62,7 +63,7 @@ class ScriptStore:
                 Thread(target=self._call_first_host, args=(connection,), name="script store", daemon=True).start()
 
     def _call_first_host(self, connection: socket.socket) -> None:
-        with connection, suppress(OSError, DistError):  # the client finds its connection closed
+        with connection, suppress(OSError, StoreError):  # the client finds its connection closed
             contact = Contact.from_text(self._job_store.get(_CONTACT_KEY))
             ends = self._calls.call(contact, [], are_bulk=[False])
             _forward(connection, ends[0])

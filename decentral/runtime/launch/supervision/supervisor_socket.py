@@ -18,10 +18,9 @@ from threading import Thread
 from time import sleep
 from typing import Any
 
-from torch.distributed import DistError
-
 from decentral.errors import LostNeighborError
 from decentral.runtime.transport.forks import close_in_forks
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.replica import Merge
 from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedStore
 from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
@@ -35,10 +34,10 @@ _ACCEPT_PAUSE_S = 0.1
 _LONGEST_FOLDER = 60  # the path of a socket has about 100 bytes at most
 
 
-class SupervisorGoneError(LostNeighborError, DistError):
+class SupervisorGoneError(LostNeighborError, StoreError):
     """A rank's supervisor does not answer.
 
-    Callers catch this as a DistError, like any error of a store. Uncaught, it ends the rank with a one-line message.
+    Callers catch this as a StoreError, like any error of a store. Uncaught, it ends the rank with a one-line message.
     """
 
 
@@ -123,7 +122,7 @@ class RankServer:
         """Answer the requests on one connection, until the rank asks to listen for calls on it.
 
         An answer is a pair. After success, it is None and the result. After an error, it is whether the rank is to
-        raise ConnectionError rather than DistError, and the error's text.
+        raise ConnectionError rather than StoreError, and the error's text.
         """
         with connection, suppress(OSError):  # the rank has ended
             while True:
@@ -132,7 +131,7 @@ class RankServer:
                     break
                 try:
                     result, ends = self._perform(request)
-                except (ConnectionError, DistError) as error:
+                except (ConnectionError, StoreError) as error:
                     is_connection_error = isinstance(error, ConnectionError)
                     _send(connection, [is_connection_error, str(error)])
                 else:
@@ -153,7 +152,7 @@ class RankServer:
                 return None, []
             case ["describe"]:
                 return self._describe_host(), []
-        raise DistError("the rank has another release of decentral than its supervisor")
+        raise StoreError("the rank has another release of decentral than its supervisor")
 
     def _pass_calls(self, connection: socket.socket) -> None:
         """Listen for calls on a rank's behalf, and pass them to the rank, until the rank closes the connection."""
@@ -232,7 +231,7 @@ class SupervisorClient:
             raise SupervisorGoneError(f"this rank's supervisor does not answer ({error})") from error
         self._idle.append(connection)
         if is_connection_error is not None:
-            raise ConnectionError(result) if is_connection_error else DistError(result)
+            raise ConnectionError(result) if is_connection_error else StoreError(result)
         return result, ends
 
     def describe_host(self) -> tuple[str, bool]:

@@ -4,9 +4,10 @@ from collections.abc import Callable, Sequence
 from time import perf_counter_ns
 from typing import NamedTuple
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
+from decentral.runtime.transport.store.errors import StoreError
 
 PINGS = 8
 
@@ -44,7 +45,7 @@ def measure_clock_offset(
                     store.set(f"answer/{other}/{ping}", str(read_clock()))
             return ClockOffset(0, 0)
         return compute_offset([_ping(store, rank, ping, read_clock) for ping in range(PINGS)])
-    except DistError as error:
+    except StoreError as error:
         raise LostNeighborError(f"node {rank} could not compare its clock with those of the others") from error
 
 

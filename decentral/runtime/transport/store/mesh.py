@@ -17,8 +17,7 @@ from threading import Condition, Event
 from time import monotonic
 from typing import Any, NamedTuple
 
-from torch.distributed import DistError
-
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.replica import Entry, Merge, Replica
 from decentral.runtime.transport.tcp.addresses import Address
 from decentral.runtime.transport.tcp.endpoint import TICK_S, Endpoint
@@ -130,7 +129,7 @@ class Mesh:
             self._announce(is_urgent)
             while (merged := self._replica.read(key)) is None:
                 if self.endpoint.is_closed:
-                    raise DistError("the job's store is closed")
+                    raise StoreError("the job's store is closed")
                 self._changed.wait(TICK_S)
             return merged
 

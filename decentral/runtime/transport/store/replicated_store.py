@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Protocol
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.replica import Merge
 from decentral.runtime.transport.store.timed_store import are_optional
 
@@ -31,7 +32,7 @@ class ReplicatedStore(Store):
     It must outlive its PrefixStores, and may be used by any thread.
 
     Args:
-        wait_s: how long `get` and `wait` wait for a key, before they raise DistError.
+        wait_s: how long `get` and `wait` wait for a key, before they raise StoreError.
     """
 
     def __init__(self, keys: Keys, wait_s: float, prefix: str = "") -> None:
@@ -56,7 +57,7 @@ class ReplicatedStore(Store):
     def _wait_for(self, keys: Sequence[str], timeout_s: float) -> list[bytes]:
         values = [value for value in self._read(keys, timeout_s) if value is not None]
         if len(values) < len(keys):
-            raise DistError(f"wait timeout: {', '.join(keys)}")
+            raise StoreError(f"wait timeout: {', '.join(keys)}")
         return values
 
     def set(self, key: str, value: str | bytes) -> None:

@@ -17,8 +17,9 @@ from threading import local
 from time import monotonic
 from typing import NamedTuple
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import are_optional, wait_for_keys
 
 _MISSING = token_bytes(16)  # a compare-and-set that expects this reads a key without waiting for it
@@ -140,7 +141,7 @@ class SignedStore(Store):
             self._per_thread.store = self._store.clone()  # type: ignore[attr-defined]
         self._per_thread.store.wait([f"{self._prefix}/{key}" for key in keys if key not in self._known], timeout)
         if not wait_for_keys(self, keys, deadline - monotonic()):
-            raise DistError(f"wait timeout: {', '.join(keys)}")
+            raise StoreError(f"wait timeout: {', '.join(keys)}")
 
     def delete_key(self, key: str) -> bool:
         self._known.pop(key, None)

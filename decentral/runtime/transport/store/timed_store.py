@@ -13,10 +13,11 @@ from threading import Condition, Thread
 from time import monotonic, sleep
 from typing import Any, TypeVar
 
-from torch.distributed import DistError, DistNetworkError, Store  # type: ignore[attr-defined]
+from torch.distributed import DistNetworkError, Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 from decentral.patches.error_texts import is_broken_pipe
+from decentral.runtime.transport.store.errors import StoreError
 
 T = TypeVar("T")
 
@@ -30,8 +31,8 @@ _FIRST_PAUSE_S = 1e-3  # between two queries of the store
 _LONGEST_PAUSE_S = 5e-2
 
 
-class SilentStoreError(LostNeighborError, DistError):
-    """A store has not answered. It is a DistError, like any error of a store; uncaught, it ends the run."""
+class SilentStoreError(LostNeighborError, StoreError):
+    """A store has not answered. It is a StoreError, like any error of a store; uncaught, it ends the run."""
 
 
 class StoreCalls:
@@ -71,7 +72,7 @@ class StoreCalls:
                     return
 
     def call(self, function: Callable[..., T], *arguments: object) -> T:
-        """Make a call; raises DistError, as a store that is gone does, if it does not return in time."""
+        """Make a call; raises StoreError, as a store that is gone does, if it does not return in time."""
         if not self._is_silent:
             outcome = self.submit(partial(function, *arguments))
             # In slices, so that a freeze of this process uses up one slice at most.
@@ -106,7 +107,7 @@ def call_within(timeout_s: float, function: Callable[[], T]) -> T:
 
 
 class TimedStore(Store):
-    """A client of another host's store, whose calls raise DistError if the host does not answer.
+    """A client of another host's store, whose calls raise StoreError if the host does not answer.
 
     Keep a reference to this object as long as a PrefixStore uses it; torch keeps none.
 
@@ -161,7 +162,7 @@ class TimedStore(Store):
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         wait_s = self._wait_s if timeout is None else timeout.total_seconds()
         if not wait_for_keys(self, keys, wait_s):
-            raise DistError(f"wait timeout: {', '.join(keys)}")
+            raise StoreError(f"wait timeout: {', '.join(keys)}")
 
     def clone(self) -> Store:
         return self  # `wait` polls, so no call keeps other threads waiting

@@ -11,10 +11,11 @@ from threading import Thread
 from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.handover import Handover
 from decentral.runtime.health.announcements import Announcements
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import raise_number, read_number
 from decentral.runtime.transport.store.timed_store import StoreCalls
 from decentral.runtime.transport.survival.activity import RESPONSE_S
@@ -178,7 +179,7 @@ def _wait_for_answer(answer: Future[T]) -> T | None:
     """Return the result of a call of the store; None if the store has failed, or does not answer in time."""
     try:
         return answer.result(RESPONSE_S)
-    except (DistError, TimeoutError):
+    except (StoreError, TimeoutError):
         return None
 
 

@@ -15,13 +15,14 @@ from threading import Lock, Thread
 from time import monotonic, sleep
 from typing import Any
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.control_links import RankEdge, Receive
 from decentral.runtime.transport.survival.link_policy import RETRY_INTERVAL_S
@@ -39,7 +40,7 @@ NOTICE_S = 60.0
 _REQUEST = Struct("<qq?")  # a LinkRequest
 _ANSWER = Struct("<qqq")  # a LinkAnswer
 _RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
-_FAILURES = BrokenLinkError, LostNeighborError, OSError, DistError  # an attempt fails, and a later one may not
+_FAILURES = BrokenLinkError, LostNeighborError, OSError, StoreError  # an attempt fails, and a later one may not
 
 
 class Readmission:
@@ -318,7 +319,7 @@ class Readmission:
             edge.has_ended.wait(max(deadline - monotonic(), 0.0))
             edge.abort()
         if not self.membership.is_left_out:  # so that nodes that try to come back give up
-            with suppress(DistError):  # the store may have ended already
+            with suppress(StoreError):  # the store may have ended already
                 self._store.set("over", "1")
         self._relinker.stop_listening()
         for stream in self._serving.copy():

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from rich.filesize import decimal
 from torch import Tensor
-from torch.distributed import DistError
 
 from decentral.runtime.handover import Handover
 from decentral.runtime.state_serialization import read_bytes, write_bytes
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.notices import NOT_NOW
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 
@@ -274,7 +274,7 @@ class StateFetch:
 
     def _fetch_from_helper(self, helper: int, is_over: Event) -> None:
         while not is_over.is_set():
-            with suppress(BrokenLinkError, OSError, DistError):  # the others send its pieces
+            with suppress(BrokenLinkError, OSError, StoreError):  # the others send its pieces
                 self._fetch_pieces(helper, is_over)
             is_over.wait(_RETRY_S)
 

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from math import inf
 from time import monotonic
 
-from torch.distributed import DistError, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.links import NO_ANSWER
+from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import wait_for_keys
 from decentral.runtime.transport.tcp.addresses import ADDRESS_VARIABLE, PORT_VARIABLE
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
@@ -93,7 +94,7 @@ class Pairing:
                 failing_since = min(failing_since, monotonic())
             is_over = monotonic() > min(deadline, failing_since + self.patience_s) or self._has_given_up(neighbor)
             if is_over and not arrival.done():
-                with suppress(DistError):  # the store may have ended with a node that has given up
+                with suppress(StoreError):  # the store may have ended with a node that has given up
                     self.store.set(f"given up/{self.node}/{neighbor}", "1")
                 raise ConnectionError(self._explain(neighbor, our_contact, contact, failure))
             if is_caller:
@@ -102,7 +103,7 @@ class Pairing:
     def _has_given_up(self, neighbor: int) -> bool:
         try:
             return bool(self.store.check([f"given up/{neighbor}/{self.node}"]))
-        except DistError:  # the store has ended with a node that has given up
+        except StoreError:  # the store has ended with a node that has given up
             return True
 
     def _explain(self, neighbor: int, our_contact: Contact, contact: Contact, failure: str) -> str:
