@@ -8,8 +8,9 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 .PHONY: run test collect test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
 
 run: $(VENV)/compiled
-	$(BIN)/decentral speedup unequal_links
-	@echo "In most situations gossip only ties with the best rival, or loses: see README.md"
+	@echo "decentral is made for networks such as this one, in which one of four nodes"
+	@echo "has a slow link. On a fast network it gains nothing over DDP."
+	@$(BIN)/decentral speedup unequal_links
 
 test: $(VENV)/installed
 	$(MAKE) --no-print-directory -j 2 lint collect

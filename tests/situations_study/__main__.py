@@ -1,4 +1,4 @@
-"""Compare every shipped file `situation_*` with tuning, and make the README's table and picture.
+"""Compare every shipped file `situation_*` with tuning, and make the tables and the picture.
 
 docs/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are measured,
 and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by `--check`.
@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.situations_study.cells import SITUATIONS, Cell, find_missing, keep, read_cells
 from tests.situations_study.lab import IN_LAB, confirm
 from tests.situations_study.runs import compare, repeat
-from tests.situations_study.table import METHODS, build_table, draw
+from tests.situations_study.table import METHODS, build_summary, build_table, draw
 
 
 def measure(situations: list[str], methods: list[str], runs: Path, jobs: int) -> None:
@@ -58,8 +58,9 @@ def main() -> int:
             print(confirm(name, IN_LAB[name], asked.runs), flush=True)
         return 0
     measure(asked.situations, asked.methods, asked.runs, asked.jobs)
-    draw(cells := read_cells())
-    print("\n".join(build_table(cells)))
+    cells = read_cells()
+    draw(cells)
+    print("\n".join([*build_summary(cells), "", *build_table(cells)]))
     return 0
 
 

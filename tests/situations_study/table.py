@@ -1,8 +1,8 @@
-"""The README's table and picture."""
+"""The tables and the picture of the situations: a summary for the README, and all methods for the page of results."""
 
 from statistics import median
 
-from decentral.experiment.results.paired_ratio import compare_pairs
+from decentral.experiment.results.paired_ratio import PairedRatio, compare_pairs
 from decentral.topology.drawing.picture import Picture
 from tests.situations_study.cells import OURS, ROOT, SITUATIONS, Cell, select
 
@@ -20,33 +20,81 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
+BY_HAND = ("two levels", "slow nodes left out")
+"""Rivals that are our own method, with groups that were chosen by hand."""
+PLAIN_WORDS = {
+    "fast_links": "all links are fast",
+    "slow_links": "all links are slow",
+    "one_slow_link": "one node has a slow link",
+    "two_sites": "two sites, with slow links between them",
+    "cloud_regions": "eight cloud regions",
+    "unequal_speeds": "half of the nodes compute slowly",
+    "skewed_data": "each node has few classes",
+    "come_and_go": "nodes fail and come back",
+    "64_nodes": "64 nodes with slow links",
+    "slow_links_text": "text: all links are slow",
+    "one_slow_link_text": "text: one node has a slow link",
+    "two_sites_text": "text: two sites",
+}
+
+
+def build_summary(cells: list[Cell]) -> list[str]:
+    """Return the lines of the README's table, which compares with DDP and with the best published rival."""
+    titles = ["situation", "our efficiency", "speed-up over DDP", "best published rival", "speed-up over that"]
+    rows = []
+    for situation, words in PLAIN_WORDS.items():
+        if row := select(cells, situation):
+            best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
+            over_ddp = _compare(row[OURS], row["DDP"]).median
+            times = f"{over_ddp:.0f}x" if over_ddp >= 3 else f"{over_ddp:.1f}x"
+            rows.append([words, _format_efficiency(row[OURS]), times, best["method"], _describe(row[OURS], best)])
+    return _format_table(titles, rows)
 
 
 def build_table(cells: list[Cell]) -> list[str]:
-    """Return the lines of the README's table."""
+    """Return the lines of the table of all methods, in which our own groups by hand count as rivals."""
     titles = ["situation", *(title for title, *_ in METHODS.values()), "auto over the best rival"]
-    lines = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
+    rows = []
     for situation, title in SITUATIONS.items():
-        if not (row := select(cells, situation)):
-            continue
-        medians, ours = {name: median(cell["efficiency"]) for name, cell in row.items()}, row[OURS]
-        best = max((name for name in row if row[name]["rival"]), key=medians.__getitem__)
-        ratio = compare_pairs(row[best]["efficiency"], ours["efficiency"])
-        texts = {name: f"{value:.2f}" for name, value in medians.items()} | {best: f"**{medians[best]:.2f}**"}
-        texts[OURS] += "\N{DAGGER}" * (ours["groups"] == 1)
-        outcome = f"{ratio.median:.2f} ({ratio.low:.2f}\N{EN DASH}{ratio.high:.2f}), {OUTCOMES[ratio.finding]}"
-        lines.append(f"| {' | '.join([title, *(texts.get(name, '') for name in METHODS), outcome])} |")
-    return lines
+        if row := select(cells, situation):
+            best = _find_best([cell for cell in row.values() if cell["rival"]])
+            texts = {name: _format_efficiency(cell) for name, cell in row.items()}
+            texts[best["method"]] = f"**{texts[best['method']]}**"
+            texts[OURS] += "\N{DAGGER}" * (row[OURS]["groups"] == 1)
+            rows.append([title, *(texts.get(name, "") for name in METHODS), _describe(row[OURS], best)])
+    return _format_table(titles, rows)
+
+
+def _find_best(cells: list[Cell]) -> Cell:
+    return max(cells, key=lambda cell: median(cell["efficiency"]))
+
+
+def _compare(ours: Cell, rival: Cell) -> PairedRatio:
+    return compare_pairs(rival["efficiency"], ours["efficiency"])
+
+
+def _describe(ours: Cell, rival: Cell) -> str:
+    ratio = _compare(ours, rival)
+    return f"{ratio.median:.2f}x ({ratio.low:.2f}\N{EN DASH}{ratio.high:.2f}), {OUTCOMES[ratio.finding]}"
+
+
+def _format_efficiency(cell: Cell) -> str:
+    return f"{median(cell['efficiency']):.2f}"
+
+
+def _format_table(titles: list[str], rows: list[list[str]]) -> list[str]:
+    title_line, *lines = (f"| {' | '.join(texts)} |" for texts in (titles, *rows))
+    return [title_line, "|---" * len(titles) + "|", *lines]
 
 
 def draw(cells: list[Cell]) -> None:
     """Draw each cell's median and interval, which for six seeds is their range."""
     situations = [name for name in SITUATIONS if select(cells, name)]
-    figure = Picture(figsize=(8, 1.2 + 0.42 * len(situations)), layout="constrained")
+    figure = Picture(figsize=(8, 1.2 + 0.75 * len(situations)), layout="constrained")
     axes = figure.add_subplot(xlabel="efficiency: 1 is all-reduce over a free network")
     for place, (method, (title, color, marker)) in enumerate(METHODS.items()):
         own = {situations.index(cell["situation"]): cell["efficiency"] for cell in cells if cell["method"] == method}
-        heights = [row - 0.3 + 0.15 * min(place, 4) for row in own]
+        heights = [row - 0.4 + 0.8 * place / (len(METHODS) - 1) for row in own]
         axes.hlines(heights, [*map(min, own.values())], [*map(max, own.values())], color, linewidth=0.8)
         axes.plot(
             [*map(median, own.values())], heights, marker, color=color, markersize=4.5, label=title.replace("`", "")

@@ -1,4 +1,4 @@
-"""The README's table is that of the kept cells, and those are of the shipped files as they are."""
+"""The published tables are those of the kept cells, and those are of the shipped files as they are."""
 
 from pathlib import Path
 
@@ -8,11 +8,12 @@ import yaml
 from tests.situations_study import cells
 from tests.situations_study.__main__ import check
 from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, read_cells, select
-from tests.situations_study.table import build_table
+from tests.situations_study.table import build_summary, build_table
 
 
-def test_the_readme_has_the_table_of_the_kept_cells() -> None:
-    assert "\n".join(build_table(read_cells())) in (ROOT / "README.md").read_text()
+def test_the_pages_have_the_tables_of_the_kept_cells() -> None:
+    assert "\n".join(build_summary(read_cells())) in (ROOT / "README.md").read_text()
+    assert "\n".join(build_table(read_cells())) in (ROOT / "docs" / "results" / "situations.md").read_text()
 
 
 def test_no_cell_is_missing() -> None:
