@@ -17,7 +17,7 @@ class StreamCode(ABC):
 
     Streams send the difference between a fragment and its last mean, and what a code loses is part of the next
     difference. So the error must be smaller than the vector itself, |unpack(pack(v)) - v| < |v|, and zeros must stay
-    zeros. A number that is not finite should decode to one that is not finite, so that receivers can notice it.
+    zeros. A number that is not finite must decode to one that is not finite, so that receivers can notice it.
     """
 
     @abstractmethod

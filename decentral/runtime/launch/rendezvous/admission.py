@@ -173,5 +173,5 @@ def _read(store: Store, key: str, who: str, awaited: str) -> str:
 def _explain_absence(who: str, awaited: str) -> LostNeighborError:
     return LostNeighborError(
         f"{who} waited in vain for {awaited} at the start; check that all ranks run, with the same {SECRET_VARIABLE} "
-        "or none, or raise transport.connect_timeout_s"
+        "or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`)"
     )
