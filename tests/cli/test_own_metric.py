@@ -66,7 +66,9 @@ def test_a_target_may_refer_to_the_score(scored: Path, decentral: Command) -> No
         rows = read_rows(f"run/{method['per_seed'][0]['folder']}")
         reached = [row["round"] for row in rows if min(row["node_metric"]) >= 0.5]
         assert method["rounds_to_target"] == (reached[0] if reached else None)
-    assert "reached the target of f1 0.5 in" in Path("run/report.html").read_text()
+    page = Path("run/report.html").read_text()
+    assert "reached the target of f1 0.5" in page
+    assert "No method reached" not in page
     refused = decentral("check", scored.name, "-s", metric, "-s", "target=0.9")
     assert refused.code == 2
     assert "metric.target: found another target in the experiment; remove one of the two" in refused.err

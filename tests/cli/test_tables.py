@@ -143,5 +143,8 @@ def test_tables_of_commands(command: str, decentral: Command, tmp_path: Path) ->
         write_comparison(tmp_path / folder, [Sketch(LONG, topology="ring"), *EVERY])
     piped = decentral(*command.split())
     assert piped.code == 0, piped.err
-    assert LONG in piped.out or not command.startswith(("explain", "report"))
+    if command.startswith("explain"):
+        assert LONG in piped.out
+    if command.startswith("report"):  # its tables are fitted to 80 columns in a pipe too
+        assert set(LONG.split()) <= set(piped.out.split())
     check_tables(piped.out, on_terminal(lambda: decentral(*command.split())))

@@ -7,20 +7,27 @@ import re
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
-
-if TYPE_CHECKING:
-    from decentral.experiment.report.terminal_table import TerminalTable
 
 UNLIMITED = 10**6  # width in characters of a file or a pipe
 PIPE_WIDTH = 80
 UNBROKEN_WIDTH = 16  # of the longest line of a cell that `fits_table` keeps whole, such as a range or a name
 GAP = 2  # spaces between two columns
 _WORD = re.compile(r"\S*\d [^\W\d]+|\S+")  # a number and its unit are one word
+
+
+@dataclass(frozen=True)
+class TerminalTable:
+    """A table with a heading, which may be empty, and a caption below it."""
+
+    heading: str
+    titles: list[str]
+    rows: list[list[Text]]
+    caption: Text
 
 
 @dataclass(frozen=True)
@@ -52,7 +59,7 @@ def stdout(pipe_width: int | None = None) -> Console:
     return Console(**options, soft_wrap=pipe_width is None, width=pipe_width or UNLIMITED)
 
 
-def print_captioned(table: "TerminalTable") -> None:
+def print_captioned(table: TerminalTable) -> None:
     """Print a table between its heading and its caption."""
     out = stdout(PIPE_WIDTH)
     if table.heading:

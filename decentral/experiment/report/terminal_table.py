@@ -1,11 +1,11 @@
 """Builds the tables of a comparison as styled text for a terminal; `console.print_captioned` prints them."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from rich.text import Text
 
 from decentral.experiment.report.columns import Column, select_columns, sort_by_importance
-from decentral.experiment.report.console import fits_table
+from decentral.experiment.report.console import TerminalTable, fits_table
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
@@ -23,16 +23,6 @@ from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import Comparison
 
 _FEWEST_COLUMNS = 3  # the main score and both speed-ups
-
-
-@dataclass(frozen=True)
-class TerminalTable:
-    """A table with a heading, which may be empty, and a caption below it."""
-
-    heading: str
-    titles: list[str]
-    rows: list[list[Text]]
-    caption: Text
 
 
 def build_comparison_table(comparison: Comparison) -> TerminalTable:
