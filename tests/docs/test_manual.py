@@ -15,6 +15,7 @@ import torch
 from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
+from decentral.errors import Notice
 from tests.docs import generate
 
 ROOT = Path(__file__).parents[2]
@@ -87,7 +88,8 @@ def test_the_loop_of_the_readme_runs(tmp_path: Path, capsys: pytest.CaptureFixtu
     (program,) = (text for text in blocks(ROOT / "README.md", "python") if "decentral.wrap" in text)
     (tmp_path / "train.py").write_text(program)
     torch.manual_seed(0)
-    runpy.run_path(str(tmp_path / "train.py"), run_name="__main__")
+    with pytest.warns(Notice, match="below an outer momentum"):
+        runpy.run_path(str(tmp_path / "train.py"), run_name="__main__")
     rank, accuracy = capsys.readouterr().out.split()
     assert rank == "0"
     assert float(accuracy) > 0.9
