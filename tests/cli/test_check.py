@@ -55,6 +55,11 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
     costs = {"stragglers": [biased], "batch_sizes": [rule]}
     costs["situation_skewed_data"] = [biased.replace("async-sgd", "fedbuff")]
+    costs["five_families"] = [  # on its slow lines, these two need fewer bytes than their papers send
+        "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=False",
+        "decentral: no paper has qg-dsgdm with compression=bf16 and every=24, so no proof covers it",
+        "decentral: no paper has sa-srrw with compression=bf16 and every=12, so no proof covers it",
+    ]
     assert told == costs.get(name, []), "it compares what that costs"
 
 
