@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch.distributed import HashStore, TCPStore
 
+from decentral.config.transports import TRANSPORTS
 from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Connector, Links
@@ -71,7 +72,9 @@ def test_what_the_dead_sent_over_shared_memory_is_read_although_they_left_someth
         box.close()
 
 
-@pytest.mark.parametrize(("degree", "store", "wire"), [(1, "memory", "gloo"), *((20, "tcp", wire) for wire in WIRES)])
+@pytest.mark.parametrize(
+    ("degree", "store", "wire"), [(1, "memory", "gloo"), *((20, "tcp", wire) for wire in WIRES if wire in TRANSPORTS)]
+)
 @pytest.mark.long_except("20-tcp-gloo")
 def test_nobody_there_is_told_within_the_time_to_connect(degree: int, store: str, wire: str) -> None:
     """Links are made eight at a time. Symptom: over a TCPStore twenty absent neighbors took eight times as long as one,
