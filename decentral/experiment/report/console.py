@@ -1,6 +1,6 @@
 """Prints results and tables on stdout. Tables are fitted to a terminal's width.
 
-In a file or a pipe, the tables of a comparison are fitted to `PIPE_WIDTH`, and nothing else is wrapped.
+In a file or a pipe, the tables and verdict of a comparison are fitted to `PIPE_WIDTH`, and nothing else is wrapped.
 """
 
 import re

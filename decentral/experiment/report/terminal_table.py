@@ -1,6 +1,7 @@
 """Builds the tables of a comparison as styled text for a terminal; `console.print_captioned` prints them."""
 
 from dataclasses import replace
+from itertools import compress
 
 from rich.text import Text
 
@@ -46,11 +47,13 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
 
 def _select_fitting_columns(comparison: Comparison, columns: list[Column]) -> list[Column]:
     """Drop the least important columns until the others fit side by side, but keep `_FEWEST_COLUMNS`."""
+    rows = [_format_row(row) for row in build_rows(comparison, columns)]
     ranked = sort_by_importance(columns)
     while True:
-        kept = [column for column in columns if column in ranked]
-        rows = [_format_row(row) for row in build_rows(comparison, kept)]
-        if len(kept) <= _FEWEST_COLUMNS or fits_table(_list_titles(kept), rows):
+        is_kept = [column in ranked for column in columns]
+        kept = list(compress(columns, is_kept))
+        kept_rows = [[name, *compress(cells, is_kept)] for name, *cells in rows]
+        if len(kept) <= _FEWEST_COLUMNS or fits_table(_list_titles(kept), kept_rows):
             return kept
         ranked.pop()
 

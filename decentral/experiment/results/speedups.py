@@ -41,15 +41,10 @@ def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodRe
 
     Without a baseline, or without any time to compare, the methods are unchanged.
     """
-    has_efficiencies = any(run.efficiency for method in methods for run in method.per_seed)
-    has_times = any(read_time(run) is not None for method in methods for run in method.per_seed)
-    baselines = [method for method in methods if method.baseline]
-    if not baselines or not (has_efficiencies or has_times):
+    best = find_best_baseline(methods, "seconds_to_target")
+    costs = [cost for method in methods for cost in read_costs(method).values()]
+    if best is None or all(cost is None for cost in costs):
         return list(methods)
-    if has_efficiencies:
-        best = max(baselines, key=lambda method: median(run.efficiency or 0.0 for run in method.per_seed))
-    else:
-        best = find_best_baseline(baselines, "seconds_to_target") or baselines[0]
     ddp = find_ddp(methods)
     return [
         method.model_copy(update={"speedup": _compare(method, best), "over_ddp": ddp and _compare(method, ddp)})
@@ -133,14 +128,16 @@ def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodRes
     """Return the baseline with the lowest median cost, or None if there is no baseline.
 
     If no baseline has a median, the one that reached the target at the most seeds wins, and among those the fastest.
+    Runs with a budget of time and no target have no such cost, and the highest median efficiency wins.
     """
 
-    def rank(method: MethodResult) -> tuple[float, int, float]:
+    def rank(method: MethodResult) -> tuple[float, float, int, float]:
+        efficiency = median([run.efficiency or 0.0 for run in method.per_seed] or [0.0])
         costs = [getattr(run, cost) for run in method.per_seed]
         reached = [value for value in costs if value is not None]
         median_of_all = getattr(method, cost)
         median_of_reached = median(reached) if reached else inf
-        return (inf if median_of_all is None else median_of_all), -len(reached), median_of_reached
+        return -efficiency, (inf if median_of_all is None else median_of_all), -len(reached), median_of_reached
 
     return min((method for method in methods if method.baseline), key=rank, default=None)
 
