@@ -9,7 +9,6 @@ from dataclasses import dataclass, fields, is_dataclass
 from math import prod
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -119,9 +118,3 @@ class AdaptedLoss:
 def get_original_loss(loss: object) -> object:
     """Return the loss that the data was given."""
     return loss.loss if isinstance(loss, AdaptedLoss) else loss
-
-
-def depends_on_ignored(loss: Tensor, prediction: Tensor, targets: Tensor, loss_of: AdaptedLoss) -> bool:
-    """Return whether a loss that was computed from a prediction depends on its entries for ignored targets."""
-    (gradient,) = torch.autograd.grad(loss, prediction)
-    return bool(loss_of.format.align(gradient, targets)[targets == loss_of.ignored].any())

@@ -13,10 +13,12 @@ from torch.nn.functional import cross_entropy
 from decentral.algorithms.private.clipped_sum import ClippedSum
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import Data
+from decentral.data.outputs import PredictionFormat
 from decentral.data.pacing import SampleLosses
 from decentral.experiment.run import simulate
 from decentral.experiment.scoring.diagnostics import compute_gradient
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.training.loss_weights import find_class_weights
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.scoring import score
 from decentral.experiment.training.task import Task
@@ -86,6 +88,20 @@ def test_all_parts_add_up_to_the_loss_of_the_batch(tmp_path: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("decentral.experiment.training.scoring.MAX_JOINED_BYTES", 0)
             assert score(module, task.data, None, 2).loss == pytest.approx(test_loss, rel=1e-5)
+
+
+def test_a_loss_may_refuse_a_probe_but_an_error_of_the_prober_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse_single_samples(outputs: Tensor, targets: Tensor) -> Tensor:
+        assert len(targets) > 1
+        return weigh_by_hand(outputs, targets)
+
+    module = nn.Linear(4, 3)
+    data = load("by hand")
+    assert find_class_weights(module, data) is not None
+    assert find_class_weights(module, replace(data, loss=refuse_single_samples)) is None
+    monkeypatch.delattr(PredictionFormat, "find")
+    with pytest.raises(AttributeError, match="find"):
+        find_class_weights(module, data)
 
 
 @for_each(options=[{"name": "dp-sgd"}, {"name": "diff2", "difference_clip": None}])

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from decentral.data.dataset import Data
+from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -36,12 +37,15 @@ def _list_unused_parameters(module: nn.Module, data: Data) -> list[str]:
 
     The list is empty if the forward or backward pass fails.
     """
+    inputs = data.train_inputs[:2]
+    targets = data.train_targets[:2]
     module = deepcopy(module)
     module.zero_grad()
     with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]), torch.enable_grad():
         torch.default_generator.manual_seed(0)  # a model may draw which layers it skips; all ranks must agree
         try:
-            data.loss(module(data.train_inputs[:2]), data.train_targets[:2]).backward()  # type: ignore[no-untyped-call]
-        except Exception:  # noqa: BLE001  a model may need more samples; training reports any other failure
+            with probing():
+                data.loss(module(inputs), targets).backward()  # type: ignore[no-untyped-call]
+        except RefusedProbeError:  # a model may need more samples; training reports any other failure
             return []
     return [name for name, parameter in module.named_parameters() if parameter.requires_grad and parameter.grad is None]

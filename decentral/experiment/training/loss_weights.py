@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from decentral.data.dataset import Data
 from decentral.data.outputs import PredictionFormat, get_original_loss
+from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
 from decentral.interface.sample_weights import SampleWeights, scale_samples
 
@@ -39,7 +40,7 @@ def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
     else:
         try:
             weights = _measure_class_weights(copy_for_evaluation(module), data, data.classes)
-        except Exception:  # the user's loss may refuse a single sample or class with any error  # noqa: BLE001
+        except RefusedProbeError:  # such as a loss that refuses a single sample or class
             return None
     is_valid = bool(weights.isfinite().all() and weights.max() > 0)
     return weights if is_valid and weights.min() < (1 - TOLERANCE) * weights.max() else None
@@ -48,18 +49,22 @@ def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
 def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tensor:
     """Return each class's weight relative to a reference class; all 1 if the loss is not a weighted mean."""
     inputs = data.test_inputs[:1]  # a test sample, since a private method must reveal nothing of training samples
-    with torch.no_grad():
+    doubled = torch.cat([inputs, inputs])
+    with torch.no_grad(), probing():
         alone = module(inputs)
-        pair = module(torch.cat([inputs, inputs]))
+        pair = module(doubled)
     shape = data.train_targets.shape[1:]
 
     def differentiate(outputs: Tensor, *labels: int) -> Tensor:
         """Return the gradient with respect to the prediction for the last sample."""
         targets = torch.stack([torch.full(shape, label) for label in labels])
         prediction = PredictionFormat.of(get_original_loss(data.loss), classes).find(outputs, targets)
-        assert prediction is not None
-        prediction.requires_grad_()
-        return torch.autograd.grad(data.loss(outputs, targets), prediction)[0][-1].flatten().double()
+        if prediction is None:  # the model squeezes a batch of one sample
+            raise RefusedProbeError
+        with probing():
+            prediction.requires_grad_()
+            (gradient,) = torch.autograd.grad(data.loss(outputs, targets), prediction)
+        return gradient[-1].flatten().double()
 
     numbers_per_call = 2 * classes * torch.Size(shape).numel()
     classes_per_end = max(MAX_NUMBERS // numbers_per_call // 2, 4)

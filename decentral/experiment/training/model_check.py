@@ -20,13 +20,13 @@ from decentral.data.outputs import (
     AdaptedLoss,
     LossFunction,
     PredictionFormat,
-    depends_on_ignored,
     list_tensors,
 )
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale
 from decentral.data.text import next_character_loss
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.loss_weights import find_class_weights
+from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
@@ -102,11 +102,12 @@ def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[A
     with torch.no_grad():
         yield copy_for_evaluation(module)(inputs)
         if trains:
-            with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):  # dropout draws from the global generator
-                try:
+            try:
+                # Dropout draws from the global generator.
+                with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]), probing():
                     outputs = deepcopy(module)(inputs)
-                except Exception:  # BatchNorm needs more than one number per channel  # noqa: BLE001
-                    return
+            except RefusedProbeError:  # BatchNorm needs more than one number per channel
+                return
             yield outputs
 
 
@@ -198,10 +199,12 @@ def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experim
         prediction = loss.format.find(outputs, targets)
         assert prediction is not None
         try:
-            if not depends_on_ignored(candidate(outputs, targets), prediction, targets, candidate):
-                return candidate
-        except Exception:  # such as a class that is out of bounds  # noqa: BLE001
+            with probing():
+                (gradient,) = torch.autograd.grad(candidate(outputs, targets), prediction)
+        except RefusedProbeError:  # such as a class that is out of bounds
             continue
+        if not loss.format.align(gradient, targets)[targets == data.ignored].any():
+            return candidate
     raise ConfigError(
         f"the loss of data {experiment.data.name} does not leave out targets {data.ignored}, which are ignored; give "
         f"its cross-entropy ignore_index={data.ignored}, or leave them out in another way",

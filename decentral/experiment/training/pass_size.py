@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from decentral.data.outputs import list_tensors
+from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 
@@ -48,15 +49,23 @@ def choose_pass_size(module: nn.Module, sample: Tensor, batch_size: int) -> int:
     if largest <= batch_size or is_compiled:
         return batch_size
     module = copy_for_evaluation(module)
-    counter = _ByteCounter()
     pair = torch.cat([sample, sample])
-    try:
-        with torch.no_grad(), counter:
-            module(pair)
-        size = min(largest, 2 * MAX_BYTES // max(counter.total, 1))
-        if size > batch_size:
-            with torch.no_grad():
-                module(torch.cat([sample] * size))
-    except Exception:  # noqa: BLE001  the user's model may limit its batches in any way, such as by a fixed cache
+    counter = _ByteCounter()
+    with counter:
+        takes_pair = _takes_batch(module, pair)
+    if not takes_pair:
         return batch_size
-    return max(size, batch_size)
+    size = min(largest, 2 * MAX_BYTES // max(counter.total, 1))
+    if size > batch_size and _takes_batch(module, torch.cat([sample] * size)):
+        return size
+    return batch_size
+
+
+def _takes_batch(module: nn.Module, inputs: Tensor) -> bool:
+    """Whether a model runs on these inputs. It may limit its batches in any way, such as by a cache of fixed size."""
+    try:
+        with torch.no_grad(), probing():
+            module(inputs)
+    except RefusedProbeError:
+        return False
+    return True
