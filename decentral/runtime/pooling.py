@@ -1,6 +1,7 @@
 """Share byte strings among all living ranks: evaluations, manifests and files of checkpoints.
 
-The bytes travel in the driver's sums, which go on working when ranks fail.
+The bytes travel in the driver's sums, which go on working when ranks fail. Each content has its own place in one
+message. One rank writes the content there and all others write zeros, so the sum of the messages holds all contents.
 """
 
 from collections.abc import Sequence
@@ -30,7 +31,8 @@ def pool(driver: RankDriver, own: Sequence[bytes], patience_s: float = 0.0) -> l
     that all ranks have is not sent at all.
 
     Args:
-        own: this rank's content for each purpose; empty bytes if it has none.
+        own: this rank's content for each purpose; empty bytes if it has none. A purpose is just a position in this
+            list, such as 0 for the earlier evaluations and 1 for the new one. All ranks give equally many.
         patience_s: extra time to wait for the other ranks, compared with a round.
 
     Returns:
@@ -58,7 +60,7 @@ def pool(driver: RankDriver, own: Sequence[bytes], patience_s: float = 0.0) -> l
         else:
             start = offsets.get(key, end)  # no place if this rank is not among the living
             content = received[start : start + key.size]
-        if crc32(content) == key.crc:
+        if crc32(content) == key.crc:  # a sender that has failed meanwhile leaves zeros in its place
             contents[key.purpose].append(content)
     return contents
 

@@ -1,6 +1,10 @@
 """Restore lost tokens from their backups before an evaluation, so that the averaged model includes them.
 
 A token is a model that walks the graph, and other nodes keep backups of it. It is lost if the node that holds it dies.
+
+During training, `fault_tolerant_round` restores tokens by messages between neighbors. This module uses a gather of all
+nodes instead, for tokens that are still missing. An experiment calls `restore_lost_tokens` after its last round. A
+wrapped loop calls `complete_state` whenever it averages the models, and trains on from the unchanged state.
 """
 
 from collections.abc import Mapping
@@ -23,10 +27,14 @@ def restore_lost_tokens(
 ) -> None:
     """Restore missing tokens in the states of the hosted nodes; all living nodes call this together.
 
+    The node with a missing token's newest backup becomes its holder. Of a token that several nodes hold, only the
+    newest copy stays. The nodes' models are then updated from the tokens that they hold.
+
     Raises:
         LostNeighborError: a token was lost with all its backups.
     """
-    # The stamps tell which tokens and backups each node has, and how recent they are.
+    # A node's stamps `(2, K)` tell how recent each of the K tokens is there: row 0 if it holds the token, and row 1 if
+    # it keeps a backup. `state.held` has its tokens, and `state.custody` its backups.
     stamps = {node: collect_stamps(state.held, state.custody).flatten().tolist() for node, state in states.items()}
     rows = driver.gather({node: [float(stamp) for stamp in node_stamps] for node, node_stamps in stamps.items()})
     all_stamps = {

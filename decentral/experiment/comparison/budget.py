@@ -1,7 +1,9 @@
 """Gives each compared method the same training time, `budget_s`, and stretches its learning-rate schedule over it.
 
 An asynchronous method ends by the clock, and its schedule follows the clock too. A method with rounds must end in the
-same round at all nodes, so short pilot runs first measure how many rounds fit into the budget.
+same round at all nodes, so short pilot runs first measure how many rounds fit into the budget. Its time is thus only
+predicted, and it takes at most the experiment's `rounds`, even if time is left. `compare.py` and `tuning.py` call
+`Budget.fit` before each run.
 """
 
 from bisect import bisect_right
@@ -29,7 +31,7 @@ class Budget:
     """Fits runs into the experiment's `budget_s`. A method's number of rounds is measured once, for all seeds.
 
     Args:
-        run: performs a run and reports its evaluations.
+        run: called as run(prepared, observe) for a pilot or a trial of tuning; passes each evaluation to `observe`.
         broadcast: called as broadcast(key, text) by all processes; returns the text of node 0's process.
         is_steady: whether all periods take equally long, as in virtual time without random times. Pilots then need no
             warm-up. A period is the `every` rounds from one of a method's messages to the next.
@@ -67,7 +69,8 @@ class Budget:
         """
         max_rounds = prepared.experiment.rounds
         period = int(getattr(prepared.method.stepping_algorithm, "every", None) or 1)
-        # A pilot that ends before the first message measures a step alone.
+        # A pilot that ends before the first message measures a step alone. If the period is too short for such a
+        # pilot and its warm-up, `step_s` is 0 for now, and all rounds will count as equally long.
         step_s = self._time_round(prepared, min((period - 1) // 2, FIRST_ROUNDS)) if period > 2 else 0.0
         if step_s:
             local_rounds = min(max_rounds, int(budget_s / step_s))
@@ -83,6 +86,7 @@ class Budget:
         step_s = min(step_s, round_s) or round_s
 
         def predict_s(rounds: int) -> float:
+            # A message costs what a whole period takes beyond its steps.
             messages = (rounds - 1) // period
             return rounds * step_s + messages * period * (round_s - step_s)
 

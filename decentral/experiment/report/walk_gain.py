@@ -1,7 +1,11 @@
 """The report's section on SA-SRRW: how much a stronger repulsion, alpha, lowers the error on the comparison's graph.
 
-Many tokens that each carry one scalar are simulated, and their error is shown beside the formula of the theory. As in
-the paper, `a` is the decay of the weights gamma in the counts of visits, and `b` the decay of the step size beta.
+SA-SRRW is SGD by a token on a self-repellent random walk, which avoids the nodes that it has visited often.
+
+The errors are not those of the comparison's runs. While `page.py` writes the report, many tokens that each carry one
+scalar are simulated on a quadratic problem, and their error is shown beside the formula of the theory; both are in
+`walk_convergence.py`. Visit t has the weight gamma = (t + 2)^-a in the counts of visits, and the step size
+beta = (t + 2)^-b. `a` is the method's `gamma_decay`, and `b` its `decay`.
 """
 
 from collections.abc import Sequence
@@ -27,8 +31,8 @@ from decentral.topology.walks.markov_chain import Chain, build_chain
 from decentral.topology.walks.random_walk import Walk
 
 TOKENS = 400  # number of simulated tokens, with which the mean error is accurate to about a seventh
-MAX_VISITS = 20_000  # with more visits or nodes than these, a page would take long to write
-MAX_NODES = 500
+MAX_VISITS = 20_000  # a longer run is simulated only so far, or a page would take long to write
+MAX_NODES = 500  # a larger graph is left out, for the same reason
 
 
 @dataclass(frozen=True)
@@ -75,6 +79,8 @@ class _Setting(NamedTuple):
 
 def compute_repulsions(comparison: Comparison, series: Sequence[Series]) -> list[Repulsion]:
     """Simulate the convergence for each graph, a and b for which the comparison has several alphas.
+
+    Methods with a = 1 are left out, since `simulate_convergence` requires a < 1.
 
     Args:
         series: the comparison's series, for their colors.

@@ -1,6 +1,7 @@
 """Statistics of a speed-up: the median ratio of two methods' costs, with a confidence interval.
 
-A pair is one run of each method at the same seed. A run has "arrived" if it reached the target.
+A pair is one run of each method at the same seed. A run has "arrived" if it reached the target. Its cost is a number
+for which less is better, usually its seconds to the target; see `read_costs` in `speedups.py`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,8 +24,10 @@ class PairedRatio:
     """Median of the ratios baseline / method over pairs of runs, and its confidence interval.
 
     Attributes:
-        low: lower end of the interval; 0 if there are too few pairs for one.
-        high: upper end; infinite if there are too few, or if the baseline did not arrive often enough.
+        median: above 1 if the method costs less. If only the upper of two middle ratios is infinite, it is the lower.
+        low: lower end of the interval; 0 if there are too few pairs for one, or if the method failed to arrive in too
+            many pairs.
+        high: upper end; infinite if there are too few pairs, or if the baseline failed to arrive in too many.
     """
 
     median: float
@@ -101,7 +104,7 @@ def count_outside(pairs: int) -> int:
 
 
 FEWEST_PAIRS = next(pairs for pairs in range(1, 100) if count_outside(pairs))
-"""Fewest pairs that can show a difference."""
+"""Fewest pairs that can show a difference: 6 at a confidence of 0.95."""
 
 
 def _divide(baseline: float | None, cost: float | None) -> float:

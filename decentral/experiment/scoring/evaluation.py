@@ -1,7 +1,11 @@
 """Evaluate the nodes' models and their average between rounds, outside the training time.
 
 Every process has an `Evaluator`, and the training loop calls them all together. Each scores the nodes that its process
-hosts, and the driver gathers the numbers. One process, the recorder, makes an `Evaluation` of them.
+hosts, and the driver gathers the numbers. One process, the recorder, makes an `Evaluation` of them. It is the one that
+hosts the first living node. A run that has no averaged model is evaluated by `NodeEvaluator` instead.
+
+The merge is the last average of the models, made with few bits for each number (see `runtime.merge`). For streaming it
+is a part of the method. Other methods may make one only to record what it costs, and are scored on the usual average.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -72,13 +76,15 @@ class Evaluator:
         estimator: recomputes running statistics where the modules' buffers do not fit the evaluated model.
 
     Attributes:
-        averaged_model: the final averaged model, in the recorder; None if the plain mean of the nodes' models gives the
-            same bits.
+        averaged_model: the final averaged model, in the recorder, or in all processes if `share` is set. It is None if
+            this process hosts all nodes, and the plain mean of their models gives the same bits.
         counts_merge: whether the time and bytes of the merge, which averages the final models, count as training.
         records_merge: whether the last evaluation makes a merge in any case, and records its cost.
         merge: the function that makes the merge.
         sites: evaluator of the nodes' own test samples; None if the nodes have none.
         share: passes each evaluation on to all processes; if it is set, all of them keep the averaged model.
+
+    `experiment/run.py` sets all these attributes but `averaged_model` after it has built the evaluator.
     """
 
     def __init__(
@@ -186,7 +192,7 @@ class Evaluator:
         rows = self._driver.gather(hosted_rows, patience_s)
         living = self._driver.living_nodes
 
-        # From here on all nodes go on together, so that further means need no longer timeout than in a round.
+        # The gather has waited for the slowest node, so the means that follow can do with the timeout of a round.
         fields: dict[str, object] = {**self._compare_gradients(gradients, patience_s)}
         fields |= self._bound_consensus_distance(models, patience_s)
         fields |= {"moved_units": moved, "merge": cost if self.records_merge else None}
@@ -210,7 +216,7 @@ class Evaluator:
             else:
                 self._driver.gather({node: [0.0] for node in models}, patience_s)
 
-        # In all other cases, the plain mean of the hosted models gives the averaged model again.
+        # Keep the averaged model only if the plain mean of the hosted models would not give it again.
         must_keep = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(rows)
         if is_last and must_keep and (self.share or self._is_recorder(models)):
             self.averaged_model = keep_state_dict(self._build_averaged_module(average))

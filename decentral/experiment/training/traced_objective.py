@@ -1,6 +1,7 @@
 """Record on a timeline how long a node's forward passes, backward passes and optimizer steps take.
 
-`run.py` wraps a node's gradient function and local optimizer in these when a run is traced. No result changes.
+`run.py` wraps a node's gradient function and local optimizer in these when a run is traced, and `ddp.py` the passes of
+DDP. No result changes. The times are the host's: nothing here waits for a GPU to finish its work.
 """
 
 from dataclasses import replace
@@ -37,6 +38,11 @@ class TracedGradient:
     """Computes one node's gradients, and records the forward and the backward pass on a timeline.
 
     The forward pass includes drawing the minibatch. The constructor replaces `objective.loss` by a `TimedLoss`.
+    If a computation calls the loss several times, all up to the last call counts as forward. If it never does, all
+    counts as backward.
+
+    Args:
+        gradient: the function to time, by default `objective.gradient`. DDP and nodes of several ranks have their own.
     """
 
     def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction | None = None) -> None:

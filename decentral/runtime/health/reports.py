@@ -1,6 +1,7 @@
 """The report that each rank writes about itself to the job's store, about once a second.
 
-`decentral status` shows the reports, and nodes read each other's to tell a spike from a jump that all have made.
+`decentral status` shows the reports, and nodes read each other's. A *jump* is an unusually large step or gradient. If
+most nodes show a similar one, it belongs to the training; otherwise it is a *spike* of one node (`corroboration.py`).
 """
 
 import json
@@ -40,15 +41,15 @@ class Report:
     activity: str = Activity.STARTING
     activity_s: float = 0.0  # time since the activity began or a step ended
     steps: int = 0  # the node's own count
-    effects: int = 0  # how often the step under way has begun to communicate
-    job_step: int | None = None  # the step of the job, where that differs from `steps`
+    effects: int = 0  # communications that the step under way has begun; with `steps`, it tells how far the node is
+    job_step: int | None = None  # the mean steps of a node; set only by a user's loop with an asynchronous method
     steps_per_s: float = 0.0
     waiting_share: float = 0.0  # the fraction of the recent time that was spent in communication
     neighbors: list[int] = field(default_factory=list)  # the nodes with which this node is linked now
     lost_neighbors: list[int] = field(default_factory=list)
     pass_steps: float | None = None  # steps that free-running streams take for a pass over the model
     pass_limit: str | None = None  # what keeps those passes from being faster
-    # The keys of these two are the quantities that `spike_guard` measures.
+    # The keys of these two are the quantities that `spike_guard` measures, "step" and "gradient".
     usual: dict[str, float] = field(default_factory=dict)  # the largest change that is ordinary for this node
     jumps: dict[str, Jump] = field(default_factory=dict)  # the node's latest jump, while that is recent
 
@@ -66,8 +67,8 @@ class Reports:
 
     Args:
         store: the store that all ranks of the job and their supervisors share.
-        run: the number of the run in the job.
-        nodes: the number of the job's nodes, vacant nodes included.
+        run: the number of the run in the job, which is called `epoch` elsewhere. A comparison has several runs.
+        nodes: the number of the job's nodes, including those of `transport.vacant`, which may join later.
         index: if nodes have several ranks, which rank of each node these reports are from.
     """
 

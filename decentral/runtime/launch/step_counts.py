@@ -2,7 +2,11 @@
 
 A rank that has left its training loop, to evaluate or to finish, no longer answers its neighbors' rounds, so it must
 learn whether they wait for it. It posts a question in the store (`StepCounts.ask`), and the other ranks then publish
-their counts.
+their counts. A question has no content: the store only counts the ranks that are asking. Of the published counts it
+keeps the largest, and not one for each rank.
+
+There are two counts (see `Rounds`). `finish_steps` reads the rounds, to take part in those that others have begun. A
+rank that waits for all others reads the steps, to notice that they have trained on instead of coming.
 
 A background thread of each rank looks for questions. It looks often while a round waits for a neighbor, also on the
 GPU. Otherwise it looks every few seconds, since the script may be waiting in a collective of its own.
@@ -82,7 +86,10 @@ class StepCounts:
         self._published_steps: dict[int, int] = {}  # by the model's number
 
     def follow(self, number: int, watch: TransferWatch, neighbors: Sequence[int]) -> None:
-        """Register the watch over a model's GPU transfers, so that an unfinished transfer counts as a waiting round."""
+        """Register the watch over a model's GPU transfers, so that an unfinished transfer counts as a waiting round.
+
+        Every wrapped model needs this call, also without a GPU. It also lets the watch say why a neighbor was lost.
+        """
         self._watches[number] = watch
         watch.explain = partial(self.explain_loss, number=number, neighbors=neighbors)
 

@@ -1,7 +1,12 @@
 """The lockstep driver with virtual time, for methods that communicate by exchanges and collectives.
 
 Time does not change what such a method receives. So the lockstep driver computes the models as it does without time,
-and each effect moves its node's clock on the side.
+and each effect moves its node's clock on the side. For that, each step is wrapped in a coroutine that passes its
+effects on to the lockstep driver. The clocks are `VirtualTime.now_s`; nodes wait for each other only in effects, and
+not at the end of a round.
+
+`experiment/setup/simulated_driver.py` chooses this driver. Runs that survive outages use `SurvivingRoundSimulator`;
+here, a message that never arrives raises `DeadlockError`.
 """
 
 from collections import Counter
@@ -101,7 +106,7 @@ class ExchangeSimulator(LockstepDriver):
 
     def _time_departures(self, node: int, messages: ExchangeMessages) -> ExchangeId:
         """Compute when the messages of the exchange that a node is about to post arrive; return the exchange's id."""
-        exchange_id = self._round, self._exchange_counts[node]
+        exchange_id = self._round, self._exchange_counts[node]  # the id that `LockstepDriver._post` will give it
         nbytes = HEADER_BYTES + payload_bytes(messages.like)
         # Each node begins with the receiver after itself. In a common order, all would queue at the same receiver.
         for receiver in sorted(messages.to, key=lambda receiver: (receiver < node, receiver)):

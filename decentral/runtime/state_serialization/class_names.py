@@ -1,7 +1,10 @@
 """How a stored tree names the class of a dataclass or a named tuple, and how that class is found again.
 
-This package's classes are stored without their module, so that they can move. If such a class is renamed, its old name
-must be mapped here, or earlier checkpoints no longer load.
+This package's classes are stored without their module, so that they can move. They must stay within
+`HOLD_STATE_CLASSES`. If such a class is renamed, its old name must be mapped in `_NAMES_IN_0_1`, or earlier checkpoints
+no longer load. Checkpoints after release 0.1 need the key `decentral:OldName` there.
+
+A tree is the plain data that `packing.py` makes of a method's State for a checkpoint; `unpacking.py` reads it.
 """
 
 import sys
@@ -15,7 +18,10 @@ HOLD_STATE_CLASSES = (
     "decentral.experiment.training.deferred_evaluation",
     "decentral.experiment.training.segments",
 )
-"""Prefixes of the modules in which this package's classes of a State are searched. No two of these share a name."""
+"""Prefixes of the modules in which this package's classes of a State are searched.
+
+No two classes in these modules may have the same name; a test checks that.
+"""
 _NAMES_IN_0_1 = {
     "decentral.algorithms.custody:Custody": "BackupRecords",
     "decentral.algorithms.custody:Kept": "TokenBackup",

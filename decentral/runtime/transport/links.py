@@ -28,7 +28,10 @@ FEWEST_POSTED = 4
 
 
 def count_posted(size: int, depth: int) -> int:
-    """Return how many receives of `size` bytes to post ahead for `depth` messages; the others wait at their sender."""
+    """Return how many receives of `size` bytes a link of gloo or MPI posts ahead for `depth` messages in flight.
+
+    To post a receive is to give the library a buffer before the message comes. Further messages wait at their sender.
+    """
     return min(depth, max(POSTED_BYTES // size, FEWEST_POSTED))
 
 
@@ -79,7 +82,7 @@ class Link(ABC):
 
     @property
     def supports_pushes(self) -> bool:
-        """Whether background threads may send and receive messages, as pushes and responses require."""
+        """Whether background threads may send and receive messages, as the effects `Push` and `Respond` require."""
         return self.supports_messages
 
     @property
@@ -205,7 +208,10 @@ class FramePool:
         write_frame(frame, header, payload)
 
     def find_frame(self, x: Tensor) -> Tensor | None:  # noqa: ARG002
-        """Return the frame of this pool whose only payload is the vector `x`, without a copy; None if there is none."""
+        """Return the frame of this pool in whose memory the vector `x` lies as the only payload; None if there is none.
+
+        Such a vector is sent without a copy. Only the subclass for shared memory, `SharedFramePool`, finds any.
+        """
         return None
 
     def release(self, frame: Tensor) -> None:

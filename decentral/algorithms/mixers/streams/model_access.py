@@ -1,5 +1,8 @@
 """Everything that free-running streams do with the model `x: (d,)`: build its shadow, add changes, take snapshots.
 
+The *shadow* is the copy of the model that other threads read (`shadow.py`). A *snapshot* is a fresh copy of one
+fragment in it. A *pending change* is what a finished exchange has yet to add to a fragment of the model.
+
 `StreamResponder.settle` and `flush` call these functions, always in the node's own thread.
 """
 
@@ -31,9 +34,10 @@ def ensure_shadow(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
     elif state.shadow is None:
         _resume(node, x)
     elif not (state.is_replaced and is_training):
-        return
+        return  # the usual case: the shadow stays as it is
     if state.is_replaced and is_training:
         _start_anew(node, x)
+    # The shadow is new, so it must be told of the streams before it can predict which fragments are due.
     for index, stream in state.streams.items():
         members = (node.streams.get(index) or build_pair(node, index)).members
         node.shadow.due.add_stream(index, members, node.options.find_phase(index), stream.turns_s)
@@ -53,10 +57,12 @@ def add_changes_(node: StreamingNode, x: Tensor) -> None:
 def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
     """End a step: add the pending changes to the model, and take snapshots of the fragments that are due."""
     state = node.state
+    # The room is the number of fragments for which there is memory until the next step. Snapshots that a GPU has
+    # delivered late get extra room. What the due fragments leave over is for exchanges without a snapshot.
     room = node.room + min(node.shadow.count_delayed(), node.room)
     begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
     due = node.shadow.due.end_step(begun, room)
-    # Where the processor is the limit, another exchange is worth more than a newer snapshot.
+    # Where the processor is the limit, unused snapshots are kept: another exchange is worth more than a newer copy.
     with _record_changes(node, x):
         node.shadow.end_step_(x, state.pending, due, renews=not state.pace.is_anyone_held_back)
     state.sources.clear()
@@ -64,7 +70,10 @@ def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
 
 
 def _record_changes(node: StreamingNode, x: Tensor) -> AbstractContextManager[None]:
-    """Return a context that tells `peer.written` which parts of the model the pending changes write to."""
+    """Return a context that tells `peer.written` which parts of the model the pending changes write to.
+
+    If the node has several ranks, the others then need to copy only these parts.
+    """
     return node.peer.written.record(x, [node.parts[fragment] for fragment in node.state.pending])
 
 
@@ -74,9 +83,10 @@ def _set_up(node: StreamingNode, x: Tensor) -> None:
     state.shadow = Shadow(x, copy_to_host(x), node.parts, node.peer.processor)
     if node.options.has_outer_step:
         state.momentum = OuterMomentum.start_at(state.shadow.base, node.options)
-    state.fragment = node.parts[0].stop
+    state.fragment = node.parts[0].stop  # a length, not an index
     state.averaged_s = [-inf] * len(node.parts)
-    # Tags derive from request numbers. If a restarted node repeated its numbers, unequal references would share tags.
+    # Request numbers start from a hash of the time. They give references their names (`StreamState.tags`), so if a
+    # restarted node repeated its numbers, unequal references would have the same name.
     state.requests = crc32(repr(node.now_s).encode())
     for index, stream in node.streams.items():
         node.open_stream(index, stream, has_common_start=True)
@@ -85,7 +95,11 @@ def _set_up(node: StreamingNode, x: Tensor) -> None:
 
 
 def _resume(node: StreamingNode, x: Tensor) -> None:
-    """Begin a further segment, with a state that may have been loaded."""
+    """Build the shadow for a further segment, from a state that may have been loaded from a checkpoint.
+
+    The shadow must equal the model plus its pending changes. With an outer momentum, its base is the momentum's anchor,
+    and the difference goes into its offsets. Without one, its base is that sum itself.
+    """
     state = node.state
     adopt_state(state, node.parts)
     base = copy_to_host(x) if state.momentum is None else state.momentum.anchor

@@ -1,4 +1,8 @@
-"""The options and the base class that both stream mixers share, and the rules for cutting a model into fragments."""
+"""The options and the base class that both stream mixers share, and the rules for cutting a model into fragments.
+
+The mixers are `Streams`, which runs freely, and `ScheduledStreams`. The rules in `count_fragments` are those of the
+first; the second takes its fragments from `FixedSchedule`. A plan is the choice of groups that `topology: auto` makes.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -92,7 +96,7 @@ class StreamMixer(StreamOptions, Mixer):
 
     @cached_property
     def _largest_outer_group(self) -> int:
-        """The size of the largest group that contains another group, as a group across two sites does; or 0."""
+        """The size of the largest group that contains all members of a smaller one, of two or more nodes; or 0."""
         groups = [{*stream.members} for stream in self.streams if len(stream.members) > 1]
         outer_groups = [group for group in groups if len(group) > 2 and any(inner < group for inner in groups)]
         return max(map(len, outer_groups), default=0)
@@ -116,7 +120,11 @@ class StreamMixer(StreamOptions, Mixer):
         return self._phases.get(stream, stream * 0.618 % 1)
 
     def count_fragments(self, size: int) -> int:
-        """Return the number of fragments of a model of `size` numbers."""
+        """Return the number of fragments that free-running streams aim at, for a model of `size` numbers.
+
+        All streams use the same fragments, so the largest group decides for all. `split_model` may give fewer, since it
+        rounds their length up.
+        """
         if self.fragment is not None:
             return -(-size // self.fragment)
         # In a large model the count grows with the square root of the size, in multiples of the largest group.

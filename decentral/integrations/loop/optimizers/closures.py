@@ -1,7 +1,8 @@
 """Repeats the closure of `optimizer.step`, for methods that need the same minibatch's gradient at other weights.
 
 A closure is the user's function that computes the loss and its gradients. A repetition draws the same random numbers as
-the first call, and leaves no trace in the gradients, the buffers or the random generators.
+the first call, and leaves no trace in the gradients, the buffers or the random generators. That holds only for torch's
+global generators, not for those of NumPy or Python. A closure that fetches a new minibatch would do so again.
 """
 
 from collections.abc import Callable
@@ -56,7 +57,9 @@ class RepeatableClosure:
 def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, finish: Callable[[], None]) -> Tensor:
     """Repeat a closure at the model's present weights, write its gradient to `out: (d,)`, and return its loss `()`.
 
-    The parameters' `grad` and the module's buffers are the same afterwards as before.
+    `steps/rounds.py` calls this for each `RepeatedGradient`, once the parameters hold the weights that the method asks
+    for. The parameters' `grad` and the module's buffers are the same afterwards as before. The loss is 0 if the closure
+    returns None.
 
     Args:
         closure: a `RepeatableClosure`.

@@ -1,4 +1,4 @@
-"""Run a command for a limited time, and leave none of its processes behind."""
+"""Run the checks of `decentral doctor` in other processes, for a limited time, since they may hang or crash."""
 
 import json
 import os
@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 
 class ProbeResult(NamedTuple):
-    """Output of a command, or the reason for its failure."""
+    """The standard output of a command, and the reason for its failure, which is empty if it succeeded."""
 
     output: str = ""
     error: str = ""
 
     @property
     def facts(self) -> dict[str, Any]:
-        """JSON object on the last line of the output; empty if there is none."""
+        """JSON object on the last line of the output; empty if there is none, or if the command failed."""
         if self.error or not self.output:
             return {}
         try:
@@ -29,7 +29,13 @@ class ProbeResult(NamedTuple):
 
 
 def run_command(command: Sequence[str], timeout_s: float, environment: Mapping[str, str] | None = None) -> ProbeResult:
-    """Run a command. At its end or after the timeout, kill all processes that it started."""
+    """Run a command in a new process group, and kill that group at the command's end or after the timeout.
+
+    If the command cannot be started, fails or takes too long, the result's `error` says so.
+
+    Args:
+        environment: variables that are added to those of this process.
+    """
     try:
         process = subprocess.Popen(
             command,

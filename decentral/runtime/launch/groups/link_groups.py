@@ -1,4 +1,8 @@
-"""Builds groups of all ranks whose collectives run over our own links, and so need only one port at each host."""
+"""Builds groups of all ranks whose collectives run over our own links, and so need only one port at each host.
+
+`driver_building.py` builds such a group at the start of a run, in place of one of gloo or MPI. Neither kind can go on
+after a node has failed; `SurvivingGroup` does that. `World.connect_tree` also uses `link_tree`, for checkpoints.
+"""
 
 from dataclasses import replace
 
@@ -20,7 +24,7 @@ def link_tree(
     All ranks call this function together. The root is rank 0, whose parent is None.
 
     Args:
-        connector: a connector that has a port.
+        connector: one from `World.build_tcp_connector`. The links use shared memory or TCP, never NCCL or MPI.
         purpose: a name that keeps these links apart from other links.
         size: the number of ranks.
         graph: the tree uses only edges of this graph. If it is None or not connected, any two ranks may be linked.
@@ -36,7 +40,10 @@ def link_tree(
 
 
 def build_graph_group(connector: Connector, graph: nx.Graph) -> GraphGroup | None:
-    """Build the group over a spanning tree of a graph; return None if the graph is complete, or not connected."""
+    """Build the group over a spanning tree of a graph, so that only neighbors have to reach each other.
+
+    Return None if the graph is complete, or not connected. The caller then builds a group that links all pairs.
+    """
     if len(graph) == 1 or nx.density(graph) >= 1 or not nx.is_connected(graph):
         return None
     parents, links = link_tree(connector, "collectives", len(graph), graph)
@@ -45,7 +52,7 @@ def build_graph_group(connector: Connector, graph: nx.Graph) -> GraphGroup | Non
 
 
 def build_linked_group(connector: Connector, size: int) -> LinkedGroup:
-    """Build the group over links between all pairs of ranks."""
+    """Build the group over TCP links between all pairs of ranks. All ranks call this function together."""
     connector = replace(connector, store=PrefixStore("all pairs", connector.store))
     others = [rank for rank in range(size) if rank != connector.node]
     return LinkedGroup(connector.node, connector.connect_over_tcp(others, connector.timeout_s))

@@ -28,6 +28,7 @@ VARIABLES = (
     "SLURM_PTY_PORT",
     "SLURM_TASK_PID",
 )
+"""The variables that `decentral doctor` shows, if they are set."""
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
 """From this id on, a step is a batch script, an interactive step or an external one, none of which has ranks."""
 FIRST_PORT = 20_000
@@ -46,7 +47,8 @@ def _is_interactive(environment: Mapping[str, str]) -> bool:
     """Return whether this process was started from the shell of `srun --pty bash`.
 
     SLURM_PTY_PORT is not enough, since every step that is started in such a shell inherits it. But only the task of
-    `--pty` itself has a terminal, and only an interactive shell gives each command its own process group.
+    `--pty` itself has a terminal, and only an interactive shell gives each command its own process group. So the
+    answer is yes if the task, SLURM_TASK_PID, has a terminal and is in another process group than this process.
     """
     task = environment.get("SLURM_TASK_PID", "")
     if "SLURM_PTY_PORT" not in environment or not task.isdecimal():
@@ -75,7 +77,10 @@ def read_hosts(environment: Mapping[str, str]) -> list[str]:
 
 
 def port(environment: Mapping[str, str]) -> int:
-    """Derive a port from 20000 to 29999 that all tasks of a step share, and that differs for nearby jobs and steps."""
+    """Derive the port at which the tasks of a step meet if MASTER_PORT is not set.
+
+    It lies from 20000 to 29999, and differs for nearby jobs and steps. Nothing checks here that it is free.
+    """
     job = environment.get("SLURM_JOB_ID", "0")
     step = environment["SLURM_STEP_ID"]
     if not job.isdecimal():

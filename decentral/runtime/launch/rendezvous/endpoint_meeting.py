@@ -1,8 +1,11 @@
 """How the ranks of a job with `survive` find the endpoint of rank 0, and join the job through it.
 
-An endpoint is the port with which a process takes part in the job. If MASTER_PORT is free, rank 0 listens there, and
-each host needs only that one port. Otherwise rank 0 listens elsewhere, and tells the others its address through MPI,
-torchrun's store or the script's own store.
+An endpoint is the port with which a process takes part in the job. That process is a rank's supervisor, or the rank
+itself if it has none; "rank" stands for either here.
+
+Normally rank 0 listens at MASTER_PORT, and each host needs only that one port. It is an error if another program has
+that port on the host MASTER_ADDR. If torchrun or the script's own process group keeps a store at MASTER_PORT, rank 0
+listens elsewhere, and tells the others its address through that store. Without a master address, MPI carries it.
 """
 
 from collections.abc import Callable
@@ -143,7 +146,10 @@ def _begin(job: JobStore) -> str:
 
 
 def _join(job: JobStore, launched: LaunchedRank, transport: Transport, find_first: Callable[[], Contact]) -> None:
-    """Dial rank 0's endpoint until it answers or the time is up. `find_first` returns its contact for each try."""
+    """Dial rank 0's endpoint until it answers or the time is up. `find_first` returns its contact for each try.
+
+    A contact made from MASTER_ADDR and MASTER_PORT has no endpoint id, so any endpoint of the job may answer there.
+    """
     deadline = monotonic() + transport.connect_timeout_s
     while True:
         first = find_first()
