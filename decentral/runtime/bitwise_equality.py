@@ -1,4 +1,7 @@
-"""Bitwise comparison of values of a State: NaN equals itself, and -0.0 differs from 0.0."""
+"""Compares tensors by their bits, alone or within containers, such as a payload or an optimizer's state.
+
+In a tensor, a NaN equals a NaN with the same bits, and -0.0 differs from 0.0.
+"""
 
 from typing import Any
 
@@ -7,9 +10,11 @@ from torch import Tensor
 
 
 def is_bitwise_equal(one: Any, other: Any) -> bool:
-    """Return whether two values have the same types and bits. Dictionaries, lists and tuples are compared by item.
+    """Return whether two values are equal, tensors bit for bit. Dictionaries, lists and tuples are compared by item.
 
     Tensors may be on different devices. A meta tensor has no values, so only its shape and dtype are compared.
+    Other values must have the same type and are compared by `==`, except that NaN equals NaN. So the Python floats
+    -0.0 and 0.0 are equal.
     """
     if isinstance(one, Tensor) and isinstance(other, Tensor):
         alike = one.dtype == other.dtype and one.shape == other.shape

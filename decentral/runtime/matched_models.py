@@ -1,6 +1,7 @@
 """Match the models of all nodes to the first living node's model, before an evaluation averages them.
 
 Weight matching permutes a model's hidden units, without changing its function, so that they fit those of a reference.
+The hosted nodes are those that this process runs: one in a real rank, and all of them in a simulator.
 """
 
 from collections.abc import Mapping

@@ -46,13 +46,16 @@ class Streaming(StreamingMethod):
     """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
     k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum; 0 for other
     optimizers, and with `keep_optimizer`."""
-    outer_lr: Internal[float] = 1.0
+    outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate as they are."""
 
     @cached_property
     def _moves_momentum(self) -> bool:
-        """Whether the outer momentum replaces the optimizer's own, which is then switched off."""
+        """Whether the outer momentum replaces the optimizer's own, which is then switched off.
+
+        That is possible for SGD, Adam and AdamW. `local.example` is an optimizer with the user's class and settings.
+        """
         return not self.keep_optimizer and self.outer_momentum != 0 and has_known_momentum(self.local.example)
 
     @property

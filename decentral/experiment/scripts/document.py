@@ -1,6 +1,7 @@
 """The document `script-comparison.json`, which records every run of a user's script.
 
-`comparing.py` writes it, and `results.build_comparison` turns it into a `Comparison`.
+`decentral compare` writes it anew after each successful repetition (`comparing.py`), and `decentral report` reads it.
+`build_comparison` in `results.py` of this folder turns it into a `Comparison`.
 """
 
 from pathlib import Path
@@ -38,7 +39,10 @@ class ScriptRun(Document):
 
 
 class RateTrial(Document):
-    """A run with settings that were tried before the comparison."""
+    """A run that tries a learning rate and options for a variant, before its repetitions (`--lr` or `--trials`).
+
+    `arrived_s` and `last_value` are as in `ScriptRun`. If the run has failed, both are null and `error` says why.
+    """
 
     lr: str
     """A learning rate such as `0.1`, or a factor of the script's own rate such as `x3`."""
@@ -54,7 +58,7 @@ class ScriptVariant(Document):
 
     name: str
     variables: dict[str, str]
-    """Environment variables that select this variant."""
+    """Environment variables that select this variant; after trials, they include the settings of the best one."""
     method: str = ""
     """The method as `decentral.wrap` described it, such as `DDP(...)`; empty before the first run."""
     transport: str | None = None

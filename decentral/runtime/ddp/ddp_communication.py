@@ -36,15 +36,20 @@ _SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 class DDPCommunication:
     """Builds DDP from the options of the method `ddp`, and counts what it sends.
 
+    A caller that has an `averager` or a `straggler` sets these attributes before it calls `build`.
+
     Args:
         options: the method's section, of an experiment or of the arguments of `wrap`.
         layout, dtype: of the trained parameters.
+        nodes: the number of ranks that average, which only `count_bytes` uses.
         process_group: torch's group of the ranks that average; by default all ranks.
 
     Attributes:
+        every: the number of rounds whose gradients a rank adds up before they are averaged.
         has_error_feedback: whether an average may contain parts of earlier steps' gradients.
         straggler: delays each bucket.
-        averager: averages gradients in place of torch's process group, if the compression allows it.
+        averager: averages gradients over shared memory or emulated links, in place of torch's process group. PowerSGD
+            uses it only if the links are emulated (`is_paced`), and then takes it as its process group.
         transport: what carries the gradients, once DDP is built.
     """
 
@@ -101,7 +106,11 @@ class DDPCommunication:
         return None, None
 
     def forget_errors(self) -> None:
-        """Drop what PowerSGD keeps of earlier gradients; all ranks call it between the same two steps."""
+        """Drop what PowerSGD keeps of earlier gradients; all ranks call it between the same two steps.
+
+        A wrapped loop calls it when the method starts anew, as after weights were loaded, and after a skipped step,
+        whose bad gradient error feedback would otherwise add to later ones.
+        """
         if self._low_rank_state is not None:
             self._low_rank_state.error_dict.clear()
             self._low_rank_state.p_memory_dict.clear()

@@ -74,7 +74,9 @@ class AsynchronousSimulator(EventSimulator):
         snapshot_s = run.next_snapshot_s()
         try:
             self._begin_segment(run)
+            # Outages begin and end by background events. `next_s` ignores those, or they would keep a segment running.
             while (next_s := self._queue.next_s) < inf or self._will_any_node_return():
+                # A run of a given duration evaluates the models as they are at fixed times, before any later step.
                 while next_s > snapshot_s:
                     run.snapshot_models(snapshot_s)
                     snapshot_s = run.next_snapshot_s()
@@ -269,6 +271,7 @@ class AsynchronousSimulator(EventSimulator):
         self._queue.schedule(arrival_s, Phase.RESUME, node, partial(self._begin_step, node))
 
     def _check_all_finished(self) -> None:
+        """Raise DeadlockError if a node has steps left, unless the run ends at a time (`is_timed`) and not by steps."""
         unfinished = [node for node in self.hosted_nodes if node not in self._serving]
         if unfinished and not self._run.is_timed:
             raise DeadlockError(f"no node can go on: {describe_waiting(unfinished, self._waiting, self.down_nodes)}")

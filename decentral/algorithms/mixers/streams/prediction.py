@@ -1,4 +1,7 @@
-"""Predicts for `decentral explain` how many steps a pass of free-running streams takes, and how much memory."""
+"""Predicts for `decentral explain` how many steps a pass of free-running streams takes, and how much memory.
+
+In an exchange, a stream averages one fragment. A pass is one exchange of every fragment of the model.
+"""
 
 from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, MOST_IN_FLIGHT, WIDTHS, count_allowed_steps
 from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
@@ -11,7 +14,18 @@ from decentral.interface.processor import PassConditions, PassPrediction
 
 
 def count_host_vectors(mixer: StreamMixer, node: int, size: int, window: int) -> float:
-    """Return the main memory that a node's streams take, as a multiple of a float32 model of `size` numbers."""
+    """Return the main memory that a node's streams take, as a multiple of a float32 model of `size` numbers.
+
+    It is the sum of four parts:
+
+    - The shadow's base is a whole model. Unless `outer_lr` is 1, the outer momentum's velocity is another.
+    - A stream that sends differences keeps its reference, the last mean of each fragment, which is a whole model too.
+    - With an outer step, the shadow keeps offsets from its base, in `OFFSET_BITS` bits for each number.
+    - Snapshots and changes are held for the fragments of one step (`count_room`) and for those in flight.
+
+    Args:
+        window: exchanges that an owner has in flight.
+    """
     streams = mixer.find_streams(node).values()
     references = sum(stream.has_reference for stream in streams)
     offsets = CODES[OFFSET_BITS].count_bytes(size) / (4 * size) if mixer.has_outer_step else 0.0
@@ -49,6 +63,9 @@ def _count_steps(
     """Return the steps of a pass in all streams of a node, for each limit as if it were the only one.
 
     The limit "steps" is the method's own: it exchanges only so many fragments between two steps.
+
+    Args:
+        widths: the bits of a number in each of the node's streams.
     """
     parameters, step_s, rate_bit_s, latency_s = conditions
     fragments = mixer.count_fragments(parameters)

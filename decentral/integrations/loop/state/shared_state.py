@@ -2,6 +2,9 @@
 
 Each part is an object with `state_dict` and `load_state_dict`: the model's untrained tensors, the optimizer, and what
 the script shares itself, such as a scheduler.
+
+A node whose checkpoint is lost or older takes the same parts at the start of a job (`newest_state.py`). The trainers
+also save and load their checkpoints through `divide_optimizer`.
 """
 
 from collections.abc import Mapping
@@ -40,7 +43,11 @@ class UntrainedTensors:
 
 
 def divide_optimizer(optimizer: Optimizer, model: FlatModel) -> Stateful:
-    """Return an object that saves and loads this rank's part of the optimizer's state, in plain tensors."""
+    """Return an object that saves and loads this rank's part of the optimizer's state, in plain tensors.
+
+    That is the optimizer itself, unless the model is sharded or several ranks of the node hold the same parameters
+    (`model.copies`). In those cases, the node's ranks must load their parts together.
+    """
     return DividedOptimizer(optimizer, model.copies) if model.is_sharded or model.copies.size > 1 else optimizer
 
 
@@ -49,7 +56,7 @@ def check_shareable(name: str, holder: Any, x: Tensor) -> None:
 
     Args:
         name: the name under which the state is shared.
-        x: `(d,)`, the node's model.
+        x: `(d,)`, the node's model, of which only the device is used.
     """
     if not isinstance(holder, Stateful):
         raise ConfigError(

@@ -1,8 +1,12 @@
 """Checks that a process belongs to a job: it must have the same secret, experiment and release as node 0.
 
-Under `survive`, TLS proves the secret. Other jobs with a secret use only a part of torch's store whose values are
-signed. A process finds out there whether it has the right secret, before it links with any other: so a mistake is named
-at once, and disturbs nobody. Links check the secret once more.
+Processes that meet at torch's store first call `prepare_store` or `enter_store`. With a secret, these return a part of
+that store whose values are signed. A process finds out there whether it has the right secret, before it links with any
+other: so a mistake is named at once, and disturbs nobody. Links check the secret once more.
+
+Under `survive`, processes meet at their endpoints, where TLS proves the secret. They use those two functions only if
+torchrun or the script has a store at MASTER_PORT, through which node 0 then passes its address. With or without
+`survive`, `admit` compares experiment and release once the processes have met.
 
 The name of the job's part is drawn anew for each store, but it is signed by the secret alone. So whoever has read an
 earlier job with the same secret can write that job's name and values again.

@@ -1,8 +1,12 @@
 """The effects Send and Receive: messages are sent one by one, and received from any neighbor in order of arrival.
 
 The channel's readers only queue what arrives; everything else runs in the node's own thread. A message of a round that
-this node has not begun is kept until then. Waiting in a round that a neighbor has left is an error. If the run survives
-failures, the node receives a SENDER_DIED message after a failed neighbor's last message, and sends it no more.
+this node has not begun is kept until then; in an asynchronous run, every message is due at once. Waiting is an error if
+a neighbor has closed its link after an error, or before the current round. If the run survives failures, the node
+receives a SENDER_DIED message after a failed neighbor's last message, and sends it no more.
+
+Both effects list `kinds`: an example payload for each sort of message that the method uses. The list in the first
+effect holds for the whole run.
 """
 
 from collections import deque
@@ -43,7 +47,7 @@ class _PendingMessage(NamedTuple):
 
 
 class NodeMessages:
-    """All messages of one node.
+    """Sends and receives all messages of one node on real links; `RankDriver` answers Send and Receive with it.
 
     Args:
         bytes_sent: the driver's count of bytes by node, to which this class adds.
@@ -149,7 +153,8 @@ class NodeMessages:
         Args:
             is_over: returns True once a waiting node should stop waiting.
             timeout_s: seconds after which a wait with infinite patience is an error; by default the run's timeout.
-            patience_s: seconds after which a wait ends with None.
+            patience_s: seconds after which a wait ends with None. The caller computes them from `effect.until_s`, which
+                is not read here.
 
         Raises:
             LostNeighborError: a neighbor is gone or sent something else, or no message came in time.

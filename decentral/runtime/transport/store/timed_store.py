@@ -112,7 +112,8 @@ class TimedStore(Store):
     Keep a reference to this object as long as a PrefixStore uses it; torch keeps none.
 
     Args:
-        connect: returns torch's client; is called when the client is first needed.
+        connect: returns the store whose calls get the deadline, and is called when that is first needed. Callers
+            give the job's part of torch's store: a `SignedStore` if the job has a secret, and else a PrefixStore.
         wait_s: how long `get` and `wait` wait for a key.
         silence_s: how long a call waits for an answer.
     """

@@ -16,7 +16,10 @@ _CLOSING_S = 2.0
 
 @dataclass(eq=False)
 class Session:
-    """One end of a session; all methods are called in the loop.
+    """One end of a session. All methods are called in the thread of the asyncio loop of `event_loop.py`.
+
+    The `Endpoint` that owns the session checks it every `endpoint.TICK_S` seconds, and each check is a tick. It counts
+    the ticks here, sends a sign of life over a quiet session, and aborts one that is silent or spare for too long.
 
     Attributes:
         own_host: the address of this end.
@@ -25,9 +28,10 @@ class Session:
         dialed: where this end has found the other one; None if that one has dialed.
         carries_links: whether both ends allow links on the interfaces that this session uses.
         round_trip_s: of the path, before this session used it.
-        silent_ticks: since the last message of the other end.
-        quiet_ticks: since the last message of this end.
-        spare_ticks: for which a better session with the same peer has been open.
+        silent_ticks: the ticks since the last message of the other end.
+        quiet_ticks: the ticks since the last message of this end.
+        spare_ticks: the ticks for which `Endpoint.find_session` has preferred another session with the same peer.
+            Only the end that has dialed counts them.
     """
 
     reader: asyncio.StreamReader
