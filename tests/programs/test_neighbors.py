@@ -23,6 +23,8 @@ from tests.programs import every_call
 from tests.programs.test_programs import NODES, START
 from tests.wrapping.conftest import without_launcher  # noqa: F401
 
+NONBLOCKING_WIRES = [wire for wire in WIRES if wire != "colored"]  # the stand-in for NCCL has no stream, so it blocks
+
 CONSENSUS = Path(__file__).parents[2] / "docs" / "examples" / "consensus.py"
 
 
@@ -53,7 +55,7 @@ def test_ranks_get_the_bits_of_the_simulator(wire: str) -> None:
     torch.testing.assert_close(on_neighbors(work, wire), expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("wire", WIRES[:2])  # the stand-in for NCCL has no stream, so its links block
+@pytest.mark.parametrize("wire", NONBLOCKING_WIRES)
 def test_a_start_waits_for_no_neighbor(wire: str) -> None:
     has_started = Barrier(NODES, timeout=5)
 
@@ -68,7 +70,7 @@ def test_a_start_waits_for_no_neighbor(wire: str) -> None:
     assert on_neighbors(work, wire) == [(300_000, 2)] * NODES
 
 
-@pytest.mark.parametrize("wire", WIRES[:2])
+@pytest.mark.parametrize("wire", NONBLOCKING_WIRES)
 def test_a_shape_that_differs_after_equal_ones_is_named(wire: str) -> None:
     """gloo ends a process that receives more bytes than it has room for."""
 

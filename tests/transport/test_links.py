@@ -101,7 +101,8 @@ def test_every_neighbor_gets_the_link_that_was_asked_for(wire: str) -> None:
         wires = world.build_connector(epoch=0).connect(reversed(others))
         return {neighbor: wires.by_neighbor[neighbor].name for neighbor in sorted(wires.by_neighbor)}
 
-    name = {"gloo": "gloo", "tcp": "TCP", "colored": "gloo, colored"}.get(wire, "shared memory")
+    other_names = {"tcp": "TCP", "colored": "gloo, colored", "auto": "shared memory"}
+    name = other_names.get(wire, wire.replace("-", " "))
     assert on_ranks(4, work, wire=wire) == [{other: name for other in range(4) if other != rank} for rank in range(4)]
 
 

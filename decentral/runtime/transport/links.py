@@ -67,10 +67,13 @@ class Link(ABC):
     - Single messages, which arrive at any time, for token, asynchronous and streaming methods. A link implements
       `deepen`, `send` and `receive`; if it `needs_polling`, also `poll`, `start_send` and `is_sent`. A link without
       single messages sets `supports_messages = False`, and such methods are then refused.
+
+    All other members have defaults that suit a new link. A timeout is `BrokenLinkError(NO_ANSWER)`. A link over a
+    stream of bytes sends each frame's length with it, and raises `WrongSizeError` if that is not what was expected.
     """
 
     name: str
-    """The transport's name in logs and error messages."""
+    """The transport's name in logs and error messages: its key in `TRANSPORTS`, with spaces for hyphens."""
     supports_messages: bool = True
     """Whether the link carries single messages."""
     needs_polling: bool = False
@@ -181,7 +184,10 @@ class Link(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the connection; pending transfers are dropped."""
+        """Close the connection, and drop pending transfers.
+
+        If the medium allows it, this ends all waits on the link, at the neighbor with `BrokenLinkError(CLOSED)`.
+        """
 
 
 class FramePool:
