@@ -34,6 +34,7 @@ def test_every_function_has_an_example() -> None:
 
 
 @pytest.mark.usefixtures("without_launcher")
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")  # Lightning says so wherever Slurm is installed
 @pytest.mark.parametrize("name", [pytest.param(name, marks=choose_marks(name)) for name in EXAMPLES])
 def test_an_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     module = DEFINITIONS[name][0]

@@ -77,8 +77,11 @@ class Child:
 
 def preload() -> None:
     atexit.register(spare_modules, spared := [])  # before all others, so that it runs after them
+    # torch imports Triton if it is installed. Spared at the exit, it would end each process's output with its "leaks".
+    sys.modules["triton"] = None
     for name in PRELOADED:
         importlib.import_module(name)
+    del sys.modules["triton"]
     registry = importlib.import_module("decentral.config.registry")
     for method in registry.METHODS:
         registry.class_of(method)
