@@ -1,7 +1,8 @@
 """Runs a sequence of operations on flat vectors, and on the messages of streams, in one pass over memory.
 
     fused_pass      the interface, and a version of it in torch's operations; begin here
-    kernels         compiles a sequence of operations to one loop of machine code
+    kernels         writes a sequence of operations as one loop
+    machine_code    has LLVM compile that loop, and keeps the result on disk
     level_codes     the part of that loop which writes and reads a message of `BlockLevels`
     lanes           arithmetic on LLVM's vectors, in which `kernels` and `level_codes` are written
 

@@ -13,14 +13,15 @@ from operator import add
 from threading import Lock, Thread, main_thread
 from typing import Any, NamedTuple, TypeAlias
 
-from llvmlite import binding, ir
+from llvmlite import ir
 
 from decentral.compression.block_levels import WIDE_BLOCK, count_block
 from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
+from decentral.compression.fusion.machine_code import load_function
 
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
-_MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)  # ones and then zeros, of which a mask is a slice
+_MASKS = [-1] * WIDE_BLOCK + [0] * WIDE_BLOCK  # ones and then zeros, of which a mask is a slice
 _SUMS = 8  # lanes of the sum of squares
 _CACHE_LINE = 64
 _PREFETCH_BYTES = 1536  # how far ahead a vector is loaded into the cache
@@ -51,7 +52,7 @@ class Kernel(NamedTuple):
 
 
 def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
-    """Return the kernel of some operations on vectors of float32 or float64; each is compiled once in a process."""
+    """Return the kernel of some operations on vectors of float32 or float64; each is loaded once in a process."""
     key = operations, itemsize
     if key not in _kernels:
         with _compiling:
@@ -72,19 +73,15 @@ def request_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel |
 
 def _compile(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
     length = max(count_block(bits) for _, _, bits in operations)
-    module = ir.Module()
-    function = ir.Function(module, ir.FunctionType(FLOAT64, [INT64] * 5), "kernel")
-    _LoopWriter(function, length, itemsize).write(operations)
-    binding.initialize_native_target()
-    binding.initialize_native_asmprinter()
-    machine = binding.Target.from_default_triple().create_target_machine(
-        cpu=binding.get_host_cpu_name(), features=binding.get_host_cpu_features().flatten(), jit=True
-    )
-    engine = binding.create_mcjit_compiler(binding.parse_assembly(str(module), binding.create_context()), machine)
-    engine.finalize_object()
-    run = _SIGNATURE(engine.get_function_address("kernel"))
-    engine.detach()  # its code stays until the process ends
-    return Kernel(run, length)
+
+    def write_module() -> ir.Module:
+        module = ir.Module()
+        function = ir.Function(module, ir.FunctionType(FLOAT64, [INT64] * 5), "kernel")
+        _LoopWriter(function, length, itemsize).write(operations)
+        return module
+
+    address = load_function("kernel", repr((operations, itemsize)), write_module)
+    return Kernel(_SIGNATURE(address), length)
 
 
 class _LoopWriter:
@@ -101,6 +98,10 @@ class _LoopWriter:
         self._itemsize = itemsize
         self._element = FLOAT32 if itemsize == 4 else FLOAT64
         self._zeros = Lanes.of_constants(self._builder, self._element, [0.0] * length)
+        masks = ir.Constant(ir.ArrayType(INT32, len(_MASKS)), _MASKS)
+        self._masks = ir.GlobalVariable(function.module, masks.type, "masks")
+        self._masks.initializer = masks
+        self._masks.global_constant = True
         self._values: dict[int, Lanes] = {}  # by vector, as far as they are loaded or computed
         self._written: set[int] = set()
 
@@ -201,8 +202,8 @@ class _LoopWriter:
     def _load_mask(self, first: int, length: int) -> Lanes:
         """Return a mask of int32 for `length` lanes from `first` on: all ones before the vectors' end, then zeros."""
         builder = self._builder
-        middle = ctypes.addressof(_MASKS) + 4 * WIDE_BLOCK
-        address = builder.sub(INT64(middle + 4 * first), builder.mul(self._count, INT64(4)))
+        index = builder.sub(INT64(WIDE_BLOCK + first), self._count)
+        address = builder.add(builder.ptrtoint(self._masks, INT64), builder.mul(index, INT64(4)))
         return Lanes.load(builder, address, INT32, length)
 
     def _locate_vector(self, vector: int) -> Any:
