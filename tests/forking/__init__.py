@@ -9,6 +9,6 @@ site/sitecustomize.py   the proxy, which Python runs before any program if this 
 server.py               imports, forks, and reports exit codes
 process_tree.py         finds the process behind a proxy, which a test needs for SIGSTOP, and its parent and children
 
-A forked process has the server's modules, limits and hash seed, one thread of OpenMP and a session of its own. It gets
-SIGTERM if the proxy's parent ends. A test to which one of these matters is marked `unforked`.
+A forked process has the server's modules, limits and hash seed, one thread of OpenMP and a session of its own. It never
+waits actively, and gets SIGTERM if the proxy's parent ends. A test to which one of these matters is marked `unforked`.
 """

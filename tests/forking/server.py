@@ -86,6 +86,8 @@ def preload() -> None:
     for method in registry.METHODS:
         registry.class_of(method)
     importlib.import_module("decentral.interface.fused").warm_up(sys.modules["torch"].float32)
+    # Tests have more ranks than cores, where a rank that waits actively only takes time from the others.
+    importlib.import_module("decentral.runtime.transport.media.active_waiting").ACTIVE_S = 0
     spared += [name for name in sys.modules if not name.startswith(TORN_DOWN)]
     gc.collect()
     gc.freeze()  # or the collector of each forked process would write to all pages, and so copy them

@@ -124,6 +124,7 @@ def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str
 def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
     steps = 6 if has_own_loop(name) else 12  # a hub may collect several results for its first update
+    has_begun = Barrier(NODES)
 
     def work(session: Session) -> tuple[torch.Tensor, float]:
         loop = Loop.start(session, CASES[name])
@@ -131,6 +132,8 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
         scheduler = CosineAnnealingLR(optimizer, 2 * steps)
         named = scheduler if not has_own_loop(name) else None  # there a rank may have no pass at all
         for number, step in enumerate(optimizer.steps(steps, scheduler=named)):
+            if number == 0 and name in ASYNCHRONOUS_GOSSIP:  # or the others might take all steps of the job
+                has_begun.wait(WAIT_S)
             if session.world.rank == NODES - 1 and number % 2:
                 (loop.model(torch.ones(12)).sum() * torch.nan).backward()
                 continue

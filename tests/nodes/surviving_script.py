@@ -47,7 +47,8 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
             optimizer.step()
             assert_equal_copies()
             print(os.getpid(), step, decentral.stats(optimizer)["living_neighbors"], time.monotonic(), file=log)
-            time.sleep(settings.get("hurried_s", 0.0) if Path("hurry").exists() else 0.2)
+            step_s = settings.get("later_s", 0.2) if epoch else 0.2
+            time.sleep(settings.get("hurried_s", 0.0) if Path("hurry").exists() else step_s)
 with decentral.evaluate_averaged(model), torch.no_grad():
     loss = cross_entropy(model(test), (test @ teacher).argmax(1)).item()
 state_bytes = sum(each.nbytes for each in decentral.state_dict(optimizer)["algorithm"].values())

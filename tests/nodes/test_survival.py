@@ -52,7 +52,7 @@ def wait_for_steps(job: Any, folder: Path, rank: int, holds: Any) -> None:
 @pytest.mark.parametrize(
     ("victim", "settings"),
     [
-        (3, {"replicas": 1}),
+        (3, {"replicas": 1, "steps": 50, "later_s": 1}),  # a slow second epoch leaves time for the return
         pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75}, marks=long),
         pytest.param(1, {"replicas": 2}, marks=long),
         pytest.param(2, {"algorithm": "dsgd"}, marks=long),
