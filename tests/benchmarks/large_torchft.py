@@ -72,7 +72,7 @@ def _restore_gradients(model: SleepingModel):
 
 
 def main(folder: str = "runs/peers") -> None:
-    from tests.benchmarks.peers import install
+    from tests.benchmarks.cluster import install
 
     python = install("torchft", Path(folder).resolve())
     lighthouse = subprocess.Popen([python.with_name("torchft_lighthouse"), "--min_replicas=2", f"--bind={HOST}:{PORT}"])

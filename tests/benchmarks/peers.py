@@ -7,20 +7,15 @@ docs/results/situations.md says what the columns mean.
 # ruff: noqa: T201
 
 import json
-import subprocess
 import sys
-import sysconfig
 import time
-import venv
 from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
-from contextlib import redirect_stderr
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cache, partial
 from math import inf, isfinite
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,15 +26,9 @@ from decentral.experiment.comparison.search import Settings, search
 from decentral.experiment.results.paired_ratio import compare_pairs
 from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.training.task import build_task
-from tests.benchmarks import peers_rank
-from tests.benchmarks.peers_rank import HOSTS, LIGHTHOUSE, PORT, STEP_S, Job, build_model
-from tests.hosts.hosts import DECENTRAL, Command, Hosts
-from tests.hosts.jobs import wait_until
+from tests.benchmarks.cluster import Cluster, keep, open_cluster, read_kept
+from tests.benchmarks.peers_rank import HOSTS, STEP_S, build_model
 
-PACKAGES = {
-    "torchft": ["torchft==0.2.0", "opentelemetry-sdk==1.39.0", "opentelemetry-exporter-otlp-proto-http==1.39.0"],
-    "hivemind": ["hivemind==1.1.12", "numpy<2.3"],  # its 8-bit messages fail with later ones
-}
 NETWORKS = {"equal links": [5, 5, 5, 5], "one slow link": [20, 20, 20, 0.5]}  # Mbit/s of each host's line
 TARGET, LONGEST_S, EVALUATE_EVERY_S, HELD_OUT = 0.48, 90.0, 0.5, 5000
 TRIALS, SEEDS = 8, range(1, 7)
@@ -104,93 +93,27 @@ def load_samples() -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
     }
 
 
-def install(program: str, folder: Path) -> Path:
-    """Return the Python of a program's environment, which takes torch from this one."""
-    if program not in PACKAGES:
-        return Path(sys.executable)
-    home = folder / program
-    if not (home / "installed").exists():
-        venv.create(home, with_pip=True, clear=True)
-        Path(sysconfig.get_path("purelib", vars={"base": home}), "torch.pth").write_text(sysconfig.get_path("purelib"))
-        pins = [*PACKAGES[program], f"torch=={torch.__version__}"]
-        subprocess.run([home / "bin" / "pip", "install", "--quiet", *pins], check=True)
-        (home / "installed").touch()
-    return home / "bin" / "python"
-
-
-class Cluster:
-    """The hosts of one run."""
-
-    def __init__(self, hosts: Hosts, python: Path, job: dict[str, Any], rates: Sequence[float]) -> None:
-        self._hosts, self._python, self._job, self._rates = hosts, python, job, rates
-        self._living: dict[int, Command] = {}
-
-    def start_all(self) -> float:
-        """Return when the steps begin, which is once all hosts are ready."""
-        inputs, targets = load_samples()["train"]
-        for host in range(HOSTS):
-            torch.save((inputs[host::HOSTS].clone(), targets[host::HOSTS].clone()), self._locate(host, "samples.pt"))
-            self.start(host)
-            self._wait_for("address", [0])
-        self._wait_for("ready", range(HOSTS))
-        self._hosts.write("go", "")
-        return time.monotonic()
-
-    def start(self, host: int) -> None:
-        addresses = [self._locate(other, "address") for other in self._living]
-        peers = [path.read_text() for path in addresses if path.exists()]
-        job = Job(**self._job, host=host, address=self._hosts.get_address(host), mbit_s=self._rates[host], peers=peers)
-        self._locate(host, "job.json").write_text(json.dumps(asdict(job)))
-        if (job.program, host) == ("torchft", 0):
-            options = ["--min_replicas=2", "--heartbeat_timeout_ms=1000", "--quorum_tick_ms=10", f"--bind={LIGHTHOUSE}"]
-            self._hosts.start(host, [str(self._python.with_name("torchft_lighthouse")), *options])
-        words, variables = [str(self._python), "-P", peers_rank.__file__], {}
-        if job.program == "decentral":
-            variables = {"RANK": str(host), "LOCAL_RANK": "0", "WORLD_SIZE": str(HOSTS), "DECENTRAL_SECRET": "lab"}
-            variables |= {"MASTER_ADDR": [*peers, job.address][0], "MASTER_PORT": str(PORT)}
-            words = [*DECENTRAL, "supervise", "--", *words] if job.survive else words
-            self._locate(host, "address").write_text(job.address)  # a supervisor first waits for the others
-        self._living[host] = self._hosts.start(host, words, variables)
-
-    def kill(self, host: int) -> None:
-        self._hosts.kill(host)
-        self._locate(host, "model").unlink()
-        del self._living[host]
-
-    def evaluate(self, split: str) -> float:
-        """Return the loss of the mean of the models that the hosts have now."""
-        paths, model = [self._locate(host, "model") for host in self._living], build_model()
-        if not (vectors := [np.fromfile(path, np.float32) for path in paths if path.exists()]):
-            return inf
-        torch.nn.utils.vector_to_parameters(torch.from_numpy(np.mean(vectors, 0)), model.parameters())
-        inputs, targets = load_samples()[split]
-        with torch.no_grad():
-            return torch.nn.functional.cross_entropy(model(inputs), targets).item()
-
-    def read_steps(self, began_s: float, seconds: float) -> list[list[float]]:
-        times = [np.array(self._locate(host, "steps").read_text().split(), float) - began_s for host in range(HOSTS)]
-        return [own[own <= seconds].round(3).tolist() for own in times]
-
-    def check(self) -> None:
-        """Raise if a host has ended by itself."""
-        for command in self._living.values():
-            if command.process.poll() is not None:
-                raise RuntimeError(f"a host of {self._job['program']} has ended:\n{command.output}")
-
-    def _locate(self, host: int, name: str) -> Path:
-        return self._hosts.get_disk(host) / name
-
-    def _wait_for(self, name: str, hosts: Sequence[int]) -> None:
-        wait_until(lambda: self.check() or all(self._locate(host, name).exists() for host in hosts))
+def evaluate(cluster: Cluster, split: str) -> float:
+    """Return the loss of the mean of the models that the hosts have now."""
+    paths = [cluster.locate(host, "model") for host in cluster.living]
+    if not (vectors := [np.fromfile(path, np.float32) for path in paths if path.exists()]):
+        return inf
+    model = build_model()
+    torch.nn.utils.vector_to_parameters(torch.from_numpy(np.mean(vectors, 0)), model.parameters())
+    inputs, targets = load_samples()[split]
+    with torch.no_grad():
+        return torch.nn.functional.cross_entropy(model(inputs), targets).item()
 
 
 def observe(cluster: Cluster, split: str, kill: Kill | None, longest_s: float) -> Run:
     """Let the hosts train until the target, or with a kill to the end."""
-    began_s, losses = cluster.start_all(), [(0.0, inf)]
+    inputs, targets = load_samples()["train"]
+    began_s = cluster.start_all([(inputs[host::HOSTS].clone(), targets[host::HOSTS].clone()) for host in range(HOSTS)])
+    losses = [(0.0, inf)]
     events = [] if kill is None else [(KILL_AT_S, cluster.kill), (KILL_AT_S + kill.down_s, cluster.start)]
     while losses[-1][0] < longest_s and (kill or losses[-1][1] > TARGET):
         time.sleep(EVALUATE_EVERY_S - (time.monotonic() - began_s) % EVALUATE_EVERY_S)
-        losses.append((round(time.monotonic() - began_s, 2), cluster.evaluate(split)))
+        losses.append((round(time.monotonic() - began_s, 2), evaluate(cluster, split)))
         if kill is None:
             cluster.check()
         elif events and losses[-1][0] >= events[0][0]:
@@ -211,21 +134,13 @@ class Study:
         """Return a run of this or an earlier call; those of seed 0 are judged on training samples that are held out."""
         kept = self.folder / "runs.jsonl"
         key = json.dumps([NETWORKS[self.network], program, settings, seed, kill], sort_keys=True)
-        if found := dict(map(json.loads, kept.read_text().splitlines() if kept.exists() else ())).get(key):
+        if (found := read_kept(kept, key)) is not None:
             return Run(*found)
-        rates = NETWORKS[self.network]
-        matrix = [[f"{rate}mbit" if i == j else None for j in range(HOSTS)] for i, rate in enumerate(rates)]
-        python = install(program, self.folder)
         job = {"program": program, "settings": settings, "seed": seed, "survive": kill is not None}
-        with (
-            TemporaryDirectory() as folder,
-            (self.folder / f"{self.network}.log").open("w") as log,
-            redirect_stderr(log),
-            Hosts(HOSTS, Path(folder), ["--rate", json.dumps(matrix)]) as hosts,
-        ):
-            run = observe(Cluster(hosts, python, job, rates), "test" if seed else "validation", kill, longest_s)
-        with kept.open("a") as file:
-            file.write(json.dumps([key, run]) + "\n")
+        log = self.folder / f"{self.network}.log"
+        with open_cluster("tests.benchmarks.peers_rank", job, NETWORKS[self.network], log) as cluster:
+            run = observe(cluster, "test" if seed else "validation", kill, longest_s)
+        keep(kept, key, run)
         print(f"{key}: loss {run.losses[-1][1]:.3f} after {run.seconds} s", file=sys.stderr, flush=True)
         return run
 

@@ -1,16 +1,12 @@
 """One host of `tests.benchmarks.peers`: one training loop, under decentral, torchft or hivemind.
 
-It runs in the program's own environment, and talks to the benchmark by files on its disk: it reads `job.json` and
-`samples.pt`, writes its `address`, waits for `go`, and keeps its `model` and the times of its `steps` up to date.
+The host keeps the file `model` up to date, which the benchmark evaluates.
 """
 
 # ruff: noqa: T201
 
-import json
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
 from threading import Lock, Thread
@@ -19,24 +15,11 @@ from typing import Any
 import torch
 from torch import nn
 
-HOSTS, BATCH, STEP_S, PORT = 4, 16, 0.05, 29400
+from tests.benchmarks.cluster_host import PORT, Job, publish, read_job, start_torchft, wait_for_start
+
+HOSTS, BATCH, STEP_S = 4, 16, 0.05
 WIDTHS = (196, 96, 144, 144, 10)  # the three large layers, which are torchft's fragments, are about alike
-LIGHTHOUSE, PATIENCE_S = f"10.77.0.1:{PORT + 1}", 5  # on the first host
-
-
-@dataclass(frozen=True)
-class Job:
-    """What a host is told: `peers` are the addresses that the living hosts have written, none for the first host."""
-
-    program: str
-    settings: dict[str, Any]
-    seed: int
-    survive: bool
-    host: int
-    address: str
-    mbit_s: float
-    peers: list[str]
-
+PATIENCE_S = 5
 
 Trained = tuple[nn.Module, Any]  # the model to call, and its optimizer
 
@@ -51,16 +34,6 @@ def build_optimizer(model: nn.Module, job: Job) -> torch.optim.SGD:
     return torch.optim.SGD(model.parameters(), job.settings["lr"], momentum=0.0 if job.program == "torchft" else 0.9)
 
 
-def publish(name: str, content: bytes) -> None:
-    Path("new").write_bytes(content)
-    Path("new").replace(name)
-
-
-def wait_for_start() -> None:
-    while not Path("go").exists():
-        time.sleep(0.005)
-
-
 def join_decentral(model: nn.Sequential, job: Job) -> Trained:
     import decentral
 
@@ -69,43 +42,8 @@ def join_decentral(model: nn.Sequential, job: Job) -> Trained:
 
 
 def join_torchft(model: nn.Sequential, job: Job) -> Trained:
-    """Streaming DiLoCo, with a lighthouse on the first host. A fragment travels for `overlap` of its `every` steps.
-
-    The steps that it takes meanwhile are dropped, as by default. Keeping half of them made it learn more slowly.
-    """
-    from torchft import Manager, ProcessGroupGloo
-    from torchft.local_sgd import DiLoCo
-
-    publish("address", job.address.encode())
-    optimizer, timeout = build_optimizer(model, job), timedelta(seconds=PATIENCE_S if job.survive else 60)
-
-    def load(state: dict[str, Any]) -> None:
-        model.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["optimizer"])
-
-    store = torch.distributed.TCPStore(job.address, PORT, is_master=True, wait_for_workers=False)
-    manager = Manager(
-        pg=ProcessGroupGloo(timeout),
-        load_state_dict=load,
-        state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
-        min_replica_size=2,
-        use_async_quorum=False,
-        timeout=timeout,
-        rank=0,
-        world_size=1,
-        store_addr=job.address,
-        store_port=PORT,
-        lighthouse_addr=f"http://{LIGHTHOUSE}",
-        replica_id=f"host{job.host}",
-        init_sync=False,
-        quorum_retries=1000,  # to outlive a restart of the lighthouse
-    )
-    fragments, momentum = [model[:2], model[2:4], model[4:]], job.settings["outer_momentum"]
-    outer_lr, turn = job.settings["outer_lr"], job.settings["every"]
-    outer = [torch.optim.SGD(each.parameters(), outer_lr, momentum, nesterov=momentum > 0) for each in fragments]
-    delay = min(round(job.settings["overlap"] * turn), turn - 1)
-    DiLoCo(manager, fragments, optimizer, outer, turn * len(fragments), fragment_sync_delay=delay).__enter__()
-    optimizer.store = store  # it lives as long as the loop
+    optimizer = build_optimizer(model, job)
+    start_torchft(model, optimizer, [model[:2], model[2:4], model[4:]], job, PATIENCE_S if job.survive else 60)
     return model, optimizer
 
 
@@ -185,4 +123,4 @@ def train(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    train(Job(**json.loads(Path("job.json").read_text())))
+    train(read_job())
