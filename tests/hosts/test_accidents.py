@@ -12,7 +12,7 @@ from tests.hosts.accidents import SCRIPT, Job
 from tests.hosts.hosts import DECENTRAL, PORT
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 def test_after_a_bad_step_the_loss_is_that_of_an_undisturbed_job(create_hosts: CreateHosts) -> None:

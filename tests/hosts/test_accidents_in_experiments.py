@@ -19,7 +19,7 @@ from tests.hosts.jobs import (
     write_job,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PRONE = '''\
 """A method to which a file can give an accident."""
