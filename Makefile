@@ -30,7 +30,8 @@ RELEASE := .venv-release
 EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.py tests/integrations tests/privacy/test_other_packages.py tests/wrapping/test_models_and_optimizers.py
 # It takes 18 GiB, so no other test runs beside it.
 LARGE_TEST := tests/transport/test_large_frames.py
-test-release: test-extras test-conda
+test-release:
+	$(MAKE) --no-print-directory -j 2 test-extras test-conda
 	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 4 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS) $(LARGE_TEST))
 	$(RELEASE)/bin/pytest -m long -rfEs $(LARGE_TEST)
 

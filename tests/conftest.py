@@ -5,6 +5,7 @@ import logging
 import os
 import shutil
 import signal
+import sys
 from collections.abc import Generator
 from contextlib import suppress
 
@@ -30,6 +31,11 @@ def pytest_configure(config: pytest.Config) -> None:
     if leaves_out_long_tests(config):  # long ones pass paths to hosts with a /dev/shm of their own
         keep_files_in_memory()
     active_waiting.ACTIVE_S = 0  # ranks that are threads would spin while they hold the GIL, which the others need
+
+
+def pytest_unconfigure() -> None:
+    if "triton" in sys.modules:  # at the exit, it would report its frozen objects as leaks
+        gc.unfreeze()
 
 
 def leaves_out_long_tests(config: pytest.Config) -> bool:
