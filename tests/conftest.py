@@ -7,7 +7,6 @@ import shutil
 import signal
 import sys
 from collections.abc import Generator
-from contextlib import suppress
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -48,18 +47,6 @@ def keep_files_in_memory(folder: str = "/dev/shm") -> None:
         return
     if shutil.disk_usage(folder).free > 4e9:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", folder)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let ranks that are threads not preempt each other when they wake, since they would then only wait for the GIL.
-
-    Threads and processes inherit the policy, so a test of real processes gets the usual one.
-    """
-    if hasattr(os, "SCHED_BATCH"):
-        policy = os.SCHED_OTHER if item.get_closest_marker("processes") else os.SCHED_BATCH
-        with suppress(OSError):  # a sandbox may forbid it
-            os.sched_setscheduler(0, policy, os.sched_param(0))
 
 
 @pytest.fixture(autouse=True)
