@@ -36,12 +36,12 @@ LINES = (500, 500, 50)  # Mbit/s
 KILLED = 1  # a host with a fast line, but not that of torchft's lighthouse
 RATES = {
     "alone": (5e-5, 1e-4, 2e-4),
-    "decentral": (5e-5, 1e-4, 2e-4),
+    "decentral": (1e-4, 2e-4, 4e-4),
     "torchft": (5e-5, 1e-4, 2e-4),
     "DDP": (1e-4, 2e-4, 4e-4),
 }
-TORCHFT = {"outer_lr": 1.0, "outer_momentum": 0.7, "every": 40, "overlap": 0.5}
-"""Its best outer step and overlap in `peers.py`. A fragment needs 35 s on the slow line, or about 20 steps."""
+TORCHFT = {"outer_lr": 1.0, "outer_momentum": 0.7, "every": 26, "overlap": 0.5}
+"""Its best outer step and overlap in `peers.py`. A fragment needs 35 s on the slow line, or 13 steps on two cores."""
 
 
 class Curve(NamedTuple):

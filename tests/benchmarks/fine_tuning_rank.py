@@ -32,11 +32,12 @@ def join_ddp(model: nn.Module, optimizer: Any, _: Job) -> Trained:
     """DDP with gradients of 16 bits. All hosts have loaded the same weights, so none are sent at the start."""
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
+    def compress(group, bucket):  # torch accepts the hook under its own name only with NCCL
+        return bf16_compress_hook(group, bucket)
+
     torch.distributed.init_process_group("gloo")
-    parallel = nn.parallel.DistributedDataParallel(
-        model, init_sync=False, broadcast_buffers=False, gradient_as_bucket_view=True
-    )
-    parallel.register_comm_hook(None, bf16_compress_hook)
+    parallel = nn.parallel.DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
+    parallel.register_comm_hook(None, compress)
     return parallel, optimizer
 
 
