@@ -101,9 +101,15 @@ def test_every_neighbor_gets_the_link_that_was_asked_for(wire: str) -> None:
         wires = world.build_connector(epoch=0).connect(reversed(others))
         return {neighbor: wires.by_neighbor[neighbor].name for neighbor in sorted(wires.by_neighbor)}
 
-    other_names = {"tcp": "TCP", "colored": "gloo, colored", "auto": "shared memory"}
-    name = other_names.get(wire, wire.replace("-", " "))
-    assert on_ranks(4, work, wire=wire) == [{other: name for other in range(4) if other != rank} for rank in range(4)]
+    names = {"gloo": "gloo", "tcp": "TCP", "colored": "gloo, colored"}
+    names |= dict.fromkeys(("shared-memory", "auto"), "shared memory")
+    found = on_ranks(4, work, wire=wire)
+    name = found[0][1]
+    assert found == [{other: name for other in range(4) if other != rank} for rank in range(4)]
+    if wire in names:
+        assert name == names[wire]
+    else:  # a transport that is not listed here must not fall back to one that is
+        assert name not in names.values()
 
 
 @every_kind

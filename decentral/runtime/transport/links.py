@@ -73,7 +73,7 @@ class Link(ABC):
     """
 
     name: str
-    """The transport's name in logs and error messages: its key in `TRANSPORTS`, with spaces for hyphens."""
+    """The transport's name in logs and error messages."""
     supports_messages: bool = True
     """Whether the link carries single messages."""
     needs_polling: bool = False
