@@ -87,7 +87,6 @@ class Cluster:
 
     def kill(self, host: int) -> None:
         self._hosts.kill(host)
-        self.locate(host, "model").unlink(missing_ok=True)
         del self.living[host]
 
     def read_steps(self, began_s: float, seconds: float) -> list[list[float]]:

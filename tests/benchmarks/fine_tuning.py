@@ -62,6 +62,10 @@ class Curve(NamedTuple):
         return self.losses[-1][1]
 
 
+def load_pretrained() -> Any:
+    return AutoModelForCausalLM.from_pretrained(MODEL).eval()
+
+
 @dataclass
 class Study:
     """The runs of one duration; `folder` has the model, the environments, a line for each run and the last output."""
@@ -71,10 +75,8 @@ class Study:
 
     @cached_property
     def model(self) -> Any:
-        """The model that is evaluated. The hosts load theirs from the copy that this saves."""
-        model = AutoModelForCausalLM.from_pretrained(MODEL).eval()
-        model.save_pretrained(self.folder / "model")
-        return model
+        """The model into which snapshots are loaded for their evaluation."""
+        return load_pretrained()
 
     @cached_property
     def samples(self) -> Tensor:
@@ -87,8 +89,8 @@ class Study:
 
     @cached_property
     def first_loss(self) -> float:
-        """The held-out loss of the pretrained model; it must be read before any other."""
-        return self._evaluate()
+        """The held-out loss of the pretrained model."""
+        return self._evaluate(load_pretrained())
 
     def run(self, program: str, rates: Sequence[float], kills: bool = False) -> list[Curve]:
         """Return the curve of a run with a learning rate for each host; of hosts that train alone, one for each."""
@@ -97,14 +99,14 @@ class Study:
         key = json.dumps([LINES, program, settings, kills], sort_keys=True)
         if (found := read_kept(kept, key)) is not None:
             return [Curve(*curve) for curve in found]
-        first_loss = self.first_loss
+        load_pretrained().save_pretrained(self.folder / "model")  # for the hosts, which reach no hub
         settings["model"] = str(self.folder / "model")
         job = {"program": program, "settings": settings, "seed": 0, "survive": program == "decentral"}
         hosts = range(len(LINES))
         with open_cluster("tests.benchmarks.fine_tuning_rank", job, LINES, self.folder / f"{program}.log") as cluster:
             steps = self._train(cluster, kills)
             groups = [[host] for host in hosts] if program == "alone" else [[*hosts]]
-            curves = [self._build_curve(cluster, group, steps, first_loss) for group in groups]
+            curves = [self._build_curve(cluster, group, steps) for group in groups]
         keep(kept, key, curves)
         print(f"{key}: loss {', '.join(f'{curve.final_loss:.3f}' for curve in curves)}", file=sys.stderr, flush=True)
         return curves
@@ -122,20 +124,20 @@ class Study:
             cluster.kill(host)
         return cluster.read_steps(began_s, self.seconds)
 
-    def _build_curve(self, cluster: Cluster, hosts: list[int], steps: list[list[float]], first_loss: float) -> Curve:
-        losses = [(0.0, first_loss)]
+    def _build_curve(self, cluster: Cluster, hosts: list[int], steps: list[list[float]]) -> Curve:
+        losses = [(0.0, self.first_loss)]
         for number in range(1, SNAPSHOTS + 1):
             paths = [cluster.locate(host, f"snapshot-{number}") for host in hosts]
             snapshots = [torch.load(path, mmap=True) for path in paths if path.exists()]
             for index, parameter in enumerate(self.model.parameters()):
                 parameter.detach().copy_(sum(snapshot["weights"][index] for snapshot in snapshots) / len(snapshots))
-            losses.append((round(max(snapshot["seconds"] for snapshot in snapshots), 1), self._evaluate()))
+            losses.append((round(max(snapshot["seconds"] for snapshot in snapshots), 1), self._evaluate(self.model)))
         peak_bytes = max(snapshot["peak_bytes"] for snapshot in snapshots)
         return Curve(losses, [steps[host] for host in hosts], peak_bytes)
 
     @torch.no_grad()
-    def _evaluate(self) -> float:
-        return mean(self.model(batch, labels=batch).loss.item() for batch in self.samples[:HELD_OUT].split(4))
+    def _evaluate(self, model: Any) -> float:
+        return mean(model(batch, labels=batch).loss.item() for batch in self.samples[:HELD_OUT].split(4))
 
 
 def compare(study: Study, programs: Sequence[str]) -> Iterator[tuple[str, float, Curve]]:

@@ -105,19 +105,26 @@ def evaluate(cluster: Cluster, split: str) -> float:
         return torch.nn.functional.cross_entropy(model(inputs), targets).item()
 
 
+def kill_host(cluster: Cluster, host: int) -> None:
+    """Kill a host, and remove its model, which must not be evaluated when the host starts again."""
+    cluster.kill(host)
+    cluster.locate(host, "model").unlink(missing_ok=True)
+
+
 def observe(cluster: Cluster, split: str, kill: Kill | None, longest_s: float) -> Run:
     """Let the hosts train until the target, or with a kill to the end."""
     inputs, targets = load_samples()["train"]
     began_s = cluster.start_all([(inputs[host::HOSTS].clone(), targets[host::HOSTS].clone()) for host in range(HOSTS)])
     losses = [(0.0, inf)]
-    events = [] if kill is None else [(KILL_AT_S, cluster.kill), (KILL_AT_S + kill.down_s, cluster.start)]
+    events = [] if kill is None else [(KILL_AT_S, kill_host), (KILL_AT_S + kill.down_s, Cluster.start)]
     while losses[-1][0] < longest_s and (kill or losses[-1][1] > TARGET):
         time.sleep(EVALUATE_EVERY_S - (time.monotonic() - began_s) % EVALUATE_EVERY_S)
         losses.append((round(time.monotonic() - began_s, 2), evaluate(cluster, split)))
         if kill is None:
             cluster.check()
         elif events and losses[-1][0] >= events[0][0]:
-            events.pop(0)[1](kill.host)
+            _, act = events.pop(0)
+            act(cluster, kill.host)
     return Run(losses, cluster.read_steps(began_s, losses[-1][0]))
 
 
