@@ -132,6 +132,8 @@ def validate_options(
         ConfigError: an option is unknown, missing or of the wrong type; the error is located at `at` plus its key.
     """
     parameters = _optional_parameters(function, positional, at)
+    if not options and all(parameter.default is not parameter.empty for parameter in parameters.values()):
+        return {}
     fields: dict[str, Any] = {}
     for number, (key, parameter) in enumerate(parameters.items()):
         # Only given options need their types, of which pydantic 2.10 cannot describe all, such as a Topology.
