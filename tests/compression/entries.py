@@ -1,5 +1,6 @@
 """Every compressor of the registry, with the options that matter: whoever enters here enters the battery."""
 
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -100,6 +101,11 @@ def made(name: str, size: int, dtype: torch.dtype = torch.float32) -> Compressor
 
 def drawn(size: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> Tensor:
     """Numbers of different magnitudes, both zeros among them where there is room."""
+    return _draw(size, dtype, seed).clone()
+
+
+@lru_cache(maxsize=32)
+def _draw(size: int, dtype: torch.dtype, seed: int) -> Tensor:
     random = np.random.default_rng(seed)
     x = torch.from_numpy(random.standard_normal(size) * np.exp(random.standard_normal(size))).to(dtype)
     if size > 2:

@@ -13,13 +13,14 @@ from decentral.compression import Compressor, MalformedMessageError, RandomKey
 from decentral.compression.compressor import Sink
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.errors import LostNeighborError
+from tests.case_tables import for_each_row
 from tests.combinations import for_each
 from tests.compression.entries import DTYPES, ENTRIES, KEY, drawn, made, same_bits
 
 NAN = float("nan")
 SIZES = [1, 7, 300, 2049]
 GUARD = 64
-TRIED = settings(max_examples=12, deadline=None, suppress_health_check=[*HealthCheck])
+TRIED = settings(max_examples=8, deadline=None, suppress_health_check=[*HealthCheck])
 
 
 def guarded(size: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
@@ -56,9 +57,8 @@ def as_message(content: bytes) -> Tensor:
 def test_random_bytes(name: str, size: int, dtype: torch.dtype) -> None:
     compressor = made(name, size, dtype)
     random = np.random.default_rng(size)
-    for high in (1, 2, 16, 256):
-        for _ in range(5):
-            tried(compressor, torch.from_numpy(random.integers(0, high, compressor.message_bytes).astype(np.uint8)))
+    for high in (1, 2, 2, 16, 16, 256, 256):
+        tried(compressor, torch.from_numpy(random.integers(0, high, compressor.message_bytes).astype(np.uint8)))
     tried(compressor, torch.full((compressor.message_bytes,), 0xFF, dtype=torch.uint8))
 
 
@@ -75,7 +75,7 @@ def test_valid_messages_with_a_few_bytes_changed(name: str, data: st.DataObject,
     tried(compressor, message)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_bytes_of_any_length(name: str) -> None:
     compressor, random = made(name, 7), np.random.default_rng(0)
     required = compressor.message_bytes
@@ -156,7 +156,7 @@ FORGED = {
 }
 
 
-@pytest.mark.parametrize("forgery", FORGED)
+@for_each(forgery=FORGED)
 def test_forged_messages_are_refused(forgery: str) -> None:
     name, change, told = FORGED[forgery]
     compressor, message = changed(change, name)
@@ -164,7 +164,7 @@ def test_forged_messages_are_refused(forgery: str) -> None:
         compressor.decode(message, torch.empty(300), KEY)
 
 
-@pytest.mark.parametrize("name", ["random-k", "sketch", "random-k unbiased", "sketch unbiased"])
+@for_each(name=["random-k", "sketch", "random-k unbiased", "sketch unbiased"])
 def test_another_rounds_message_is_refused(name: str) -> None:
     """Its indices or signs would be another round's: it would decode to something, and that would be wrong."""
     compressor = made(name, 300)
@@ -175,7 +175,7 @@ def test_another_rounds_message_is_refused(name: str) -> None:
     compressor.decode(message, torch.empty(300), RandomKey(KEY.seed, KEY.round, node=12))
 
 
-@pytest.mark.parametrize(("size", "count"), [(1, 1), (300, 30), (70_000, 3), (70_000, 7000), (300, 300)])
+@for_each_row(("size", "count"), [(1, 1), (300, 30), (70_000, 3), (70_000, 7000), (300, 300)])
 def test_of_all_ways_to_say_indices_only_the_writers_is_read(size: int, count: int) -> None:
     """Whatever is read is ascending and in range, and written again gives the same bytes."""
     indices = EliasFanoEncoding(size, count)

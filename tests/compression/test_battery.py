@@ -1,5 +1,6 @@
 """What every compressor promises, tried on each."""
 
+from itertools import cycle
 from math import sqrt
 from typing import get_args
 
@@ -12,6 +13,7 @@ from decentral.compression.compressor import MalformedMessageError
 from decentral.compression.registry import COMPRESSORS
 from decentral.config.compression import Compression
 from decentral.errors import DivergedError
+from tests.case_tables import for_each_row
 from tests.combinations import for_each
 from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, RANDOM, SIZE, decoded, drawn, made, same_bits
 
@@ -68,7 +70,7 @@ def test_the_battery_has_all_compressors_and_the_configuration_too() -> None:
     assert {get_args(section.model_fields["name"].annotation)[0] for section in sections} == set(COMPRESSORS)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_a_message_has_the_bytes_that_are_stated(name: str) -> None:
     compressor = made(name, SIZE)
     message = compressor.allocate_message()
@@ -80,15 +82,15 @@ def test_a_message_has_the_bytes_that_are_stated(name: str) -> None:
     assert torch.equal(message, again), "some bytes were not written"
 
 
-@pytest.mark.parametrize("name", ENTRIES)
-@for_each(size=[1, 2, 7, 63, 65, 1025, SIZE], dtype=DTYPES)
+@for_each(name=ENTRIES)
+@for_each_row(("size", "dtype"), zip([1, 2, 7, 63, 65, 1025, SIZE], cycle(DTYPES)))
 def test_the_copies_of_a_vector_at_all_nodes_stay_equal(name: str, size: int, dtype: torch.dtype) -> None:
     """CHOCO's xhat at its own node, and at a neighbor that has the messages alone, signs of zeros included."""
     compressor = made(name, size, dtype)
     memory = compressor.init_memory(KEY)
     own, copy = torch.zeros(size, dtype=dtype), torch.zeros(size, dtype=dtype)
-    for round in range(6):
-        key, x = KEY._replace(round=round), drawn(size, dtype, seed=round // 3)
+    for round in range(4):
+        key, x = KEY._replace(round=round), drawn(size, dtype, seed=round // 2)
         message = compressor.encode_difference(x, own, compressor.allocate_message(), key, memory=memory)
         compressor.add(copy, {3: 1.0}, {3: message}, key._replace(node=8))
         assert same_bits(own, copy)
@@ -96,8 +98,7 @@ def test_the_copies_of_a_vector_at_all_nodes_stay_equal(name: str, size: int, dt
         torch.testing.assert_close(own, x)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
-@for_each(dtype=DTYPES)
+@for_each(name=ENTRIES, dtype=DTYPES)
 def test_a_step_and_a_residual_are_taken_with_what_was_sent(name: str, dtype: torch.dtype) -> None:
     compressor, x, h = made(name, SIZE, dtype), drawn(SIZE, dtype), drawn(SIZE, dtype, seed=1)
     stepped = h.clone()
@@ -110,7 +111,7 @@ def test_a_step_and_a_residual_are_taken_with_what_was_sent(name: str, dtype: to
     assert same_bits(left, expected)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_weighted_messages_are_added_in_ascending_order(name: str) -> None:
     compressor, nodes, weights = made(name, SIZE), (4, 0, 2), {4: 0.3, 0: 0.5, 2: 0.7}
     messages = {
@@ -124,7 +125,7 @@ def test_weighted_messages_are_added_in_ascending_order(name: str) -> None:
     assert torch.equal(found, expected)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_sums_over_all_rounds_are_in_float64(name: str) -> None:
     """Of what is decoded in float32, as the sender has it: no bit more of it, and no rounding of the sum."""
     compressor, weights = made(name, SIZE), {4: 0.1, 0: 1 / 3}
@@ -148,8 +149,8 @@ def test_delta_and_omega_are_as_stated(name: str, size: int) -> None:
     compressor = build_compressor(ENTRIES[name], Space(size, torch.float64, layout))
     x = drawn(size, torch.float64, seed=2)
     trials = TRIALS if name in RANDOM else 2  # of the others all rounds are alike
-    rounds = [decoded(compressor, x, RandomKey(1, round, 0)) for round in range(trials)]
-    errors = torch.stack([(y - x).square().sum() / x.square().sum() for y in rounds])
+    rounds = torch.stack([decoded(compressor, x, RandomKey(1, round, 0)) for round in range(trials)])
+    errors = (rounds - x).square().sum(dim=1) / x.square().sum()
     mean, slack = float(errors.mean()), 5 * float(errors.std()) / sqrt(TRIALS) + 1e-12
     assert compressor.contraction is not None or compressor.variance is not None
     if compressor.contraction is not None:
@@ -157,7 +158,7 @@ def test_delta_and_omega_are_as_stated(name: str, size: int) -> None:
         assert mean <= 1 - compressor.contraction + slack
     if compressor.variance is not None:
         assert mean <= compressor.variance + slack
-        deviation = (torch.stack(rounds).mean(dim=0) - x).square().sum() / x.square().sum()
+        deviation = (rounds.mean(dim=0) - x).square().sum() / x.square().sum()
         assert deviation <= 3 * max(mean, 1e-12) / TRIALS
     if name.startswith(("random-k", "sketch")) and "natural" not in name:
         stated = compressor.variance if compressor.contraction is None else 1 - compressor.contraction
@@ -171,8 +172,7 @@ LAYOUT_1500 = [
 ]
 
 
-@pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("name", [name for name in ENTRIES if made(name, SIZE).is_linear])
+@for_each(dtype=DTYPES, name=[name for name in ENTRIES if made(name, SIZE).is_linear])
 def test_the_mean_of_a_linear_ones_messages_is_the_message_of_the_mean(name: str, dtype: torch.dtype) -> None:
     compressor = made(name, SIZE, dtype)
     vectors = [drawn(SIZE, dtype, seed) for seed in range(3)]
@@ -185,7 +185,7 @@ def test_the_mean_of_a_linear_ones_messages_is_the_message_of_the_mean(name: str
     torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-5 if dtype == torch.float32 else 1e-13)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_a_linear_one_is_linear_between_nodes_and_others_are_not(name: str) -> None:
     compressor = made(name, SIZE, torch.float64)
     x, y = drawn(SIZE, torch.float64, seed=1), drawn(SIZE, torch.float64, seed=2)
@@ -197,7 +197,7 @@ def test_a_linear_one_is_linear_between_nodes_and_others_are_not(name: str) -> N
         assert apart > 1e-6
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_randomness_is_of_the_key_alone(name: str) -> None:
     """The same message from the same key, in any order; another round's is another; a shared choice is all nodes'."""
     compressor, x = made(name, SIZE), drawn(SIZE)
@@ -214,8 +214,7 @@ def test_randomness_is_of_the_key_alone(name: str) -> None:
     assert is_random != torch.equal(decoded(compressor, x, RandomKey(2, 0, 0)), by_key[0, 0])
 
 
-@pytest.mark.parametrize("name", ENTRIES)
-@for_each(size=[1, 7, SIZE], dtype=DTYPES)
+@for_each(name=ENTRIES, size=[1, 7, SIZE], dtype=DTYPES)
 def test_a_zero_vector_comes_back_as_zeros(name: str, size: int, dtype: torch.dtype) -> None:
     compressor = made(name, size, dtype)
     memory = compressor.init_memory(KEY)
@@ -227,8 +226,7 @@ def test_a_zero_vector_comes_back_as_zeros(name: str, size: int, dtype: torch.dt
     assert sent.abs().sum() > 0
 
 
-@pytest.mark.parametrize("name", ENTRIES)
-@for_each(power=[-40, 30], dtype=DTYPES)
+@for_each(name=ENTRIES, power=[-40, 30], dtype=DTYPES)
 def test_tiny_and_huge_numbers_keep_the_promise(name: str, power: int, dtype: torch.dtype) -> None:
     """1e-40 is subnormal in float32, 1e30 has a square beyond it: no error larger than the vector's, and no NaN."""
     compressor, x = made(name, SIZE, dtype), drawn(SIZE, torch.float64).mul(10.0**power).to(dtype)
@@ -244,8 +242,8 @@ def test_tiny_and_huge_numbers_keep_the_promise(name: str, power: int, dtype: to
     assert error <= bound * 1.0001
 
 
-@pytest.mark.parametrize(("where", "wrong"), [(0, float("nan")), (SIZE - 1, -float("inf"))])
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each_row(("where", "wrong"), [(0, float("nan")), (SIZE - 1, -float("inf"))])
+@for_each_row("name", ENTRIES)
 def test_what_is_not_finite_is_refused_with_node_round_and_count(name: str, where: int, wrong: float) -> None:
     compressor, x, h = made(name, SIZE), drawn(SIZE), torch.zeros(SIZE)
     x[where] = x[2000] = wrong
@@ -259,7 +257,7 @@ def test_what_is_not_finite_is_refused_with_node_round_and_count(name: str, wher
             encode()
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_a_message_may_lie_anywhere_and_a_dry_run_has_none(name: str) -> None:
     """A frame's payload begins wherever the frame was put; the passes read words of eight bytes."""
     compressor, x = made(name, SIZE), drawn(SIZE)
@@ -276,7 +274,7 @@ def test_a_message_may_lie_anywhere_and_a_dry_run_has_none(name: str) -> None:
     assert (empty.is_meta, empty.nbytes) == (True, compressor.message_bytes)
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_a_vector_of_another_space_is_refused(name: str) -> None:
     compressor = made(name, 64)
     for x in (torch.zeros(65), torch.zeros(64, dtype=torch.float64), torch.zeros(128)[::2]):

@@ -11,13 +11,13 @@ from decentral.compression import RandomKey, Space, build_compressor
 from decentral.errors import ConfigError, DivergedError
 from decentral.interface.fused import add_bfloat16
 from decentral.interface.fused_loops import CHUNK
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 from tests.contract.problems import Quadratics, flat, graph
 from tests.contract.runs import sgd, simulate
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("size", [1, CHUNK - 1, 2 * CHUNK + 3])
-@pytest.mark.parametrize("count", [1, 2, 4])
+@for_each(dtype=[torch.float32, torch.float64], size=[1, CHUNK - 1, 2 * CHUNK + 3], count=[1, 2, 4])
 def test_a_fused_sum_is_the_plain_one(dtype: torch.dtype, size: int, count: int) -> None:
     generator = torch.Generator().manual_seed(size)
     x = torch.randn(size, generator=generator, dtype=dtype)
@@ -38,8 +38,7 @@ def test_every_number_of_the_format_is_decoded() -> None:
     np.testing.assert_array_equal(x.numpy(), patterns.float().numpy())
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("name", ["bf16", "fp16"])
+@for_each(dtype=[torch.float32, torch.float64], name=["bf16", "fp16"])
 def test_every_number_is_rounded_as_torch_rounds_it(name: str, dtype: torch.dtype) -> None:
     """Every pattern of the format, the middles between neighbors, and the numbers beside those."""
     form = {"bf16": torch.bfloat16, "fp16": torch.float16}[name]
@@ -57,8 +56,8 @@ def test_every_number_is_rounded_as_torch_rounds_it(name: str, dtype: torch.dtyp
     assert torch.equal(decoded.signbit(), x.signbit())
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize(("name", "beyond"), [("bf16", (2 - 2**-8) * 2.0**127), ("fp16", 65520.0)])
+@for_each_row("dtype", [torch.float32, torch.float64])
+@for_each_row(("name", "beyond"), [("bf16", (2 - 2**-8) * 2.0**127), ("fp16", 65520.0)])
 def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float, dtype: torch.dtype) -> None:
     largest = torch.nextafter(torch.tensor([beyond]), torch.tensor(0.0)).to(dtype)
     compressor = build_compressor(name, Space.of(largest))
@@ -90,7 +89,7 @@ def test_a_message_takes_half_the_bytes() -> None:
     assert sent == [3 * 2 * (64 + 4000), 3 * 2 * (64 + 2000), 3 * 2 * (64 + 2000)]
 
 
-@pytest.mark.parametrize("compression", ["top-k", "sign", {"name": "qsgd", "bits": 8}, "low-rank"])
+@for_each(compression=["top-k", "sign", {"name": "qsgd", "bits": 8}, "low-rank"])
 def test_dsgd_refuses_what_leaves_too_much_of_a_model_out(compression: Any) -> None:
     with pytest.raises(ConfigError, match=r"needs error feedback, but DSGD has none.*such as choco"):
         DSGD(local=sgd(0.1), compression=compression)

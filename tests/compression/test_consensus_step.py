@@ -20,6 +20,7 @@ from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 
 TOP = {"name": "top-k", "fraction": 0.01}
 RANDOM = {"name": "random-k", "fraction": 0.01, "shared": False}
@@ -101,7 +102,7 @@ def found(section: dict[str, Any], size: int, *shapes: tuple[int, ...]) -> Reduc
     return reduce_compression(to_section(section), Space(size, torch.float32, layout))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("section", "size", "k", "scale"),
     [
         (TOP, 400, 4, 1.0),
@@ -147,7 +148,7 @@ def test_of_tensors_that_of_which_least_is_sent_decides() -> None:
     assert quantized.scale == pytest.approx((1 + np.sqrt(1000) / 7) / (1 + np.sqrt(10**6) / 7))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("section", "message"),
     [
         ({"name": "qsgd", "bits": 8, "levels": 15}, "found both bits 8 and levels 15; give one of them"),

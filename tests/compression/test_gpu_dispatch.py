@@ -8,17 +8,14 @@ import torch
 
 from decentral.compression import Space, build_compressor, check_gpu_support, list_gpu_compressors
 from decentral.errors import Notice
+from tests.combinations import for_each
 
 
 def test_those_with_kernels_are_listed() -> None:
     assert list_gpu_compressors() == ["none", "bf16", "fp16", "int8", "sign", "top-k", "threshold"]
 
 
-@pytest.mark.parametrize(
-    "compression",
-    ["qsgd", "natural", "low-rank", "random-k", {"name": "top-k", "values": "natural"}],
-    ids=str,
-)
+@for_each(compression=["qsgd", "natural", "low-rank", "random-k", {"name": "top-k", "values": "natural"}])
 def test_others_compress_on_the_cpu_and_say_so(compression: str) -> None:
     c = build_compressor(compression, Space(9, torch.float32))
     with pytest.warns(Notice, match=r"slow for a model on cuda; .* none, bf16, fp16, int8, sign, top-k, threshold,"):

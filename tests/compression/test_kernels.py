@@ -31,6 +31,7 @@ from decentral.compression import (
 )
 from decentral.compression.deferred_checks import check_counts
 from decentral.errors import DivergedError
+from tests.combinations import for_each
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
 from tests.compression.test_remainders import check_both_passes
 from tests.contract.problems import flat, graph
@@ -88,7 +89,7 @@ def kernels() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_the_host_waits_for_nothing(name: str) -> None:
     """Neither to encode nor to decode: torch reads a value by one of these operations."""
     reads = []
@@ -137,8 +138,7 @@ def compared(c: Compressor, x: Tensor, h: Tensor) -> None:
     assert [same_bits(one, other.cpu()) for one, other in zip(expected, found, strict=True)] == [True] * 8
 
 
-@pytest.mark.parametrize("size", [*SIZES, SIZE])
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(size=[*SIZES, SIZE], name=ENTRIES)
 def test_a_gpu_and_main_memory_say_the_same(name: str, size: int) -> None:
     x, h = drawn(size), drawn(size, seed=1) * 0.1
     h[: size // 4] = x[: size // 4]  # zeros are sent too
@@ -146,7 +146,7 @@ def test_a_gpu_and_main_memory_say_the_same(name: str, size: int) -> None:
     compared(made(name, size), x, h)
 
 
-@pytest.mark.parametrize("name", ["int8", "int8 to the nearest, blocks of 100", "int8, blocks of more than a tile"])
+@for_each(name=["int8", "int8 to the nearest, blocks of 100", "int8, blocks of more than a tile"])
 def test_blocks_too_small_to_divide_by_are_zeros(name: str) -> None:
     x = drawn(6000) * 1e-40
     x[5500:] = 2.0**-120
@@ -165,7 +165,7 @@ def test_the_same_numbers_are_largest(draw: Callable[[], Tensor], coarse: bool) 
     compared(build_compressor({"name": name}, Space(20_000, torch.float32)), draw(), torch.zeros(20_000))
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_numbers_that_cannot_be_sent_are_counted(name: str) -> None:
     c, x = made(name, 5001), drawn(5001)
     x[3], x[4500], x[5000] = float("nan"), float("-inf"), float("inf")
@@ -206,7 +206,7 @@ def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float) -
         check_counts()
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@for_each(name=ENTRIES)
 def test_bytes_that_no_sender_wrote_are_refused_as_in_main_memory(name: str) -> None:
     """Either side refuses a message, or both decode it to the same."""
     c, generator = made(name, 77), torch.Generator().manual_seed(4)
@@ -242,7 +242,7 @@ def test_bytes_that_no_sender_wrote_are_refused_as_in_main_memory(name: str) -> 
         c.decode(good[1:].to(PLACE), torch.empty(77, device=PLACE), KEY)
 
 
-@pytest.mark.parametrize("compression", ["sign", "int8", "top-k"])
+@for_each(compression=["sign", "int8", "top-k"])
 @pytest.mark.skipif(PLACE == "cuda", reason="the lockstep driver's nodes are in main memory")
 def test_choco_over_kernels_has_the_models_of_main_memory(compression: str) -> None:
     starts = torch.randn(8, 1000, generator=torch.Generator().manual_seed(1))

@@ -1,9 +1,9 @@
 """Streams: the same in every process, others for other keys, and no two of them alike."""
 
 import numpy as np
-import pytest
 
 from decentral.compression.random_key import RandomKey, halves, random_bits, random_bits_16
+from tests.combinations import for_each
 
 
 def numbers(key: int, count: int = 4096) -> np.ndarray:
@@ -37,7 +37,7 @@ def test_the_messages_of_a_round_have_streams_of_their_own() -> None:
     assert RandomKey(1, 2, 3, 1).shared_stream == RandomKey(1, 2, 4, 1).shared_stream
 
 
-@pytest.mark.parametrize("other", [RandomKey(0, 1, 0), RandomKey(0, 0, 1), RandomKey(1, 0, 0), RandomKey(0, 0, 0, 1)])
+@for_each(other=[RandomKey(0, 1, 0), RandomKey(0, 0, 1), RandomKey(1, 0, 0), RandomKey(0, 0, 0, 1)])
 def test_numbers_are_uniform_and_independent_of_another_streams(other: RandomKey) -> None:
     one, two = (numbers(key.node_stream) / 2.0**32 - 0.5 for key in (RandomKey(0, 0, 0), other))
     for x in (one, two):

@@ -1,7 +1,6 @@
 """The compiled passes decode to what plain NumPy computes: bit for bit, but where a sum's order may show."""
 
 import numpy as np
-import pytest
 import torch
 
 from decentral.compression.low_rank import LowRank
@@ -13,8 +12,7 @@ NORMS = ("sign", "qsgd")
 """Their norms are sums, whose last bit may be another in another order; in float32, mostly not."""
 
 
-@pytest.mark.parametrize("name", ENTRIES)
-@for_each(size=[1, 2, 7, 1024, SIZE], dtype=DTYPES)
+@for_each(name=ENTRIES, size=[1, 2, 7, 1024, SIZE], dtype=DTYPES)
 def test_a_message_decodes_to_what_the_equations_say(name: str, size: int, dtype: torch.dtype) -> None:
     compressor, x = made(name, size, dtype), drawn(size, dtype)
     found, expected = decoded(compressor, x).numpy(), plainly(compressor, x.numpy(), KEY)
@@ -28,8 +26,7 @@ def test_a_message_decodes_to_what_the_equations_say(name: str, size: int, dtype
     np.testing.assert_array_equal(np.signbit(found), np.signbit(expected))
 
 
-@pytest.mark.parametrize("name", [name for name in ENTRIES if "low-rank" not in name])
-@for_each(dtype=DTYPES)
+@for_each(name=[name for name in ENTRIES if "low-rank" not in name], dtype=DTYPES)
 def test_a_difference_is_encoded_as_the_vector_that_it_is(name: str, dtype: torch.dtype) -> None:
     """Three times the chunk and some, so that what a chunk leaves behind would show in the next."""
     compressor, x, reference = made(name, SIZE, dtype), drawn(SIZE, dtype), drawn(SIZE, dtype, seed=1)

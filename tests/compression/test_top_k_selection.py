@@ -7,6 +7,7 @@ from decentral.compression import top_k_selection
 from decentral.compression.compressor import Source
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.compression.top_k_selection import SAMPLE_SIZE, select_largest
+from tests.combinations import for_each
 
 MASKS = {
     "float32": np.array([0x7FFFFFFF], np.uint32),
@@ -64,7 +65,7 @@ def test_a_sample_that_misleads_costs_time_alone(rank: int, monkeypatch: pytest.
     assert asked == [SAMPLE_SIZE, D], "all numbers were not looked at"
 
 
-@pytest.mark.parametrize("d", [1, 255, 256, 257, 65_535, 65_536, 65_537, 1_000_003])
+@for_each(d=[1, 255, 256, 257, 65_535, 65_536, 65_537, 1_000_003])
 def test_indices_at_the_ends_of_their_range(d: int) -> None:
     for indices in ([0], [d - 1], sorted({0, d // 2, d - 1}), range(max(0, d - 300), d), range(min(d, 300))):
         form = EliasFanoEncoding(d, len(indices))

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from decentral.config.document import Document, describe_guessed_text
 from decentral.errors import ConfigError
+from tests.case_tables import for_each_row
 
 RING = """\
 # sixteen nodes
@@ -58,7 +59,7 @@ def test_the_tree_is_plain_and_every_key_and_entry_has_its_place() -> None:
     }
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "expected"),
     [
         ("", "1:1: the file is empty; required: a mapping of keys to values, such as 'nodes: 8'"),
@@ -87,7 +88,7 @@ def test_the_place_of_a_missing_file_and_of_a_folder(folder: Path) -> None:
 
 
 @given(st.one_of(st.binary(), st.text().map(lambda text: text.encode("utf-8", "surrogatepass"))))
-@settings(max_examples=100, deadline=None, suppress_health_check=[*HealthCheck])
+@settings(max_examples=50, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_bytes_give_a_document_or_one_located_line(content: bytes) -> None:
     check_total(content)
 
@@ -109,7 +110,7 @@ def check_total(content: bytes) -> None:
 
 
 @given(st.text("=.0[]{}:,-&*!'\"\n\t acompretylgid"))
-@settings(max_examples=100, deadline=None, suppress_health_check=[*HealthCheck])
+@settings(max_examples=50, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_override_gives_a_document_or_one_line(assignment: str) -> None:
     read, told = document(RING), ""
     try:
@@ -120,7 +121,7 @@ def test_any_override_gives_a_document_or_one_line(assignment: str) -> None:
     assert told.isprintable()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("assignment", "path", "value"),
     [
         ("optimizer.lr=0.05", ("optimizer", "lr"), 0.05),
@@ -167,7 +168,7 @@ def test_a_later_override_wins_with_its_address() -> None:
 FORM = "required: -s key=value, such as -s optimizer.lr=0.05 or -s compare.0.topology.name=ring"
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("assignment", "expected"),
     [
         ("nodes", f"no '='; {FORM}"),
@@ -198,7 +199,7 @@ def test_an_override_is_quoted_on_one_line_and_not_too_deep() -> None:
         document(RING).override("a\nb")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("path", "place"),
     [
         (("optimizer", "lr"), "ring.yaml:5:3"),

@@ -21,6 +21,7 @@ from decentral.config import (
 from decentral.config.document import Document
 from decentral.config.faults import extract_faults, to_config_error
 from decentral.config.strict_yaml import parse_yaml
+from tests.case_tables import for_each_row
 
 NEEDED = {"nodes": 8, "rounds": 9, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
 METHODS = ", ".join(sorted([*ALGORITHMS, "ddp"]))
@@ -47,7 +48,7 @@ def purpose(section: type[Section], field: str) -> str:
     return " ".join((section.model_fields[field].description or "").split()).rstrip(".")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected"),
     [
         ("nodez: 8", "7:1: nodez: unknown key; did you mean 'nodes'?"),
@@ -90,7 +91,7 @@ def test_an_unknown_key_suggests_one_of_its_section(text: str, expected: str) ->
 METHODS = ", ".join(sorted(registry.METHODS))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected"),
     [
         ("data: ./table.csv\npartition: shard", "7:1: partition.name: unknown name 'shard'; did you mean 'shards'?"),
@@ -143,7 +144,7 @@ METHOD = (
 )
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected", "section", "field"),
     [
         ("nodes: 0", f"1:1: nodes: found 0; required: {NODES}", Experiment, "nodes"),

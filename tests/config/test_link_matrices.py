@@ -2,9 +2,8 @@
 
 from math import inf
 
-import pytest
-
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix, read_matrix
+from tests.case_tables import for_each_row
 from tests.data.files import fault
 
 MEANT = [[None, 1e8, 1.5e6], [1e8, None, 1e9], [1.5e6, 1e9, None]]
@@ -22,7 +21,7 @@ FILES = {
 }
 
 
-@pytest.mark.parametrize("form", FILES)
+@for_each_row("form", FILES)
 def test_a_file_is_read_as_it_was_meant(tmp_path, form):
     for encoding in ("utf-8", "utf-16"):
         (tmp_path / "rates.csv").write_bytes(FILES[form].encode(encoding))
@@ -36,7 +35,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
     assert describe_matrix([[1e9, 1e7], [2e7, 1e9]], RATES) == "links of 10 to 20 Mbit/s, lines of 1000 Mbit/s"
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "told"),
     [
         (",100\n100,\n", "found '100' in line 1; required: a rate such as 100mbit; add the unit"),

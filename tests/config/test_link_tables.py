@@ -15,6 +15,7 @@ from decentral.config.link_matrices import LATENCIES, RATES, Matrix, Quantity, r
 from decentral.config.networks import Network
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
@@ -89,14 +90,14 @@ def read(folder: Path, text: str, quantity: Quantity = RATES, nodes: int = 3) ->
     return [[value and round(value * scale, 6) for value in row] for row in matrix]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@for_each_row("form", FORMS)
 def test_each_form_is_read_however_it_was_saved(tmp_path, form):
     text, meant = FORMS[form]
     for way, save in WAYS_TO_SAVE.items():
         assert read(tmp_path, save(text)) == meant, way
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "meant"),
     [
         ("from to rate\na b 1.9 Gbits/sec\na c 50.5 Mbits/sec\nb c 40 Mbits/sec\nSource: iperf", LINKS),
@@ -120,7 +121,7 @@ def test_the_slow_host_of_a_list_limits_all_its_links(tmp_path):
     assert [table.find_rate(node, 3) for node in range(3)] == [1e7] * 3
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     "number", ["1'900", "1\u202f900,5", "1 900", "1.900,5", "1,900.5", "1.900.000", "+19", "1,9E3", ".5", "19.", "١٩"]
 )
 def test_numbers_are_those_of_a_table_of_data(tmp_path, number):
@@ -132,7 +133,7 @@ def test_bytes_of_iperf_are_powers_of_1024():
     assert read_matrix(["2 MBytes/sec", "1 KiB/s"], RATES, 2) == [[2 * 8 * 2**20, None], [None, 8 * 2**10]]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("top", "one_way_ms"),
     [
         ("Round-trip time (ms)", 35),
@@ -155,7 +156,7 @@ def test_one_list_has_rates_and_latencies(tmp_path):
     assert read(tmp_path, text, LATENCIES) == LINKS
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "quantity", "told"),
     [
         ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", LATENCIES, "has round trips; half of each"),
@@ -170,7 +171,7 @@ def test_a_line_says_what_was_assumed(tmp_path, text, quantity, told):
         read(tmp_path, text, quantity)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "quantity", "told"),
     [
         ("# Mbit/s\n1,2,900\n1,3,50\n2,3,40", RATES, "may be a matrix, or a line for each pair"),

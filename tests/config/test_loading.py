@@ -11,6 +11,8 @@ from decentral.config.loading import LoadedExperiment, load_experiment
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.errors import ConfigError
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 LINES = {
     "nodes": "8",
@@ -59,7 +61,7 @@ def test_the_folder_is_the_files_and_absolute(folder: Path) -> None:
     assert loaded(file="below/a.yaml").experiment.folder == (folder / "below").resolve()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("file", "name"),
     [
         ("ring.yaml", "ring"),
@@ -82,7 +84,7 @@ def test_a_name_is_a_shipped_experiment_unless_there_is_such_a_file(folder: Path
     assert loaded(file="quickstart").experiment.folder == folder.resolve()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "told"),
     [
         ("quickstrt", "no such file, nor a shipped experiment (see `decentral list`); did you mean 'quickstart'?"),
@@ -110,7 +112,7 @@ def test_overrides_reach_the_experiment_and_later_ones_win() -> None:
     assert len(experiment.compare) == 1
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected"),
     [
         (
@@ -180,9 +182,8 @@ def test_pythons_none_is_refused() -> None:
     assert loaded("model: {name: mine:net, clip: 'None'}").experiment.model.options == {"clip": "None"}
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
+@for_each(
+    text=[
         "data: quadratics\nmodel: mine:net",
         "evaluate_every: 1000",
         "duration_s: 20\ncompare: [{algorithm: swift}]",
@@ -191,7 +192,7 @@ def test_pythons_none_is_refused() -> None:
         "model: {name: linear, bias: no}",
         "partition: ",
         "nodes: 1e1",
-    ],
+    ]
 )
 def test_what_is_no_contradiction_passes(text: str) -> None:
     assert isinstance(loaded(text).experiment, Experiment)
@@ -219,7 +220,7 @@ def test_loading_imports_no_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], cwd=root, check=False).returncode == 0
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "kind"),
     [
         ("iris.csv", TableFile),

@@ -43,7 +43,7 @@ def test_every_option_says_what_it_is_for(name: str) -> None:
     assert not [key for key, field in section.model_fields.items() if key != "name" and not field.description]
 
 
-@pytest.mark.parametrize("name", ["fedasync", "fedbuff", "fedfix"])
+@for_each(name=["fedasync", "fedbuff", "fedfix"])
 def test_a_file_and_python_have_the_same_default(name: str) -> None:
     """They had drifted apart: `every` was 10 in a file and 1 in Python."""
     needed = {"every_s": 0.5} if name == "fedfix" else {}

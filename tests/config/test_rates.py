@@ -9,6 +9,7 @@ from decentral.config.loading import validate_sections
 from decentral.config.rates import needs_rounds
 from decentral.config.resolved_methods import describe_learning_rate
 from decentral.errors import ConfigError
+from tests.case_tables import for_each_row
 
 
 def optimizer(schedule: Any) -> Optimizer:
@@ -16,7 +17,7 @@ def optimizer(schedule: Any) -> Optimizer:
     return made
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("schedule", "expected"),
     [
         ("constant", [1, 1, 1, 1, 1, 1, 1, 1, 1, 1]),
@@ -35,7 +36,7 @@ def test_factors(schedule: Any, expected: list[float]) -> None:
     assert [rate.factor(round, rounds=10) for round in range(10)] == pytest.approx(expected, abs=1e-7)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("schedule", "told"),
     [
         ("cosin", "unknown name 'cosin'; did you mean 'cosine'?"),

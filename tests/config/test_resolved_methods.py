@@ -1,9 +1,8 @@
 """Methods are complete, in the order of the file, and told apart by their labels."""
 
-import pytest
-
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods, with_common_learning_rate
+from tests.case_tables import for_each_row
 
 AWC = {"name": "dsgd", "order": "adapt-while-communicate"}
 HIERARCHICAL = {
@@ -37,7 +36,7 @@ def test_own_then_compare_then_baselines_and_the_files_own_where_silent() -> Non
     assert [method.baseline for method in resolve_methods(whole)] == [False, False, False, True, True]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("compare", "expected"),
     [
         ([], ["dsgd ring"]),

@@ -4,7 +4,10 @@ from itertools import pairwise
 
 import pytest
 
+from decentral.config import strict_yaml
 from decentral.config.strict_yaml import MAX_BYTES, RefusedError, Unquoted, decode_text, parse_yaml
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def refusal(content: str | bytes) -> str:
@@ -14,7 +17,7 @@ def refusal(content: str | bytes) -> str:
     return f"{line}:{column}: {caught.value}"
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "value"),
     [
         *[(word, word) for word in ("no", "off", "yes", "on", "y", "tRue", "<<", "=", ".", "1_000", "0x1F")],
@@ -33,7 +36,7 @@ def test_scalars_follow_yaml_1_2(text: str, value: object) -> None:
     assert type(read) in (type(value), Unquoted)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "meaning", "spelling"),
     [
         *[(word, False, "false") for word in ("no", "No", "OFF")],
@@ -48,7 +51,7 @@ def test_unquoted_text_that_others_read_otherwise_is_marked(text: str, meaning: 
     assert type(parse_yaml(f"a: '{text}'\n")[0]["a"]) is str
 
 
-@pytest.mark.parametrize("text", ["noon", "12:30", "2001-01-01", "nones", "relu", "1_000 m"])
+@for_each(text=["noon", "12:30", "2001-01-01", "nones", "relu", "1_000 m"])
 def test_other_text_is_plain(text: str) -> None:
     assert type(parse_yaml(f"a: {text}\n")[0]["a"]) is str
 
@@ -65,7 +68,7 @@ def test_a_byte_order_mark_is_no_part_of_the_first_key() -> None:
     assert parse_yaml(decode_text(b"\xef\xbb\xbfnodes: 8")) == ({"nodes": 8}, {(): (1, 1), ("nodes",): (1, 1)})
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "value"),
     [
         ("a:\t1\nb:\t\t2", {"a": 1, "b": 2}),
@@ -84,8 +87,9 @@ def test_a_tab_that_only_separates_is_a_space(text: str, value: object) -> None:
     assert parse_yaml(text)[0] == value
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
-@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@for_each(
+    encoding=["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"], end=["\n", "\r\n", "\r"]
+)
 def test_files_as_editors_and_shells_save_them(encoding: str, end: str) -> None:
     text = "# Größe\nlabel: Zürich\nnodes: 8\n"
     assert parse_yaml(decode_text(text.replace("\n", end).encode(encoding)))[0] == {"label": "Zürich", "nodes": 8}
@@ -97,7 +101,7 @@ def test_a_comment_may_be_in_any_encoding() -> None:
         assert parse_yaml(decode_text(content))[0] == {"nodes": 8, "rounds": 9}
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "value"),
     [
         ("nodes:\u00a08\n\u00a0\n", {"nodes": 8}),
@@ -117,7 +121,7 @@ def test_text_that_was_copied_from_a_page(text: str, value: object) -> None:
 BOMB = ["a: &a [x, x]", *[f"{b}: &{b} [*{a}, *{a}, *{a}]" for a, b in pairwise("abcdefghi")]]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "expected"),
     [
         ("nodes: &n 8", "1:8: anchor &n is not allowed; write the value out where it is used"),
@@ -140,7 +144,6 @@ BOMB = ["a: &a [x, x]", *[f"{b}: &{b} [*{a}, *{a}, *{a}]" for a, b in pairwise("
         ("a: " + "[" * 20 + "]" * 20, "1:23: nested deeper than 20 levels; an experiment needs fewer"),
         ("[" * 100_000, "1:21: nested deeper than 20 levels; an experiment needs fewer"),
         ("- " * 100_000, "1:41: nested deeper than 20 levels; an experiment needs fewer"),
-        ("a: [" + "1," * 400_000 + "1]", "1:39999: more than 20,000 keys and values; an experiment needs fewer"),
         ("#" * (MAX_BYTES + 1), "1:1: the file has more than 1,000,000 bytes; required: an experiment file, not data"),
         (b"a: 1\nb: \x81", "2:4: found '\ufffd', with characters that are lost; save the file as UTF-8"),
         ("a: 1\nb: \x07", "2:4: character #x0007 is not allowed in YAML; remove it"),
@@ -154,7 +157,6 @@ BOMB = ["a: &a [x, x]", *[f"{b}: &{b} [*{a}, *{a}, *{a}]" for a, b in pairwise("
         ("a: [1, 2", "1:9: while parsing a flow sequence, expected ',' or ']', but got '<stream end>'"),
         ("a: b: c", "1:5: mapping values are not allowed here"),
     ],
-    ids=lambda text: text[:40],
 )
 def test_whatever_is_outside_the_subset_is_one_located_line(content: str | bytes, expected: str) -> None:
     assert refusal(content) == expected
@@ -162,3 +164,11 @@ def test_whatever_is_outside_the_subset_is_one_located_line(content: str | bytes
 
 def test_twenty_levels_are_enough() -> None:
     assert parse_yaml("a: " + "[" * 19 + "]" * 19)[0]["a"]
+
+
+@pytest.mark.parametrize("most", [1000, pytest.param(20_000, marks=pytest.mark.long)])
+def test_reading_ends_at_too_many_values(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert strict_yaml.MAX_VALUES == 20_000
+    monkeypatch.setattr(strict_yaml, "MAX_VALUES", most)
+    told = f"1:{2 * most - 1}: more than {most:,} keys and values; an experiment needs fewer"
+    assert refusal("a: [" + "1," * 20 * most + "1]") == told

@@ -10,6 +10,7 @@ import torch
 
 from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault, load
 
 NAMES = ["airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck"]
@@ -59,8 +60,8 @@ def check(raw):
     assert raw.class_names == NAMES
 
 
-@pytest.mark.parametrize("below", ["", "cifar-10-batches-py", "cifar-10-python/cifar-10-batches-py"])
-@pytest.mark.parametrize("write", [write_binary, write_python])
+@for_each_row("below", ["", "cifar-10-batches-py", "cifar-10-python/cifar-10-batches-py"])
+@for_each_row("write", [write_binary, write_python])
 def test_both_versions_are_found_in_the_folder_or_below(tmp_path, write, below):
     write(tmp_path / below)
     with warnings.catch_warnings():
@@ -68,14 +69,14 @@ def test_both_versions_are_found_in_the_folder_or_below(tmp_path, write, below):
         check(read_cifar(tmp_path, CIFAR10))
 
 
-@pytest.mark.parametrize("protocol", range(6))
-@pytest.mark.parametrize("convert", [str, str.encode])
+@for_each_row("protocol", range(6))
+@for_each_row("convert", [str, str.encode])
 def test_pickles_of_every_protocol_are_read(tmp_path, protocol, convert):
     write_python(tmp_path, protocol, convert)
     check(read_cifar(tmp_path, CIFAR10))
 
 
-@pytest.mark.parametrize("name", ["cifar-10-python.tar.gz", "cifar-10-python.tar", "cifar-10-binary.tar.gz"])
+@for_each_row("name", ["cifar-10-python.tar.gz", "cifar-10-python.tar", "cifar-10-binary.tar.gz"])
 def test_archives_are_read(tmp_path, name):
     write, folder = (
         (write_binary, "cifar-10-batches-bin") if "binary" in name else (write_python, "cifar-10-batches-py")
@@ -132,7 +133,7 @@ def test_a_corrupt_pickle_is_refused(tmp_path, content, message, capsys):
     assert not capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (None, "no such file; expected all of"),
@@ -156,8 +157,8 @@ def test_a_folder_or_archive_of_other_things_is_described(tmp_path):
     assert "found no data_batch_1 in it" in fault(read_cifar, tmp_path, CIFAR10)
 
 
-@pytest.mark.parametrize(("labels", "classes", "expected"), [("fine", 100, [7, 99]), ("coarse", 20, [3, 19])])
-@pytest.mark.parametrize("binary", [False, True])
+@for_each_row(("labels", "classes", "expected"), [("fine", 100, [7, 99]), ("coarse", 20, [3, 19])])
+@for_each_row("binary", [False, True])
 def test_cifar100_has_fine_and_coarse_labels(tmp_path, labels, classes, expected, binary):
     pixels = records(2)[:, 1:]
     for name in ("train", "test"):

@@ -10,6 +10,7 @@ import torch
 from decentral.data import data_files
 from decentral.data.readers import text_tables
 from decentral.errors import MissingEnvironmentError, find_memory_error
+from tests.case_tables import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
 
@@ -105,9 +106,7 @@ def test_many_different_columns_are_reported_in_few_lines(tmp_path):
     assert "50 columns (q0, q1, q2, ..., q49): categories, 100 inputs in all" in load_table(tmp_path, table)[1]
 
 
-@pytest.mark.parametrize(
-    ("column", "rows"), [("age", [7]), ("age", list(range(7, 90))), ("x", [7]), ("label", [7])], ids=str
-)
+@for_each_row(("column", "rows"), [("age", [7]), ("age", list(range(7, 90))), ("x", [7]), ("label", [7])])
 def test_a_word_among_numbers_is_refused_with_its_line(tmp_path, column, rows):
     """One `unknown` among 50 different ages made 51 categories."""
     text = fault(load_table, tmp_path, replace_cells(TABLE, column, rows, "unknown"))
@@ -250,7 +249,7 @@ def test_a_header_may_name_columns_by_numbers(tmp_path, names):
     assert len(text_tables.read_text_table(tmp_path / "new.csv", None, text_tables.Expected(names, (), None))) == ROWS
 
 
-@pytest.mark.parametrize("row", ["1,2,a,", "1,2,a,note", "2,1,rare,", "1,2,?,"])
+@for_each_row("row", ["1,2,a,", "1,2,a,note", "2,1,rare,", "1,2,?,"])
 def test_a_first_sample_is_no_such_header(tmp_path, row):
     (tmp_path / "table.csv").write_text(f"{row}\n" + "3,4,a,\n5,6,b,\n" * 20)
     assert len(text_tables.read_text_table(tmp_path / "table.csv")) == 41

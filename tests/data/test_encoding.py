@@ -12,7 +12,9 @@ from safetensors.torch import load_file
 import decentral as api
 from decentral.data.encoding import ColumnNotice
 from decentral.experiment.results.recorded_encoding import save_encoding
+from tests.case_tables import for_each_row
 from tests.cli.conftest import decentral  # noqa: F401
+from tests.combinations import for_each
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, TARGETS, ignore
 
@@ -46,9 +48,8 @@ def data(tmp_path_factory):
         return load_recorded(folder, {"name": "table.csv", "test": "table.csv", "encoding": "cp1250"})
 
 
-@pytest.mark.parametrize(
-    "form",
-    [
+@for_each(
+    form=[
         lambda rows: rows,
         lambda rows: rows[INPUTS[::-1]],
         lambda rows: rows.rename(columns=str.upper),
@@ -59,7 +60,7 @@ def data(tmp_path_factory):
         lambda rows: rows.to_dict("list"),
         lambda rows: rows[INPUTS].to_numpy(),
         lambda rows: rows.drop(columns="label").to_numpy().tolist(),
-    ],
+    ]
 )
 def test_raw_rows_give_the_inputs_of_training(data, form):
     assert torch.equal(data.encoding.encode(form(TABLE)), data.train_inputs)
@@ -102,7 +103,7 @@ def test_unseen_and_missing_values_keep_their_rows_and_are_reported(data):
     assert torch.equal(inputs[1, 2:], data.train_inputs[0, 2:])
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("rows", "message"),
     [
         (TABLE[["age", "town"]], "lack the columns pressure, smokes; found age, town"),

@@ -11,6 +11,8 @@ from decentral.config.loading import load_experiment
 from decentral.data.feature_shift import SHIFTS, FeatureShift, _rotate, build_shift, draw_transform
 from decentral.errors import ConfigError
 from decentral.experiment.training.task import build_task
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 IMAGES = config.ImageShift(name="images", rotation=40, contrast=0.5, brightness=0.5, noise=0.3)
 AFFINE = config.AffineShift(name="affine", scale=0.3, offset=1.0)
@@ -52,7 +54,7 @@ def test_node_and_seed_decide_and_nothing_else(section):
     assert seen.dtype == x.dtype
 
 
-@pytest.mark.parametrize("degrees", [90, -90, 180])
+@for_each(degrees=[90, -90, 180])
 def test_right_angles_turn_an_image_counterclockwise(degrees):
     x = images()
     torch.testing.assert_close(_rotate(x, degrees), torch.rot90(x, degrees // 90, (2, 3)))
@@ -136,7 +138,7 @@ def test_samples_that_cannot_be_shifted_are_refused(section, shape, dtype, messa
         build_shift(section, shape, dtype, 0)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("sections", "message"),
     [
         ({"shift": "images"}, "shift: shifts nothing; required: at least one of rotation, contrast, brightness, noise"),

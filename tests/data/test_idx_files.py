@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 
 from decentral.data.readers.idx_files import read_idx
+from tests.case_tables import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"", r"found an empty file; expected 0x00000803"),
@@ -28,7 +29,7 @@ from tests.data.files import fault, idx_bytes, images_of, labels_of
         (struct.pack(">BBBB3I", 0, 0, 8, 3, 2**20, 32, 32), r"declares 1,073,741,824 bytes of data, found only 0"),
     ],
 )
-@pytest.mark.parametrize("compressed", [False, True])
+@for_each_row("compressed", [False, True])
 def test_a_corrupt_idx_file_is_refused(tmp_path, content, message, compressed):
     path = tmp_path / ("images.gz" if compressed else "images")
     path.write_bytes(gzip.compress(content) if compressed else content)

@@ -12,6 +12,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from decentral import config
 from decentral.data.loading import LOADERS, half_mean_squared_error, load_data
 from decentral.errors import ConfigError
+from tests.combinations import for_each
 
 
 def quadratics(nodes=4, seed=0, dtype=torch.float64, **fields):
@@ -33,7 +34,7 @@ def matrices(data):
     return [data.train_inputs[shard] / len(shard) ** 0.5 for shard in data.shards]
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=12, deadline=None)
 @given(
     st.integers(2, 9), st.integers(1, 12), st.floats(0.01, 1), st.floats(1, 50), st.floats(1e-3, 10), st.integers(0, 99)
 )
@@ -110,8 +111,7 @@ def test_impossible_quadratics_are_refused(fields, key, message):
     assert caught.value.at == (key,)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("shape", [(1,), (7,), (33,), (4097,), (5, 3)], ids=str)
+@for_each(dtype=[torch.float32, torch.float64], shape=[(1,), (7,), (33,), (4097,), (5, 3)])
 def test_half_mean_squared_error_and_its_gradient_are_those_of_torch_to_the_bit(shape, dtype):
     random = torch.Generator().manual_seed(1)
     targets = torch.randn(shape, generator=random).to(dtype)

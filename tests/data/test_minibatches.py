@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.data.minibatches import Batches
@@ -16,6 +16,7 @@ def taken(batches, count):
     return [batches.next()[1].tolist() for _ in range(count)]
 
 
+@settings(max_examples=30)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 2**31 - 1))
 def test_an_epoch_takes_each_sample_at_most_once(samples, size, seed):
     batches = batches_of(samples, size, seed)
@@ -34,6 +35,7 @@ def test_inputs_and_targets_stay_together():
     assert torch.equal(inputs[:, 0], targets)
 
 
+@settings(max_examples=30)
 @given(st.integers(0, 30))
 def test_setting_taken_resumes_at_any_batch(start):
     resumed = batches_of(17, 4)

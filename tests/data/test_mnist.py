@@ -9,6 +9,7 @@ import torch
 
 from decentral.data.readers.mnist import read_mnist
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of, load, write_mnist
 
 
@@ -114,7 +115,7 @@ def test_a_table_of_test_images_without_labels_is_replaced(tmp_path):
     assert len(raw.train_labels) + len(raw.test_labels) == 30
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "content", "message"),
     [
         ("train-labels-idx1-ubyte", None, "no file with the train labels; found only"),

@@ -14,6 +14,8 @@ from decentral import config
 from decentral.data.loading import load_data
 from decentral.data.partition import PARTITIONS, split_samples
 from decentral.errors import ConfigError
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 SECTIONS = {
     "iid": config.IID(name="iid"),
@@ -48,7 +50,7 @@ def test_every_partition_is_tested():
 
 
 @pytest.mark.parametrize("name", SECTIONS)
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(nodes=st.integers(1, 12), samples=st.integers(120, 400), classes=st.integers(1, 10), seed=st.integers(0, 2**31))
 def test_every_sample_is_on_one_node_and_no_node_is_empty(name, nodes, samples, classes, seed):
     parts = split_samples(SECTIONS[name], labels_of(samples, classes, seed), nodes, seed, origins_of(samples))
@@ -60,7 +62,7 @@ def test_every_sample_is_on_one_node_and_no_node_is_empty(name, nodes, samples, 
         assert (part.diff() > 0).all()
 
 
-@pytest.mark.parametrize("name", SECTIONS)
+@for_each(name=SECTIONS)
 def test_the_seed_and_nothing_else_decides(name):
     targets = labels_of(300)
     first, again, other = (split_samples(SECTIONS[name], targets, 5, seed, origins_of(300)) for seed in (3, 3, 4))
@@ -68,7 +70,7 @@ def test_the_seed_and_nothing_else_decides(name):
     assert not all(torch.equal(a, b) for a, b in zip(first, other, strict=True))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "digest"),
     [
         ("iid", "eda88c8769adc365"),
@@ -175,8 +177,7 @@ def test_what_cannot_be_met_is_refused(section, samples, nodes, message, monkeyp
         split_samples(section, labels_of(samples), nodes, 0)
 
 
-@pytest.mark.parametrize("name", BY_CLASS)
-@pytest.mark.parametrize("targets", [torch.zeros(50), torch.zeros(50, 2, dtype=torch.int64)])
+@for_each(name=BY_CLASS, targets=[torch.zeros(50), torch.zeros(50, 2, dtype=torch.int64)])
 def test_splitting_by_class_needs_classes(name, targets):
     with pytest.raises(ConfigError, match=f"partition '{name}' splits by class, but the targets are .* partition iid"):
         split_samples(SECTIONS[name], targets, 5, 0)

@@ -11,6 +11,7 @@ from PIL import Image
 
 from decentral.data.readers.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
 
@@ -38,7 +39,7 @@ def test_a_folder_for_each_class(tmp_path, inner):
     assert torch.bincount(data.test_targets).tolist() == [1, 1]
 
 
-@pytest.mark.parametrize(("train", "test"), [("train", "test"), ("Training", "Testing"), ("train", "val")])
+@for_each_row(("train", "test"), [("train", "test"), ("Training", "Testing"), ("train", "val")])
 def test_folders_for_training_and_testing(tmp_path, train, test):
     write_classes(tmp_path / "flowers" / train, 3, mode="L")
     write_classes(tmp_path / "flowers" / test, 2, mode="L")
@@ -90,7 +91,7 @@ def test_pictures_are_turned_as_their_camera_says():
     assert np.array_equal(decode(Image.fromarray(levels), exif=rotated)[0, 0], np.rot90(levels, -1))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("mode", "color", "expected"),
     [
         ("1", 1, [255]),

@@ -3,13 +3,14 @@
 import warnings
 from dataclasses import replace
 
-import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 from decentral.data.dataset import Data
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale, warn_of_split
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 INPUTS = torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(300) % 5
@@ -30,22 +31,21 @@ def said_of(data: Data) -> list[str]:
     return [str(one.message) for one in told]
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
+@for_each(
+    data=[
         ORDINARY,
         RARE,  # one test sample of a class that no training sample has
         split(INPUTS, CLASSES, test=slice(200, 203)),
         split(INPUTS.sign(), CLASSES),  # 16 different samples
         replace(ORDINARY, train_targets=INPUTS[:200], test_targets=INPUTS[200:], classes=None),
         replace(ORDINARY, test_inputs=ORDINARY.train_inputs, test_targets=ORDINARY.train_targets, optimum=INPUTS[0]),
-    ],
+    ]
 )
 def test_ordinary_splits_pass_in_silence(data: Data) -> None:
     assert said_of(data) == []
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("data", "said"),
     [
         (split(INPUTS, CLASSES, test=slice(200)), "the test samples of mine:load are training samples too"),
@@ -72,7 +72,7 @@ def said_of_loss(module: nn.Module, data: Data) -> list[str]:
 VALUES = replace(ORDINARY, train_targets=INPUTS[:200, 0], test_targets=INPUTS[200:, 0], classes=None)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("loss", "said"),
     [
         (cross_entropy, None),
@@ -101,7 +101,7 @@ def test_a_softmax_before_cross_entropy_is_told() -> None:
     assert said_of_loss(nn.Sequential(nn.Linear(4, 5), nn.LogSoftmax(dim=1)), ORDINARY) == []
 
 
-@pytest.mark.parametrize(("factor", "lines"), [(1, 0), (10, 0), (255, 1)])
+@for_each_row(("factor", "lines"), [(1, 0), (10, 0), (255, 1)])
 def test_inputs_that_were_never_scaled_are_told(factor: float, lines: int) -> None:
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")

@@ -19,6 +19,7 @@ from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice
 from decentral.data.site_data import Sites
 from decentral.errors import ConfigError
+from tests.case_tables import for_each_row
 from tests.experiment.notices import COLUMNS, LACKING_CLASS, ignore
 
 pytestmark = ignore(COLUMNS, LACKING_CLASS)
@@ -126,7 +127,7 @@ def test_the_form_of_a_file_changes_nothing(tmp_path: Path) -> None:
     assert "secret" not in meet(open_sites(tmp_path, exclude=["remark"]))[1]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("labels", "classes"),
     [
         ([[10, 2], [2, -1], ["2.0", "10.0"]], [-1, 2, 10]),

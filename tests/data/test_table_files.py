@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, ignore
 
@@ -53,7 +54,7 @@ def test_the_test_part_has_the_same_share_of_each_class(tmp_path):
     assert torch.equal(data.test_inputs, again.test_inputs)
 
 
-@pytest.mark.parametrize("name", ["label", "Target", "class", "Y"])
+@for_each_row("name", ["label", "Target", "class", "Y"])
 def test_the_usual_names_of_targets_are_taken_and_told(tmp_path, name):
     table = build_table().rename(columns={"kind": name})
     assert load_table(tmp_path, table, f"table.csv: {name}: the targets, 2 classes (u, v)").classes == 2
@@ -79,7 +80,7 @@ def test_columns_that_number_the_rows_are_no_inputs(tmp_path):
         assert load_table(tmp_path, numbered, notice, label="kind").sample_shape == (5,)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("values", "targets", "classes", "names"),
     [
         ([-1, 1], None, 2, ["-1", "1"]),
@@ -134,7 +135,7 @@ def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
     assert "60 different texts in 60 rows, such as 'person 0', too many for inputs; set `exclude: [height]`" in text
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("options", "message"),
     [
         ({}, "no column is called label, target, class, y; set label to one of height, year, color, kind"),
@@ -234,7 +235,7 @@ def test_arrays_may_have_a_class_for_each_pixel(tmp_path, ignored):
     assert data.train_targets.unique().tolist() == sorted([0, 1, ignored])
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("arrays", "message"),
     [
         ({"X": GREY, "y": np.array([{}] * 20)}, "y holds Python objects, which are pickled and could run code"),

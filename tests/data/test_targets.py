@@ -6,6 +6,7 @@ import torch
 
 from decentral.data.targets import TargetReading, Targets, read_targets
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 
 CLASSES = torch.arange(60) % 3
 ONE_HOT = torch.nn.functional.one_hot(CLASSES)
@@ -17,7 +18,7 @@ def read(targets: torch.Tensor, kind: str | None = None) -> Targets:
     return read_targets(targets, targets[:20], kind, torch.float32)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("targets", "words"),
     [
         (CLASSES, "3 classes"),
@@ -32,7 +33,6 @@ def read(targets: torch.Tensor, kind: str | None = None) -> Targets:
         (AGES + 0.5, "numbers to predict"),
         (AGES.float(), "numbers to predict"),
     ],
-    ids=str,
 )
 def test_ordinary_targets_are_read_without_a_doubt(targets: torch.Tensor, words: str) -> None:
     found = read(targets)
@@ -45,7 +45,7 @@ def test_one_hot_rows_and_columns_are_the_class_numbers_in_them() -> None:
         assert torch.equal(read(targets).train, CLASSES)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("targets", "doubt"),
     [
         (CLASSES.float(), "3 whole numbers from 0 to 2, like class numbers: set targets: classes"),
@@ -57,7 +57,6 @@ def test_one_hot_rows_and_columns_are_the_class_numbers_in_them() -> None:
         (AGES, "have no or hardly any samples: set targets: numbers if they are quantities"),
         (AGES[:50] * 1000, "have no or hardly any samples: set targets: numbers"),
     ],
-    ids=str,
 )
 def test_what_may_be_the_other_kind_is_doubted(targets: torch.Tensor, doubt: str) -> None:
     found = read(targets).reading

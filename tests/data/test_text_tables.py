@@ -8,6 +8,7 @@ import pytest
 from decentral.data.readers import text_cells
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
+from tests.case_tables import for_each_row
 from tests.data.files import fault
 from tests.experiment.notices import ignore
 
@@ -71,7 +72,7 @@ def test_row_names_of_r_have_no_header(tmp_path):
     assert read(tmp_path, '"","a","b"\n"u",1,3\n"v",2,4\n') == expected
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "names"),
     [
         ("5.1,3.5,setosa\n4.9,3.0,virginica\n", ["0", "1", "2"]),
@@ -85,7 +86,7 @@ def test_a_header_is_told_from_a_sample(tmp_path, content, names):
     assert list(read(tmp_path, content)) == names
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "expected"),
     [
         ('a,b\n"1,234",0\n"22,500",0\n', [1234, 22500]),
@@ -126,9 +127,7 @@ def test_a_table_of_many_blocks_is_read_alike(tmp_path, monkeypatch):
     assert read_text_table(tmp_path / "table.csv").describe_row(400) == "line 404"
 
 
-@pytest.mark.parametrize(
-    ("cell", "expected"), [("", np.nan), ("NA", np.nan), ("5%", 5), (" +2 ", 2), ("1.200", 1.2), ("x", "x")]
-)
+@for_each_row(("cell", "expected"), [("", np.nan), ("NA", np.nan), ("5%", 5), (" +2 ", 2), ("1.200", 1.2), ("x", "x")])
 def test_a_late_cell_among_plain_numbers(tmp_path, cell, expected):
     np.testing.assert_equal(read(tmp_path, "a;b\n" + "0.25;0.5\n" * 300 + f";\n{cell};0.5\n")["a"][300:], [expected])
 
@@ -148,7 +147,7 @@ def test_a_first_sample_with_empty_fields_is_no_title(tmp_path):
     assert read(tmp_path, "7,,,0\n" + "1,5,3,4\n" * 3)["0"] == [7, 1, 1, 1]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         ("", "is empty; expected a table"),

@@ -18,6 +18,7 @@ from decentral.data.torch_datasets import are_datasets, find_targets
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.scoring.data_distribution import compute_data_distribution
 from decentral.experiment.training.task import build_task
+from tests.case_tables import for_each_row
 from tests.data import datasets
 
 MODULE = "tests.data.datasets"
@@ -164,7 +165,7 @@ def test_the_distribution_of_a_stream_counts_its_start():
     assert compute_data_distribution(*build(options={"known": False})).classes is None
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "sections", "message"),
     [
         ("load", {"options": {"known": False}, "partition": "shards"}, "not known without loading every sample; give"),

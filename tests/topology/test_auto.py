@@ -16,6 +16,7 @@ from decentral.topology import gallery
 from decentral.topology.auto.drift import HELD_SHARE, estimate_drift_s
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups, find_groups
+from tests.case_tables import for_each_row
 
 
 def load(nodes: int, folder: Path = Path(), given: nx.Graph | None = None, **options: Any) -> Plan:
@@ -121,7 +122,7 @@ def test_a_file_keeps_the_plan_and_can_be_edited(tmp_path: Path) -> None:
     assert topology.plan == Plan.read(file) == load(3, tmp_path, file="own.yaml")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "message"),
     [
         ("nodes: 3\ngroups: [[0, 1]]", "no chain of groups from node 0 to node 2"),

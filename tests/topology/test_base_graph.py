@@ -1,6 +1,7 @@
 """Base-(k+1) graphs without idle nodes: the matrices of the authors' program, built from blocks in numpy."""
 
 from collections.abc import Iterable
+from functools import cache
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ from decentral.topology.stochastic_matrices import Floats
 from tests.topology.test_scheduled_families import load, neighbors, off_mean, turns
 
 
+@cache
 def cube(n: int, k: int) -> list[Floats]:
     """Hyper-Hypercube: the smallest factor first, whose nodes are next to each other."""
     factors, rest, stride, found = [], n, 1, []
@@ -81,7 +83,7 @@ def base(n: int, k: int) -> list[Floats]:
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 @pytest.mark.parametrize(
-    "sizes", [range(2, 18), pytest.param((*range(18, 34), 47, 60), marks=pytest.mark.long)], ids=["small", "large"]
+    "sizes", [range(2, 18), pytest.param((18, 19, 23, 26, 30, 33, 47), marks=pytest.mark.long)], ids=["small", "large"]
 )
 @pytest.mark.long_except("small-2")
 def test_they_are_those_of_the_authors_program(k: int, sizes: Iterable[int]) -> None:

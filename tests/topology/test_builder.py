@@ -16,6 +16,7 @@ from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.builder import SCHEDULES, RawTopology, build_topology
 from decentral.topology.sum_conditions import check_push_sum
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 
 
 def load(name: str, nodes: int, folder: Path = Path(), **options: Any) -> Topology:
@@ -99,7 +100,7 @@ def test_the_published_weight_of_matcha() -> None:
         check_push_sum(topology, delay=1)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("options", "message"),
     [
         ({"schedule": "matcha", "weights": "metropolis"}, "found weights: metropolis; leave weights out"),
@@ -178,7 +179,7 @@ def test_a_schedule_of_the_users_own(tmp_path: Path) -> None:
     assert "has a schedule of its own" in refused(name="mine.py", folder=tmp_path, schedule="matchings")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("body", "message"),
     [
         ("return [(0, 2)]", "turn 0 of mine.py has the edge 0-2, which build(nodes) lacks"),

@@ -5,6 +5,8 @@ import pytest
 import decentral.topology.graph_validation as graph_module
 from decentral.errors import ConfigError
 from decentral.topology.graph_validation import validate_graph
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def refused(graph, nodes=4, source="topologies/mine.py"):
@@ -25,7 +27,7 @@ def test_a_data_file_holds_what_a_function_returns():
     assert refused(nx.cycle_graph(7), 8, "a.graphml").startswith("a.graphml holds 7 nodes for nodes=8; the file must")
 
 
-@pytest.mark.parametrize("label", ["a", "0", 4, -1, 1.5, (0, 1)])
+@for_each(label=["a", "0", 4, -1, 1.5, (0, 1)])
 def test_wrong_labels_are_shown(label):
     graph = nx.relabel_nodes(nx.path_graph(4), {3: label})
     assert f"a node labeled {label!r} for nodes=4" in refused(graph)
@@ -40,7 +42,7 @@ def test_a_long_label_is_cut_and_kept_on_one_line():
     assert len(message) < 250
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("graph", "message"),
     [
         (None, "returned a NoneType; a simple networkx.Graph or DiGraph is required"),
@@ -55,8 +57,7 @@ def test_what_is_no_connected_simple_graph(graph, message):
     assert message in refused(graph)
 
 
-@pytest.mark.parametrize("weight", [-0.5, float("nan"), float("inf"), "heavy", True, 1j])
-@pytest.mark.parametrize("edge", [(0, 1), (2, 2)])
+@for_each(weight=[-0.5, float("nan"), float("inf"), "heavy", True, 1j], edge=[(0, 1), (2, 2)])
 def test_weights_are_finite_numbers_and_not_negative(weight, edge):
     graph = nx.path_graph(4)
     graph.add_edge(*edge, weight=weight)

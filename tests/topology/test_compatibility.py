@@ -7,6 +7,7 @@ from decentral.errors import Notice
 from decentral.topology.analysis.compatibility import Compatibility, assess_methods
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 
 from .topologies import lopsided, named, of, one_peer_exponential, random_matchings
 
@@ -59,7 +60,7 @@ def test_who_may_run(topology: Topology, admitted: set[str]) -> None:
     assert {method for method, verdict in verdicts(topology).items() if verdict.admitted} == admitted
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("topology", "method", "reason"),
     [
         (named("ring", 8), "D2", "the last eigenvalue -0.3333 is -1/3 and must be above; use scaling: lazy"),

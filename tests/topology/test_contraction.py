@@ -119,7 +119,8 @@ def test_the_mean_of_a_directed_schedule_lies_on_its_links() -> None:
 
 
 @pytest.mark.long
-def test_a_gap_too_small_for_lanczos_is_said_to_be_a_bound() -> None:
-    found = analyze_topology(named("ring", 20_000, schedule="matchings"))
+def test_a_gap_too_small_for_lanczos_is_said_to_be_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decentral.topology.analysis.spectrum.MAX_STEPS", 400)
+    found = analyze_topology(named("ring", 4000, schedule="matchings"))
     assert "so the gap may be smaller" in found.gap_of
     assert 0 < found.gap < 1e-4

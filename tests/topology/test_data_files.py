@@ -9,6 +9,7 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
+from tests.case_tables import for_each_row
 
 SQUARE = np.array([[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 0, 1], [1, 0, 1, 0]])
 ROUND = np.roll(np.eye(3), 1, axis=1)  # 0 -> 1 -> 2 -> 0
@@ -66,7 +67,7 @@ def test_an_edge_lets_its_source_send_to_its_target(tmp_path):
         assert (row.to, row.sources) == ((2,), (0,))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "content", "message"),
     [
         ("a.csv", "0,1\n1,n2\n", "a node labeled 'n2'"),

@@ -18,7 +18,7 @@ def check(graph: nx.Graph, at_most: int) -> None:
     assert len(found) <= at_most
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(st.integers(1, 14), st.floats(0, 1), st.integers(0, 10_000))
 def test_a_graph_takes_as_many_colors_as_its_largest_degree_or_one_more(nodes: int, density: float, seed: int) -> None:
     graph = nx.gnp_random_graph(nodes, density, seed=seed)

@@ -14,6 +14,7 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 
 RING = "0 1\n1 2\n2 0\n"
 OPTION = "; use `directed: true` if only the first node of an edge sends to the second"
@@ -48,7 +49,7 @@ def links(text: str) -> str:
 FORMATS = [("a.edgelist", str), ("a.txt", str), ("a.csv", table), ("a.json", links)]
 
 
-@pytest.mark.parametrize(("name", "write"), FORMATS)
+@for_each_row(("name", "write"), FORMATS)
 def test_the_user_says_whether_a_list_is_directed(tmp_path: Path, name: str, write: Any) -> None:
     """A list of one-way links ran with links both ways, and there was no way to say otherwise."""
     path = written(tmp_path, name, write(RING))
@@ -60,7 +61,7 @@ def test_the_user_says_whether_a_list_is_directed(tmp_path: Path, name: str, wri
     assert (row.sources, row.to) == ((2,), (1,))
 
 
-@pytest.mark.parametrize(("name", "write"), FORMATS)
+@for_each_row(("name", "write"), FORMATS)
 def test_a_list_with_some_edges_both_ways_looks_directed(tmp_path: Path, name: str, write: Any) -> None:
     path = written(tmp_path, name, write("0 1\n1 0\n1 2\n2 0\n"))
     with pytest.warns(UserWarning, match="undirected, but 1 are listed in both directions and 2 in one") as caught:
@@ -124,7 +125,7 @@ GML = """graph [ node [ id 0 label "Oslo" ] node [ id 1 label "Rome" ] node [ id
 edge [ source 0 target 1 value 3 ] edge [ source 1 target 2 value 1 ] ]"""
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "content", "unused"),
     [
         ("a.txt", "0 1\n1 0\n1 2\n2 1\n0 1\n2 2\n", "1 repeated edge, 1 self-loop"),

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from decentral.errors import ConfigError
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.topology import Topology
+from tests.combinations import for_each
 
 from .topologies import (
     lopsided,
@@ -49,7 +50,7 @@ def by_kronecker(turns: list[np.ndarray], gamma: float) -> np.ndarray:
     return np.linalg.solve(A, b).reshape(count, n, n).diagonal(axis1=1, axis2=2)
 
 
-@pytest.mark.parametrize("name", GOLDEN)
+@for_each(name=GOLDEN)
 def test_the_table_of_32_nodes(name: str) -> None:
     neighbors = compute_effective_neighbors(built(name))
     for gamma, expected in zip(GAMMAS, GOLDEN[name], strict=True):
@@ -201,6 +202,7 @@ def test_without_eigenvectors_the_mean_is_exact_and_the_worst_node_is_nearly_fou
     [one_peer_exponential(32), one_way_ring(32), named("torus", 36, schedule="matchings"), random_matchings(32)],
     ids=["one-peer exponential", "one-way ring", "torus matchings", "random matchings"],
 )
+@pytest.mark.long_except("one-peer exponential", "random matchings")
 def test_carried_vectors_agree_with_the_covariance(topology: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     covariance = compute_effective_neighbors(topology)
     monkeypatch.setattr("decentral.topology.analysis.effective_neighbors.MAX_COVARIANCE_NODES", 10)
@@ -225,7 +227,7 @@ def test_where_gossip_is_too_slow_to_follow_n_w_is_left_out(monkeypatch: pytest.
     assert known.mean == pytest.approx(2.41, rel=0.03)
 
 
-@pytest.mark.parametrize("gamma", [-0.1, 1.0, float("nan")])
+@for_each(gamma=[-0.1, 1.0, float("nan")])
 def test_gamma_is_a_share(gamma: float) -> None:
     with pytest.raises(ConfigError, match=r"required: 0 or more and below 1"):
         compute_effective_neighbors(named("ring", 4)).at(gamma)

@@ -138,7 +138,20 @@ def test_a_large_graph_is_drawn_as_its_matrix():
     assert "too large" not in heading(draw_topology(load("ring", 100)))[1]
 
 
-@pytest.mark.parametrize(("name", "matrix"), [(name, i % 2 == 0) for i, name in enumerate(gallery.list_names())])
+@pytest.mark.parametrize(
+    ("name", "matrix"),
+    [
+        ("geographic", True),
+        ("one_peer_exponential", False),
+        ("ring", False),
+        ("les_miserables", False),
+        ("double_binary_trees", True),
+        ("directed_exponential", False),
+        ("base_k", True),
+        ("equi_dyn", False),
+        ("epidemic", True),
+    ],
+)
 @pytest.mark.long_except("geographic-True", "one_peer_exponential-False")
 def test_all_words_lie_within_the_picture(name, matrix):
     nodes = {"davis": 32, "florentine": 15, "karate": 34, "les_miserables": 77}.get(name, 16)

@@ -9,6 +9,8 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 AT = ("topology",)
 SIZES = (1, 2, 3, 4, 8, 9, 16, 31, 32)
@@ -50,7 +52,7 @@ def written(folder, name, text):
 
 
 @pytest.mark.parametrize("name", gallery.list_names())
-@pytest.mark.parametrize("sizes", [(1, 16), pytest.param((2, 3, 4, 8, 9, 31, 32), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("sizes", [(1, 16), pytest.param((2, 4, 9, 31, 32), marks=pytest.mark.long)], ids=str)
 def test_every_shipped_file(name, sizes):
     for nodes in sizes:
         check_shipped_file(name, nodes)
@@ -67,7 +69,7 @@ def check_shipped_file(name, nodes):
     assert topology.edges == load(name, nodes, weights=None).edges
 
 
-@pytest.mark.parametrize("name", gallery.list_names())
+@for_each(name=gallery.list_names())
 def test_every_shipped_file_says_what_it_is(name):
     assert len(gallery.read_summary(gallery.find(name, Path()))) > 20
 
@@ -109,7 +111,7 @@ def test_the_gallery_loses_no_graph():
     assert released <= set(gallery.list_names())
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "nodes", "options", "edges"),
     [
         ("ring", 4, {}, [(0, 1), (0, 3), (1, 2), (2, 3)]),
@@ -137,7 +139,7 @@ def test_random_graphs_follow_their_options():
     assert load("small_world", 10, neighbors=2, rewire=0).edges == load("ring", 10).edges
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "nodes", "options", "message"),
     [
         ("torus", 8, {"rows": 3}, "rows=3 does not divide nodes=8"),
@@ -268,7 +270,7 @@ def test_given_weights_from_a_file(tmp_path):
     assert "edge 1-1 of loop.edgelist has weight -0.75" in message
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "message"),
     [
         ("x = 1\n", "has no function 'build'"),

@@ -18,6 +18,11 @@ def found():
         return build_cards(NODES)
 
 
+@pytest.fixture(scope="module")
+def html(found):
+    return render_page(found, NODES)
+
+
 class Reader(HTMLParser):
     """Tags with their attributes, and whether each that was opened was closed in its turn."""
 
@@ -62,8 +67,7 @@ def test_there_is_a_card_for_every_family(found):
 
 
 @pytest.mark.long
-def test_the_page_stands_alone(found):
-    html = render_page(found, NODES)
+def test_the_page_stands_alone(html):
     reader = Reader(html)
     assert not reader.open
     assert len(html) < 2_000_000
@@ -79,8 +83,8 @@ def test_the_page_stands_alone(found):
 
 
 @pytest.mark.long
-def test_every_picture_has_words(found):
-    pictures = [attributes for tag, attributes in Reader(render_page(found, NODES)).tags if tag == "svg"]
+def test_every_picture_has_words(found, html):
+    pictures = [attributes for tag, attributes in Reader(html).tags if tag == "svg"]
     assert len(pictures) == len(found)
     assert all(attributes["role"] == "img" for attributes in pictures)
     assert "Picture of ring: 16 nodes, 16 edges" in {attributes["aria-label"] for attributes in pictures}

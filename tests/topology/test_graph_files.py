@@ -9,6 +9,7 @@ import decentral.topology.files.graph_files as graph_files
 import decentral.topology.files.matrix_graph as matrix_graph
 from decentral.errors import ConfigError
 from decentral.topology.files.graph_files import read_file
+from tests.case_tables import for_each_row
 
 RING = nx.cycle_graph(6)
 
@@ -63,7 +64,7 @@ WRITERS = {
 }
 
 
-@pytest.mark.parametrize("suffix", WRITERS)
+@for_each_row("suffix", WRITERS)
 def test_every_suffix_reads_what_networkx_writes(tmp_path, suffix):
     weighted = nx.cycle_graph(6)
     nx.set_edge_attributes(weighted, 0.25, "weight")
@@ -76,7 +77,7 @@ def test_every_suffix_reads_what_networkx_writes(tmp_path, suffix):
         assert all(found.edges[edge].get("weight") == graph.edges[edge].get("weight") for edge in graph.edges)
 
 
-@pytest.mark.parametrize("suffix", [".graphml", ".gml", ".npy", ".json"])
+@for_each_row("suffix", [".graphml", ".gml", ".npy", ".json"])
 def test_directed_graphs_stay_directed(tmp_path, suffix):
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
     WRITERS[suffix](graph, tmp_path / f"a{suffix}")
@@ -104,12 +105,12 @@ def test_the_default_of_a_graphml_key_applies(tmp_path):
     assert read_graph(path).edges[0, 1]["weight"] == 0.25
 
 
-@pytest.mark.parametrize("name", ["n0", "01", "1_0", "+1", "1.5", "１"])
+@for_each_row("name", ["n0", "01", "1_0", "+1", "1.5", "１"])
 def test_only_plain_numbers_become_numbers(tmp_path, name):
     assert name in read_graph(written(tmp_path, "a.txt", f"0 {name}\n"))
 
 
-@pytest.mark.parametrize("bomb", [BILLION_LAUGHS, EXTERNAL_ENTITY, "<!DOCTYPE g>" + GRAPHML.format("")])
+@for_each_row("bomb", [BILLION_LAUGHS, EXTERNAL_ENTITY, "<!DOCTYPE g>" + GRAPHML.format("")])
 def test_entities_and_dtds_are_refused_before_they_are_expanded(tmp_path, bomb):
     assert "DTDForbidden" in refused(written(tmp_path, "a.graphml", bomb))
 
@@ -132,7 +133,7 @@ def test_malformed_graphml(tmp_path, content):
     refused(written(tmp_path, "a.graphml", content))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"0 1\n\x81\n", "UnicodeDecodeError"),
@@ -164,7 +165,7 @@ def test_gml_nodes_go_by_numbers_in_their_labels_else_by_their_ids(tmp_path):
     assert list(read_graph(written(tmp_path, "b.gml", GML.format(named))).edges(data="weight")) == [(0, 1, 0.25)]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"", "no graph"),
@@ -194,7 +195,7 @@ def test_csv_takes_a_header_in_any_order_or_none(tmp_path):
             assert [(i, j, found.edges[i, j].get("weight")) for i, j, _ in wanted] == wanted
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"\x81", "UnicodeDecodeError"),
@@ -238,7 +239,7 @@ def test_row_i_of_an_array_holds_whom_i_sends_to(tmp_path):
     assert not read_graph(written(tmp_path, "b.npy", saved(rounded))).is_directed()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"", "EOF"),
@@ -277,7 +278,7 @@ def test_node_links_take_edges_or_links_and_ids_that_write_numbers(tmp_path):
     assert read_graph(written(tmp_path, "a.json", node_link(directed=True))).is_directed()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("content", "message"),
     [
         (b"", "JSONDecodeError"),

@@ -12,6 +12,7 @@ from decentral.topology.groups import expand_groups
 @pytest.mark.parametrize("schedule", ["static", "matchings"])
 @pytest.mark.parametrize(("size", "linked"), [(1, 1), (3, 1), (3, 2), (3, 3)])
 @pytest.mark.parametrize("graph", [nx.cycle_graph(5), nx.star_graph(4), nx.empty_graph(1)], ids=["ring", "star", "one"])
+@pytest.mark.diagonal
 def test_members_of_linked_places_mix_as_their_groups_do(
     graph: nx.Graph, size: int, linked: int, schedule: str
 ) -> None:

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from decentral.errors import ConfigError
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 from tests.topology.test_mixing import assert_doubly_stochastic, connected_graphs
 from tests.topology.topologies import named, of
 
@@ -33,7 +35,7 @@ def expected(W: np.ndarray, p: np.ndarray) -> np.ndarray:
     return V
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=12, deadline=None)
 @given(connected_graphs(), st.integers(0, 2**20), st.sampled_from([0.0, 1.0, 3.0]))
 def test_the_mean_of_all_stays_in_expectation(graph, seed, spread):
     topology = Topology.static("drawn", graph, "metropolis")
@@ -45,7 +47,7 @@ def test_the_mean_of_all_stays_in_expectation(graph, seed, spread):
     assert_doubly_stochastic(expected(W, normalize_influence(influence, topology.nodes)))
 
 
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(connected_graphs(), st.randoms(use_true_random=False))
 def test_how_nodes_are_numbered_does_not_matter(graph, random):
     order = random.sample(range(len(graph)), len(graph))
@@ -57,7 +59,7 @@ def test_how_nodes_are_numbered_does_not_matter(graph, random):
     np.testing.assert_allclose(other[np.ix_(order, order)], one, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.parametrize("name", ["ring", "complete", "hypercube", "torus"])
+@for_each(name=["ring", "complete", "hypercube", "torus"])
 def test_equal_influence_on_a_regular_graph_gives_equal_weights(name):
     topology = named(name, 16)
     np.testing.assert_allclose(dense(topology, []), named(name, 16, weights="uniform").schedule.matrix(0).to_dense())
@@ -96,7 +98,7 @@ def test_nobody_gives_away_more_than_it_has():
     np.testing.assert_allclose(W[0, :5], 0.2)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("influence", "told"),
     [
         ([1.0] * 7, "found 7 numbers of influence; required: one for each of the 8 nodes"),

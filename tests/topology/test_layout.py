@@ -8,6 +8,8 @@ from decentral.config.loading import validate_sections
 from decentral.topology import gallery
 from decentral.topology.drawing.figures import LAYOUT_OPTIONS
 from decentral.topology.drawing.layout import compute_layout
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def load(name, nodes, **options):
@@ -34,7 +36,7 @@ def test_every_layout_fills_the_square_and_keeps_nodes_apart(name, options):
     assert apart.min() > (0.065 if not options else 0.012)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "nodes", "groups"),
     [
         ("two_cliques", 16, [range(8), range(8, 16)]),
@@ -58,7 +60,7 @@ def test_the_bridge_of_two_cliques_is_short():
     assert np.linalg.norm(points[7] - points[8]) == across.min()
 
 
-@pytest.mark.parametrize("name", ["ring", "exponential", "hypercube", "complete", "fat_tree"])
+@for_each(name=["ring", "exponential", "hypercube", "complete", "fat_tree"])
 def test_without_groups_there_is_one_circle(name):
     assert np.allclose(np.linalg.norm(compute_layout(load(name, 16).graph).points, axis=1), 1)
 

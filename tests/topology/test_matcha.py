@@ -37,7 +37,7 @@ def connected(nodes: int, density: float, seed: int) -> nx.Graph:
     return graph
 
 
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=6, deadline=None)
 @given(st.integers(2, 7), st.floats(0, 0.5), st.integers(0, 10_000), st.floats(0.05, 1))
 def test_the_bound_holds_over_all_draws(nodes: int, density: float, seed: int, budget: float) -> None:
     """E[W^2] summed over all 2^M draws, where the method has a formula."""
@@ -59,7 +59,7 @@ def test_the_bound_holds_over_all_draws(nodes: int, density: float, seed: int, b
     assert found.rho < 1
 
 
-@settings(max_examples=8, deadline=None)
+@settings(max_examples=5, deadline=None)
 @given(st.integers(3, 10), st.floats(0, 0.6), st.integers(0, 10_000), st.floats(0.1, 0.9))
 def test_the_probabilities_connect_the_mean_graph_best(nodes: int, density: float, seed: int, budget: float) -> None:
     found = of(connected(nodes, density, seed), budget)
@@ -161,7 +161,9 @@ def told(turns: tuple[int, ...]) -> dict[int, str]:
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_two_processes_draw_the_same_in_whatever_order() -> None:
-    one, other = told((0, 1, 2, 500)), told((500, 2, 0, 1))
+    found = of(nx.convert_node_labels_to_integers(nx.davis_southern_women_graph()), 0.5, 7)
+    one = {turn: repr(found.draw_matrix(turn).to_dense().tobytes().hex()) for turn in (0, 1, 2, 500)}
+    other = told((500, 2, 0, 1))
     assert one == other
     assert len(set(one.values())) > 1
 

@@ -21,6 +21,8 @@ from decentral.topology.mixing import (
 )
 from decentral.topology.stochastic_matrices import classify_matrix
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 @st.composite
@@ -119,8 +121,7 @@ def test_symmetric_weights_are_refused_on_every_digraph(graph):
             build_mixing_matrix(graph, weights)
 
 
-@pytest.mark.parametrize("weights", WEIGHTS)
-@pytest.mark.parametrize("nodes", [1, 2, 7])
+@for_each(weights=WEIGHTS, nodes=[1, 2, 7])
 def test_regular_graphs_take_all_weights_alike(weights, nodes):
     graph = nx.complete_graph(nodes)
     nx.set_edge_attributes(graph, 1 / nodes, "weight")
@@ -167,7 +168,7 @@ def weighted(*edges):
     return graph
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("build", "message"),
     [
         (lambda: uniform_matrix(nx.star_graph(3)), r"found degrees 1, 3; use weights: metropolis"),
@@ -194,7 +195,7 @@ def test_refusals_name_the_place_and_the_value(build, message):
         build()
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("entries", "message"),
     [
         ([[1.5, -0.5], [-0.5, 1.5]], r"edge 1-0 has mixing weight -0\.5; required: finite and not negative"),
@@ -208,7 +209,7 @@ def test_what_is_no_mixing_matrix_is_refused_by_place_and_value(entries, message
         classify_matrix(csr_array(np.array(entries)))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("entries", "kind"),
     [
         ([[0.5, 0.5], [0.5, 0.5]], "symmetric"),

@@ -10,6 +10,7 @@ import pytest
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.api.graph import Graph
 from decentral.topology.files.graph_files import read_file
+from tests.case_tables import for_each_row
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
 
@@ -23,7 +24,7 @@ def list_edges(file: Path, text: str) -> set[str]:
     return {"".join(order((names[i], names[j]))) for i, j in graph.edges}
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "edges"),
     [
         ("graph { 0 -- 1; 0 -- {2 3} }", "01 02 03"),
@@ -52,7 +53,7 @@ def test_default_weights_of_graphviz_hold_within_their_braces(tmp_path: Path) ->
     assert weights == {(0, 1): None, (1, 2): 2, (2, 3): 3, (0, 3): None}
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "text", "message"),
     [
         ("a.dot", "graph {\n a -- b;\n c --\n}", "line 4 has '}' in place of a name"),
@@ -67,7 +68,7 @@ def test_a_fault_is_named(tmp_path: Path, name: str, text: str, message: str) ->
         list_edges(tmp_path / name, text)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "edges"),
     [
         ("3\n0 1\n1 0\n1 2\n2 1\n", "01 12"),

@@ -9,6 +9,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.topology.participation import ParticipationSchedule, read_trace, restrict_row
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 from tests.contract.oracle import Matrix
 from tests.contract.problems import dense, graph, pushing, shipped
 
@@ -39,7 +40,7 @@ def test_nodes_are_drawn_among_the_available_ones(tmp_path: Path) -> None:
     assert found == [{(0, 1), (0, 3), (1, 3)}, {(2,)}, {()}]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "message"),
     [
         ("1 0 1\n1 0", "line 2: found 2 columns"),

@@ -17,6 +17,7 @@ from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.files.graph_files import read_file
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
 
 RING = [(0, 1), (0, 4), (1, 2), (2, 3), (3, 4)]
 FROM_1 = "".join(f"{i + 1}\t{j + 1}\n" for i, j in RING)
@@ -62,7 +63,7 @@ def read(path: Path) -> nx.Graph:
     return graph
 
 
-@pytest.mark.parametrize("name", TEXTS)
+@for_each_row("name", TEXTS)
 def test_texts(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text(TEXTS[name])
     graph = read(tmp_path / name)
@@ -70,8 +71,8 @@ def test_texts(tmp_path: Path, name: str) -> None:
         assert {weight for *_, weight in graph.edges(data="weight")} == {0.25}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])
-@pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
+@for_each_row("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])
+@for_each_row("ends", ["\n", "\r\n", "\r"])
 def test_encodings_and_line_ends(tmp_path: Path, encoding: str, ends: str) -> None:
     text = "source;target\n" + "".join(f"Zürich {i};Zürich {j}\n" for i, j in RING)
     (tmp_path / "a.csv").write_bytes(text.replace("\n", ends).encode(encoding))

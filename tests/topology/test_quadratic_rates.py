@@ -11,6 +11,8 @@ from decentral.topology.analysis.effective_neighbors import compute_effective_ne
 from decentral.topology.analysis.quadratic_rates import QuadraticRates
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 from .topologies import named, of, one_peer_exponential, random_matchings, two_cliques
 
@@ -41,7 +43,7 @@ def exact_rate(W: np.ndarray, learning_rate: float, noise: float) -> float:
     return 1 - float(np.abs(np.linalg.eigvals(np.kron(W, W) * step)).max())
 
 
-@pytest.mark.parametrize("name", GOLDEN)
+@for_each(name=GOLDEN)
 def test_the_table_of_32_nodes(name: str) -> None:
     found = rates(named(name, 32))
     best, rate, stable = on_the_grid(found)
@@ -57,7 +59,7 @@ def test_alone_and_one_partner_a_round() -> None:
     assert on_the_grid(rates(one_peer_exponential(32))) == pytest.approx((0.1102, 0.1658, 0.156), abs=6e-4)
 
 
-@pytest.mark.parametrize(("nodes", "noise"), [(1, 50), (8, 50), (32, 10), (64, 50)])
+@for_each_row(("nodes", "noise"), [(1, 50), (8, 50), (32, 10), (64, 50)])
 def test_exact_averaging_has_the_rate_of_a_batch_n_times_as_large(nodes: int, noise: float) -> None:
     """r = 2 eta - eta^2 (1 + (zeta - 1) / n): best where eta = r = 1 / (1 + (zeta - 1) / n), zero at twice that."""
     found, expected = rates(named("complete", nodes), noise), 1 / (1 + (noise - 1) / nodes)
@@ -69,8 +71,7 @@ def test_exact_averaging_has_the_rate_of_a_batch_n_times_as_large(nodes: int, no
         assert found.rate(learning_rate) == pytest.approx(by_hand, abs=1e-6)
 
 
-@pytest.mark.parametrize("learning_rate", [0.005, 0.05, 0.1, 0.2])
-@pytest.mark.parametrize("name", ["ring", "hypercube"])
+@for_each(learning_rate=[0.005, 0.05, 0.1, 0.2], name=["ring", "hypercube"])
 def test_where_all_nodes_are_alike_the_rate_is_exact(name: str, learning_rate: float) -> None:
     topology = named(name, 8)
     exact = exact_rate(topology.schedule.matrix(0).to_dense(), learning_rate, 50)
@@ -129,13 +130,13 @@ def test_so_little_noise_that_nothing_diverges() -> None:
     assert found.find_best().rate == pytest.approx(1, abs=1e-4)
 
 
-@pytest.mark.parametrize("noise", [1.0, 0.0, -3.0, inf, float("nan")])
+@for_each(noise=[1.0, 0.0, -3.0, inf, float("nan")])
 def test_noise_is_above_one(noise: float) -> None:
     with pytest.raises(ConfigError, match="required: a number above 1"):
         rates(named("ring", 4), noise)
 
 
-@pytest.mark.parametrize("learning_rate", [0.0, -0.1, inf, float("nan")])
+@for_each(learning_rate=[0.0, -0.1, inf, float("nan")])
 def test_a_learning_rate_is_above_zero(learning_rate: float) -> None:
     with pytest.raises(ConfigError, match="required: a number above 0"):
         rates(of([nx.cycle_graph(4)])).rate(learning_rate)

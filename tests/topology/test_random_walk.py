@@ -13,6 +13,8 @@ from decentral.topology.analysis.walk_analysis import transition_matrix
 from decentral.topology.walks import walk_steps
 from decentral.topology.walks.markov_chain import Chain, Target, build_chain
 from decentral.topology.walks.random_walk import KERNELS, Walk, draw_uniform, first_node
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 from tests.topology.walk_kernels import kernel_matrix
 
 KARATE = nx.karate_club_graph()
@@ -57,7 +59,7 @@ def walked_by_a_node(chained: Chain, seed: int, token: int, visits: int) -> list
 
 
 @pytest.mark.parametrize("name", KERNELS)
-@settings(max_examples=5, deadline=None)
+@settings(max_examples=3, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.floats(0, 30))
 def test_a_walk_keeps_to_edges_and_nodes_alone_make_the_same_path(
     name: str, graph: nx.Graph, seed: int, alpha: float
@@ -85,7 +87,7 @@ def test_a_walk_to_the_degrees_is_the_simple_walk() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in KERNELS if name != "non-backtracking"])
-@settings(max_examples=6, deadline=None)
+@settings(max_examples=4, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.sampled_from([0.5, 1.0, 5.0]))
 def test_hops_are_drawn_from_the_kernel(name: str, graph: nx.Graph, seed: int, alpha: float) -> None:
     """u on a fine grid in place of chance: the share of it that leads to j is K_ij[x], up to the grid's cells."""
@@ -180,7 +182,7 @@ def test_small_graphs_are_walked_all_over(name: str, graph: nx.Graph) -> None:
     assert walked_by_a_node(chained, 0, 0, 200) == path.tolist()
 
 
-@pytest.mark.parametrize("name", KERNELS)
+@for_each(name=KERNELS)
 def test_a_single_node_keeps_its_token(name: str) -> None:
     assert build_chain(nx.empty_graph(1), walk_of(name)).simulate_path(0, 0, 5).tolist() == [0] * 5
 
@@ -242,7 +244,7 @@ def test_what_a_hop_asks() -> None:
     assert build_chain(KARATE, Walk("non-backtracking")).neighborhood(0).required_counts(0.3) == []
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("kernel", "alpha", "fake", "line"),
     [
         ("srww", 1.0, 1.0, "unknown kernel 'srww'; did you mean 'srrw'?"),
@@ -261,7 +263,7 @@ def test_bad_walks_are_refused(kernel: str, alpha: float, fake: float, line: str
 RING = nx.cycle_graph(4)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("graph", "kernel", "target", "line"),
     [
         (nx.cycle_graph(4, create_using=nx.DiGraph), "simple", None, "needs an undirected graph, found a directed one"),

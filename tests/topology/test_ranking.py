@@ -58,6 +58,7 @@ def test_per_second_few_messages_count() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("few_turns")
 def test_the_whole_gallery_can_be_ranked() -> None:
     """Each name is either ranked or left out with a reason, whatever its kind of matrix and schedule."""
     entries, omitted = rank_topologies(gallery.list_names(), 12, None, Criterion())

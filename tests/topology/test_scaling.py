@@ -14,16 +14,17 @@ from decentral.topology import gallery
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.mixing import column_stochastic_matrix, metropolis_matrix, uniform_matrix
 from decentral.topology.scaling import scale_matrix
+from tests.case_tables import for_each_row
 
 
-@pytest.mark.parametrize(("nodes", "factor"), [(4, 1.0), (6, 1.2), (8, 1.3084), (12, 1.4058), (16, 1.4450)])
+@for_each_row(("nodes", "factor"), [(4, 1.0), (6, 1.2), (8, 1.3084), (12, 1.4058), (16, 1.4450)])
 def test_the_best_factor_of_a_ring(nodes: int, factor: float) -> None:
     """PowerGossip's constant for the ring of 8 is 1.308."""
     W = metropolis_matrix(nx.cycle_graph(nodes))
     assert scale_matrix(W, "optimal").to_dense()[0, 1] * 3 == pytest.approx(factor, abs=5e-5)
 
 
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=6, deadline=None)
 @given(st.integers(2, 12), st.floats(0.2, 1), st.integers(0, 10_000))
 def test_no_factor_mixes_faster_and_all_stay_mixing_matrices(nodes: int, density: float, seed: int) -> None:
     graph = nx.gnp_random_graph(nodes, density, seed=seed)

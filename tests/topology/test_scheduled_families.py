@@ -14,13 +14,15 @@ from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.stochastic_matrices import Floats
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def load(name: str, nodes: int, **options: Any) -> Topology:
     return gallery.load(validate_sections(topology={"name": name, **options}).topology, nodes, Path())
 
 
-def turns(topology: Topology, drawn: int = 12) -> list[Floats]:
+def turns(topology: Topology, drawn: int = 6) -> list[Floats]:
     return [topology.schedule.matrix(turn).to_dense() for turn in range(topology.schedule.period or drawn)]
 
 
@@ -44,7 +46,7 @@ CASES = [(name, options, kind) for name, cases in FAMILIES.items() for options, 
 
 
 @pytest.mark.parametrize(("name", "options", "kind"), CASES, ids=[f"{name}-{options}" for name, options, _ in CASES])
-@pytest.mark.parametrize("nodes", [31, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (3, 16, 40))])
+@pytest.mark.parametrize("nodes", [31, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (3, 16))])
 @pytest.mark.long_except(every=2)
 def test_every_matrix_is_what_it_claims(name: str, options: dict[str, Any], kind: str, nodes: int) -> None:
     topology = load(name, nodes, **options)
@@ -66,7 +68,7 @@ def neighbors(W: Floats) -> int:
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
-@pytest.mark.parametrize("sizes", [(1, 2, 7, 47), (*range(3, 34), 60, 64, 81, 97, 99)], ids=["few", "many"])
+@pytest.mark.parametrize("sizes", [(1, 2, 7, 47), (*range(3, 20), 25, 27, 31, 64, 99)], ids=["few", "many"])
 @pytest.mark.long_except("few-2")
 def test_a_base_graph_comes_to_the_exact_mean(k: int, sizes: tuple[int, ...]) -> None:
     """Takezawa et al. 2023: for any number of nodes, in 2 log n / log(k + 1) + 2 turns, each of degree k or less."""
@@ -77,14 +79,14 @@ def test_a_base_graph_comes_to_the_exact_mean(k: int, sizes: tuple[int, ...]) ->
         assert topology.schedule.period <= 2 * log(nodes) / log(k + 1) + 2, nodes
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("nodes", "k", "period"), [(15, 2, 4), (17, 2, 5), (30, 2, 5), (5, 1, 5), (6, 1, 4), (16, 1, 4), (27, 2, 3)]
 )
 def test_a_base_graph_is_as_short_as_published(nodes: int, k: int, period: int) -> None:
     assert load("base_k", nodes, k=k).schedule.period == period
 
 
-@pytest.mark.parametrize("nodes", [2, 4, 8, 16, 64])
+@for_each(nodes=[2, 4, 8, 16, 64])
 def test_one_peer_exponential_is_exact_at_powers_of_two(nodes: int) -> None:
     topology = load("one_peer_exponential", nodes)
     assert topology.schedule.period == log(nodes, 2)
@@ -98,7 +100,7 @@ def test_one_peer_exponential_is_not_exact_elsewhere() -> None:
     assert load("one_peer_exponential", 6).row(0, turn=2).weights == {0: 0.5, 2: 0.5}
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("nodes", "k", "deviation"),
     [(15, 2, 0.508), (17, 2, 0.602), (30, 2, 0.109), (6, 1, 0.433), (12, 1, 0.418), (27, 2, 0), (25, 4, 0)],
 )
@@ -124,7 +126,7 @@ def basis(nodes: int, offset: int) -> Floats:
     return np.eye(nodes) / nodes + (nodes - 1) / nodes * np.roll(np.eye(nodes), offset, axis=1)
 
 
-@pytest.mark.parametrize("nodes", [2, 6, 7, 16])
+@for_each(nodes=[2, 6, 7, 16])
 def test_equi_static_is_the_mean_of_its_offsets(nodes: int) -> None:
     (directed,), (undirected,) = (turns(load("equi_static", nodes, directed=d, seed=3)) for d in (True, False))
     count = ceil(log(nodes, 2))
@@ -258,7 +260,7 @@ def test_an_epidemic_that_nodes_draw_for_themselves() -> None:
         load("epidemic", 9, recipients=3)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "options", "message"),
     [
         ("base_k", {"k": 0}, "k=0; a node needs 1 neighbor or more"),

@@ -14,6 +14,8 @@ from decentral.topology.analysis.distances import diameter
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def load(name, nodes, weights="metropolis", **options):
@@ -22,7 +24,7 @@ def load(name, nodes, weights="metropolis", **options):
     )
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "nodes", "second", "last"),
     [
         ("davis", 32, 0.9179, -0.4343),
@@ -41,8 +43,7 @@ def test_known_spectra(name, nodes, second, last):
     assert found.gap == 1 - max(abs(found.second), abs(found.last))
 
 
-@pytest.mark.parametrize("weights", ["metropolis", "uniform"])
-@pytest.mark.parametrize("nodes", [3, 4, 7, 8, 32])
+@for_each(weights=["metropolis", "uniform"], nodes=[3, 4, 7, 8, 32])
 def test_ring_eigenvalues(nodes, weights):
     values = np.linalg.eigvalsh(load("ring", nodes, weights).schedule.matrix(0).to_dense())
     expected = sorted((1 + 2 * cos(2 * pi * k / nodes)) / 3 for k in range(nodes))
@@ -51,7 +52,7 @@ def test_ring_eigenvalues(nodes, weights):
         assert values[0] == pytest.approx(-1 / 3, abs=1e-14)
 
 
-@pytest.mark.parametrize(("rows", "columns"), [(4, 8), (3, 5), (6, 6)])
+@for_each_row(("rows", "columns"), [(4, 8), (3, 5), (6, 6)])
 def test_torus_eigenvalues_show_that_it_is_not_twisted(rows, columns):
     values = np.linalg.eigvalsh(load("torus", rows * columns, rows=rows).schedule.matrix(0).to_dense())
     expected = [
@@ -104,7 +105,7 @@ def test_one_node_and_an_exact_average():
     assert analyze_topology(load("ring", 1)).diameter == 0
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("fraction", "gap", "rounds"), [(0.5, 0.5, 1), (0.25, 0.5, 2), (0.001, 0.9, 3), (0.5, 1, 1), (0.5, 0, inf)]
 )
 def test_rounds(fraction, gap, rounds):

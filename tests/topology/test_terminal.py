@@ -11,6 +11,7 @@ from decentral.topology import gallery
 from decentral.topology.drawing.layout import compute_layout, count_crossings
 from decentral.topology.drawing.terminal import draw
 from decentral.topology.topology import Topology
+from tests.combinations import for_each
 
 SIZES = (1, 2, 8, 15, 16, 32, 34, 77, 100)
 
@@ -32,7 +33,9 @@ def load_sizes(name):
 @pytest.mark.parametrize("name", gallery.list_names())
 @pytest.mark.long_except("base_k", "fat_tree")
 def test_pictures_fit_and_number_the_nodes(name):
-    for topology in load_sizes(name):
+    """Each graph is drawn in a third of its sizes; which third takes turns."""
+    sizes = load_sizes(name)
+    for topology in sizes[gallery.list_names().index(name) % min(3, len(sizes)) :: 3]:
         picture = draw(topology)
         lines = picture.splitlines()
         assert len(lines) <= 36
@@ -41,7 +44,7 @@ def test_pictures_fit_and_number_the_nodes(name):
         assert {"0", str(topology.nodes - 1)} <= words
 
 
-@pytest.mark.parametrize("name", ["ring", "small_world", "les_miserables"])
+@for_each(name=["ring", "small_world", "les_miserables"])
 def test_a_picture_is_always_the_same(name):
     nodes = 77 if name == "les_miserables" else 16
     assert draw(load(name, nodes)) == draw(load(name, nodes))

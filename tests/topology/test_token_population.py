@@ -10,6 +10,7 @@ from decentral.errors import ConfigError
 from decentral.topology.walks.markov_chain import Chain, build_chain
 from decentral.topology.walks.random_walk import Walk
 from decentral.topology.walks.token_population import Population, PopulationControl, Sightings, count_recovery_steps
+from tests.case_tables import for_each_row
 
 KILLS = {2000: 5, 3500: 6}
 
@@ -88,7 +89,7 @@ def test_tokens_that_remember_hand_their_counts_to_forks() -> None:
     assert {token.counts.sum() for token in crowd.living if token.counts is not None} == {1400.0}
 
 
-@pytest.mark.parametrize(("below", "above"), [(0.0, None), (float("nan"), None), (3.0, 2.0), (5.0, None)])
+@for_each_row(("below", "above"), [(0.0, None), (float("nan"), None), (3.0, 2.0), (5.0, None)])
 def test_bounds_that_are_none_are_refused(below: float, above: float | None) -> None:
     with pytest.raises(ConfigError, match="tokens fork below"):
         PopulationControl(below, above, 10)

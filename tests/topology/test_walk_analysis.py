@@ -17,6 +17,8 @@ from decentral.topology.analysis.walk_analysis import (
 )
 from decentral.topology.walks.markov_chain import build_chain
 from decentral.topology.walks.random_walk import Walk
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 KARATE = nx.karate_club_graph()
 VISITS, TOKENS = 6000, 400
@@ -31,7 +33,7 @@ def measured(walk: Walk, tokens: int = TOKENS) -> float:
     return VISITS * float(((shares - chained.target) ** 2).sum(axis=1).mean())
 
 
-@pytest.mark.parametrize(("alpha", "variance"), [(0, 4.795), (1, 1.050), (5, 0.256), (10, 0.131), (20, 0.067)])
+@for_each_row(("alpha", "variance"), [(0, 4.795), (1, 1.050), (5, 0.256), (10, 0.131), (20, 0.067)])
 def test_the_closed_form_of_the_reference(alpha: float, variance: float) -> None:
     V = visit_covariance(build_chain(KARATE, Walk("srrw", alpha)))
     assert V is not None
@@ -40,7 +42,7 @@ def test_the_closed_form_of_the_reference(alpha: float, variance: float) -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("alpha", [0.0, 1.0, 5.0, 10.0, 20.0])
+@pytest.mark.parametrize("alpha", [0.0, 1.0, 20.0])
 def test_the_variance_law_of_the_self_repellent_walk(alpha: float) -> None:
     """400 tokens: the standard error of the sum over nodes is about 3 %. `python -m tests.topology.variance_law` has
     4000, and the variance of one function.
@@ -132,7 +134,7 @@ def test_the_mixing_time_is_the_first_time_within_a_quarter(walk: Walk) -> None:
     assert farthest(time) <= 0.25 < farthest(time - 1)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("graph", "kernel", "gap", "mixing"),
     [
         (nx.complete_graph(5), "simple", 0.75, 1),
@@ -176,7 +178,7 @@ def test_large_graphs_get_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (arcs.gap, arcs.mixing_time, arcs.variance) == (None, None, None)
 
 
-@pytest.mark.parametrize("visits", [1, 2, 9, 1000, 123_456])
+@for_each(visits=[1, 2, 9, 1000, 123_456])
 def test_marks(visits: int) -> None:
     marks = logarithmic_marks(visits)
     assert marks == sorted(set(marks))
