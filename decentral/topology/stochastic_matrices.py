@@ -43,7 +43,8 @@ def classify_matrix(W: csr_array, allows_negative_own: bool = False) -> MatrixKi
             f"edge {entries.col[at]}-{entries.row[at]} has mixing weight {entries.data[at]:.6g}; "
             "required: finite and not negative"
         )
-    columns = row_sums(W.T.tocsr())
+    transposed = W.T.tocsr()
+    columns = row_sums(transposed)
     if (is_wrong := np.abs(columns - 1) > TOLERANCE).any():
         at = is_wrong.argmax()
         raise ConfigError(
@@ -52,7 +53,10 @@ def classify_matrix(W: csr_array, allows_negative_own: bool = False) -> MatrixKi
         )
     if (np.abs(row_sums(W) - 1) > TOLERANCE).any():
         return "column-stochastic"
-    return "doubly-stochastic" if (abs(W - W.T).data > TOLERANCE).any() else "symmetric"
+    # scipy's subtraction is slow for the small matrix that a drawn schedule has in every turn.
+    has_same_entries = np.array_equal(W.indptr, transposed.indptr) and np.array_equal(W.indices, transposed.indices)
+    differences = W.data - transposed.data if has_same_entries and W.has_canonical_format else (W - transposed).data
+    return "doubly-stochastic" if (np.abs(differences) > TOLERANCE).any() else "symmetric"
 
 
 def row_sums(W: csr_array) -> Floats:
