@@ -52,7 +52,7 @@ def as_message(content: bytes) -> Tensor:
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-@for_each(size=SIZES, dtype=DTYPES)
+@for_each_row(("size", "dtype"), zip(SIZES, 2 * DTYPES, strict=True))
 @pytest.mark.long_except(every=2)
 def test_random_bytes(name: str, size: int, dtype: torch.dtype) -> None:
     compressor = made(name, size, dtype)

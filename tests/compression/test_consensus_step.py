@@ -75,7 +75,7 @@ def test_every_process_finds_the_same() -> None:
 def test_a_schedule_is_searched_turn_by_turn() -> None:
     """A matching in each turn is not the ring: pairs that average again and again bear a larger step."""
     still, changing = (
-        find_consensus_step(ring(6, schedule), TOP | {"fraction": 0.1}, WIDE) for schedule in ("static", "matchings")
+        find_consensus_step(ring(4, schedule), TOP | {"fraction": 0.1}, WIDE) for schedule in ("static", "matchings")
     )
     assert still.trials[0].remaining_errors != changing.trials[0].remaining_errors
     assert changing.gamma < 1

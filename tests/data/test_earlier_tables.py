@@ -16,6 +16,7 @@ from tests.data.files import fault
 from tests.experiment.notices import COLUMNS, TARGETS, ignore
 from tests.released.test_4489214 import RELEASED
 
+DTYPES = "float32", "float64"
 FINGERPRINTS = {
     "large": (4042637839, 1436250130),
     "large bytes": (944714057, 2289132395),
@@ -29,14 +30,16 @@ FINGERPRINTS = {
 """`Task.fingerprint` in float32 and float64 by release 4489214, which its checkpoints require."""
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", TABLES)
+@pytest.mark.diagonal
 @ignore(COLUMNS, "targets of table.csv are read as", "table.csv. id rises from each row")
-def test_the_samples_are_those_of_the_release(tmp_path, name):
+def test_the_samples_are_those_of_the_release(tmp_path, name, dtype):
     (tmp_path / "table.csv").write_text(TABLES[name]())
-    for dtype, fingerprint in zip(("float32", "float64"), FINGERPRINTS[name], strict=True):
-        settings = validate_sections(data="table.csv", nodes=2, model="linear", dtype=dtype).model_dump(mode="json")
-        del settings["data"]["missing"]
-        assert build_task(restore_experiment(settings | {"seed": 0, "root": tmp_path}), 0).fingerprint == fingerprint
+    settings = validate_sections(data="table.csv", nodes=2, model="linear", dtype=dtype).model_dump(mode="json")
+    del settings["data"]["missing"]
+    task = build_task(restore_experiment(settings | {"seed": 0, "root": tmp_path}), 0)
+    assert task.fingerprint == FINGERPRINTS[name][DTYPES.index(dtype)]
 
 
 @pytest.fixture

@@ -171,12 +171,13 @@ def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
     assert 0.3 < run.curves["loss"][-1] / run.curves["test_loss"][-1] < 30
 
 
-@pytest.mark.filterwarnings("always")  # the three commands share a process
-def test_check_and_a_run_say_once_what_became_of_each_column(tmp_path, monkeypatch, decentral):  # noqa: F811
+@pytest.mark.filterwarnings("always")  # the commands share a process
+@pytest.mark.parametrize("run", [["simulate"], pytest.param(["speedup", "--simulated"], marks=pytest.mark.long)])
+def test_check_and_a_run_say_once_what_became_of_each_column(tmp_path, monkeypatch, decentral, run):  # noqa: F811
     monkeypatch.chdir(tmp_path)
     TABLE.to_csv("table.csv", index=False)
     (tmp_path / "run.yaml").write_text(json.dumps(SETTINGS | {"data": "table.csv", "rounds": 1, "seeds": [0, 1]}))
-    for command in (["check"], ["simulate"], ["speedup", "--simulated"]):
+    for command in (["check"], run):
         done = decentral(*command, "run.yaml")
         for line in ("id: not used", "age, pressure: numbers", "town: 3 categories", "label: the targets, 2 classes"):
             assert (done.out + done.err).count(f"table.csv: {line}") == 1, command

@@ -98,6 +98,7 @@ def test_an_affine_shift_is_one_scale_and_one_offset_for_each_feature():
 
 
 @pytest.mark.parametrize("partition", ["iid", {"name": "dirichlet", "alpha": 0.5}, "power-law"])
+@pytest.mark.long_except("power-law")
 def test_a_shift_goes_with_every_partition(tmp_path, partition):
     plain = build_task(digits(tmp_path, partition=partition), 0)
     shifted = build_task(

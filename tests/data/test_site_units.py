@@ -85,6 +85,7 @@ def test_sites_that_differ_by_themselves_get_no_warning(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer"])
+@pytest.mark.long_except("iris", "wine")
 def test_skewed_labels_get_no_warning(tmp_path, name):
     inputs, labels = getattr(datasets, f"load_{name}")(return_X_y=True)
     shards = np.array_split(np.argsort(labels, kind="stable"), 3)

@@ -77,7 +77,7 @@ def test_a_node_that_no_group_across_can_take_gets_a_pair_across() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.long_except(every=4)
+@pytest.mark.long_except(every=6)
 def test_any_plan_connects_all_nodes_over_allowed_links(seed: int) -> None:
     random = np.random.default_rng(seed)
     nodes = int(random.integers(2, 50))

@@ -52,7 +52,7 @@ def written(folder, name, text):
 
 
 @pytest.mark.parametrize("name", gallery.list_names())
-@pytest.mark.parametrize("sizes", [(1, 16), pytest.param((2, 4, 9, 31, 32), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("sizes", [(16,), pytest.param((1, 2, 4, 9, 31, 32), marks=pytest.mark.long)], ids=str)
 def test_every_shipped_file(name, sizes):
     for nodes in sizes:
         check_shipped_file(name, nodes)

@@ -26,7 +26,7 @@ def clearance(graph, drawn):
 
 @pytest.mark.parametrize("name", gallery.list_names())
 @pytest.mark.parametrize("options", [{}, LAYOUT_OPTIONS])
-@pytest.mark.diagonal
+@pytest.mark.long_except(every=4)
 def test_every_layout_fills_the_square_and_keeps_nodes_apart(name, options):
     nodes = {"davis": 32, "florentine": 15, "karate": 34, "les_miserables": 77}.get(name, 16)
     points = compute_layout(load(name, nodes).graph, **options).points

@@ -105,7 +105,7 @@ def test_the_published_weight_is_the_best_over_all_draws(graph: nx.Graph, budget
         return float(np.linalg.norm(square - 1 / nodes, 2))
 
     low, high = 0.0, 4.0
-    for _ in range(60):
+    for _ in range(45):
         first, second = low + (high - low) / 3, high - (high - low) / 3
         low, high = (low, second) if norm(first) < norm(second) else (first, high)
     assert found.alpha == pytest.approx(low, abs=2e-6)

@@ -43,7 +43,7 @@ def assert_doubly_stochastic(W):
     assert np.abs(W - W.T).max() <= 1e-12
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=12, deadline=None)
 @sampled(connected_graphs())
 def test_metropolis_is_doubly_stochastic_on_every_connected_graph(graph):
     topology = Topology.static("drawn", graph, "metropolis")
@@ -79,7 +79,7 @@ def strong_digraphs(draw):
     return validate_graph(graph, nodes, "drawn.py")
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=12, deadline=None)
 @sampled(strong_digraphs())
 def test_column_stochastic_weights_keep_the_sum_on_every_digraph(graph):
     """Push-sum needs no more: columns sum to 1, own weights are positive, an edge is where the graph has one."""

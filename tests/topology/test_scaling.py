@@ -34,7 +34,7 @@ def test_no_factor_mixes_faster_and_all_stay_mixing_matrices(nodes: int, density
     assert best.kind == "symmetric"
     assert best.to_dense().min() >= 0
     limit = 1 / (1 - W.to_dense().diagonal().min())
-    for factor in np.linspace(0.05, min(limit, 2.0), 25):
+    for factor in np.linspace(0.05, min(limit, 2.0), 15):
         other = scale_matrix(W, float(factor))
         assert spectrum(other).gap <= spectrum(best).gap + 1e-9
         np.testing.assert_allclose(

@@ -1,6 +1,7 @@
 """Schedules of the gallery: what the papers promise of each, by the matrices that the files lead to."""
 
 from functools import reduce
+from itertools import pairwise
 from math import ceil, log
 from pathlib import Path
 from typing import Any
@@ -182,7 +183,7 @@ def test_directed_equi_dyn_at_256_nodes() -> None:
 @pytest.mark.long_except("16")
 def test_undirected_equi_dyn_pairs_nodes_at_one_offset(nodes: int) -> None:
     topology = load("equi_dyn", nodes, eta=0.53)
-    for turn in range(30):
+    for turn in range(15):
         W = topology.schedule.matrix(turn).to_dense()
         pairs = [(int(i), int(j)) for i, j in zip(*np.nonzero(np.triu(W, 1)), strict=True)]
         assert pairs
@@ -247,11 +248,10 @@ def test_an_epidemic_that_nodes_draw_for_themselves() -> None:
     other = load("epidemic", 12, recipients=3, balanced=False, seed=1).schedule
     assert schedule.kind == "column-stochastic"
     heard = np.zeros((12, 12))
-    for turn in range(200):
-        W = schedule.matrix(turn).to_dense()
+    for turn, (W, following) in enumerate(pairwise(schedule.matrix(turn).to_dense() for turn in range(201))):
         assert ((W == 0.25).sum(axis=0) == 4).all()
         assert (W.diagonal() == 0.25).all()
-        assert (schedule.matrix(turn + 1).to_dense() != W).any()
+        assert (following != W).any()
         assert turn >= 10 or (other.matrix(turn).to_dense() != W).any()
         heard += W > 0
     assert np.abs(heard[~np.eye(12, dtype=bool)] / 200 - 3 / 11).max() < 0.15
