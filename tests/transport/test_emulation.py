@@ -16,6 +16,8 @@ from decentral.errors import ConfigError
 from decentral.runtime.emulation import paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 
 def read(network: Any, nodes: int = 3, folder: Path = Path(), one_machine: bool = True, **more: Any) -> LinkTable:
@@ -33,13 +35,13 @@ def test_a_network_is_a_rate_a_file_or_a_mapping(tmp_path: Path) -> None:
     assert (sites.find_rate(0, 1), sites.find_rate(1, 2), sites.latencies[0][1]) == (1e9, 2e7, 0.04)
 
 
-@pytest.mark.parametrize("preset", PRESETS)
+@for_each(preset=PRESETS)
 def test_a_preset_limits_every_pair_of_any_job(preset: str) -> None:
     table = read(preset, 11)
     assert all(0 < table.find_rate(i, j) == table.find_rate(j, i) < inf for i in range(11) for j in range(i))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("network", "options", "message"),
     [
         ("two-site", {}, "did you mean 'two-sites'"),

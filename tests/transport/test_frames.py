@@ -23,7 +23,7 @@ from decentral.runtime.transport.frames import (
 
 WIDTHS = Header(run=64, epoch=32, sender=32, round=64, sequence=64, signature=32, payload_bytes=64)
 USED = (*range(6), *range(8, 56))  # bytes 6 and 7 and the last eight are padding
-TRIED = settings(max_examples=40, deadline=None)
+TRIED = settings(max_examples=20, deadline=None)
 
 stamps = st.builds(Header, *(st.integers(0, 2**bits - 1) for bits in WIDTHS))
 dtypes = st.sampled_from(

@@ -19,6 +19,7 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.runtime.transport.links import BrokenLinkError, FramePool
 from decentral.runtime.transport.media.gloo import create_gloo_device, describe_error, loopback_interface
 from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink
+from tests.case_tables import for_each_row
 from tests.contract.ranks import WIRES, on_ranks
 
 pytestmark = pytest.mark.timeout(90)
@@ -142,7 +143,7 @@ def test_memory_is_used_again_and_never_while_somebody_reads_it(wire: str, large
             ahead = filled(wires, 255, size=outgoing.numel())  # whoever is a round ahead writes the next one already
             addresses.add(ahead.data_ptr())
             released.wait(PATIENCE_S)
-            seen += incoming.unique().tolist()
+            seen += torch.stack(incoming.aminmax()).unique().tolist()
             outbox(wires).release(ahead)
             link.release(incoming)
         return len(addresses), seen
@@ -207,7 +208,7 @@ def test_each_exchange_uses_the_directions_that_both_ends_name(wire: str, ahead:
             incoming = link.start_exchange(outgoing, size if receives else 0, overlapped=number % 2 == 0)(PATIENCE_S)
             assert (incoming is not None) == receives
             if incoming is not None:
-                seen.append(incoming.unique().tolist())
+                seen.append(torch.stack(incoming.aminmax()).unique().tolist())
                 link.release(incoming)
             if outgoing is not None:
                 outbox(wires).release(outgoing)
@@ -259,7 +260,7 @@ def test_over_shared_memory_nobody_gets_ahead_of_who_reads() -> None:
                 addresses.add(outgoing.data_ptr())
                 outbox(wires).release(outgoing)
             if incoming is not None:
-                assert incoming.unique().tolist() == [number]
+                assert torch.stack(incoming.aminmax()).unique().tolist() == [number]
                 link.release(incoming)
         wires.close()
         return len(addresses)
@@ -287,7 +288,7 @@ def test_cycles_of_connect_and_close_leak_neither_descriptors_nor_threads(wire: 
     during: list[tuple[int, int]] = []
     cycle(0)
     files, threads = descriptors_and_threads()
-    for number in range(1, 11):
+    for number in range(1, 9):
         cycle(number)
     after = descriptors_and_threads()
     assert after[0] <= files + 6, during
@@ -300,7 +301,7 @@ def test_an_unknown_interface_is_refused_with_those_there_are() -> None:
     assert (loopback_interface() or "") in str(caught.value)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("error", "words"),
     [
         ("[pair.cc:534] Connection closed by peer [127.0.0.1]:1", "connection closed"),

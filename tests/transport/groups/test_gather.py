@@ -15,6 +15,7 @@ from decentral.runtime.drivers.dry_run import DryRun, GatherRecord
 from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import Timeline
+from tests.combinations import for_each
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import build_rank, trace_rank
 
@@ -114,7 +115,7 @@ def test_one_that_a_node_leaves_out_is_a_deadlock() -> None:
         run(step)
 
 
-@pytest.mark.parametrize("other", [torch.zeros(3), torch.zeros(1, 2), torch.zeros(2, dtype=torch.int32)])
+@for_each(other=[torch.zeros(3), torch.zeros(1, 2), torch.zeros(2, dtype=torch.int32)])
 def test_payloads_that_differ_are_refused(other: Tensor) -> None:
     async def step(node: int) -> Tensor:
         await Gather((other if node == 2 else torch.zeros(2),))

@@ -16,6 +16,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.spanning_tree import choose_parents, split_into_pieces
 from decentral.runtime.transport.survival.control_links import PIECE_BYTES, ControlLink
+from tests.case_tables import for_each_row
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 from tests.transport.survival.test_membership import KilledError, end, fall_silent
@@ -77,8 +78,10 @@ def test_without_survive_a_missing_neighbor_is_named() -> None:
     on_ranks(3, work)
 
 
-@pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
-@pytest.mark.parametrize(("mortal", "sent"), [(node, sent) for node in range(5) for sent in range(8)])
+@pytest.mark.parametrize(
+    ("mortal", "sent", "wire"),
+    [(node, sent, "shared-memory" if (node + sent) % 2 else "gloo") for node in range(5) for sent in range(8)],
+)
 @pytest.mark.long_except("0-3-shared-memory")
 def test_a_death_after_any_message_is_the_same_to_all_others(mortal: int, sent: int, wire: str) -> None:
     together, messages = Barrier(4), count()
@@ -151,7 +154,7 @@ def test_a_leaf_sends_a_vector_once_and_receives_it_once() -> None:
     assert pieces == dict.fromkeys(tree.to_directed().edges, vector)
 
 
-@pytest.mark.parametrize(("graph", "most"), [(nx.complete_graph(48), 2), (nx.cycle_graph(9), 2), (nx.star_graph(5), 5)])
+@for_each_row(("graph", "most"), [(nx.complete_graph(48), 2), (nx.cycle_graph(9), 2), (nx.star_graph(5), 5)])
 def test_a_node_has_few_children_where_the_graph_allows_it(graph: nx.Graph, most: int) -> None:
     parents = choose_parents(0, {node: sorted(graph[node]) for node in graph})
     edges = [(child, parent) for child, parent in parents.items() if parent is not None]

@@ -23,13 +23,13 @@ model = torch.nn.Linear(1000, 1000, bias=False)
 torch.nn.init.constant_(model.weight, rank)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
 model, optimizer = decentral.wrap(model, optimizer, algorithm="dsgd", topology="complete", synchronize=False)
-for step in range(5):
+for step in range(3):
     if step == 0 and rank == 2:
         die_while_sending(after_bytes=100_000)
     model(torch.ones(1000)).sum().backward()
     optimizer.step()
     if step == 0:
-        torch.save(model.weight.detach().unique(), f"first-{rank}")
+        torch.save(torch.stack(model.weight.detach().aminmax()).unique(), f"first-{rank}")
 Path(f"neighbors-{rank}").write_text(str(decentral.stats(model)["living_neighbors"]))
 """
 

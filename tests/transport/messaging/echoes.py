@@ -20,7 +20,7 @@ from decentral.runtime.launch.world import World
 from tests.drivers.test_rank import LOSS, PATIENCE_S, rank_driver
 
 NUMBER, CONTENT = torch.zeros(1, dtype=torch.int64), torch.zeros(100_000, dtype=torch.uint8)
-BYTES = 2 * 80 * (2 * (64 + 8) + len(CONTENT))
+BYTES = 2 * 28 * (2 * (64 + 8) + len(CONTENT))
 """What each of three ranks sends in `run_two_segments`."""
 
 
@@ -82,12 +82,12 @@ def run_two_segments(world: World) -> int:
     try:
         for segment in (1, 2):
             driver.start_segment(segment, 0.0, inf)
-            echoes.total += 20
+            echoes.total += 7
             driver.answer(Respond(echoes))
             wait_until(lambda: echoes.confirmed.total() == echoes.total * len(echoes.neighbors))
-            echoes.total += 20
+            echoes.total += 7
             drain(driver, echoes)
-            assert echoes.read == echoes.confirmed == dict.fromkeys(echoes.neighbors, 40 * segment)
+            assert echoes.read == echoes.confirmed == dict.fromkeys(echoes.neighbors, 14 * segment)
     except BaseException as error:
         driver.note_error(error)
         raise

@@ -139,6 +139,7 @@ def test_a_vector_that_is_sent_and_not_mixed_may_change_at_once(wire: str) -> No
 
 @pytest.mark.parametrize("size", [300, SMALL_BYTES // 4 + 1])
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.diagonal
 def test_a_node_that_only_receives_mixes_where_its_vector_lies(wire: str, size: int) -> None:
     """Each round another node sends to both others: the vectors are moved, or not, and no memory is lost on the way."""
     nodes, rounds = 3, 12

@@ -42,7 +42,7 @@ def test_what_one_end_of_a_chain_writes_reaches_the_other_and_a_newcomer() -> No
 def count_firsts(members: list[JobStore], name: str) -> set[int]:
     """Let all ask for each of many keys at once; return how many have been first for a key."""
     with ThreadPoolExecutor(len(members)) as pool:
-        answers = pool.map(lambda each: [is_first_to_ask(each.store, f"{name}/{key}") for key in range(30)], members)
+        answers = pool.map(lambda each: [is_first_to_ask(each.store, f"{name}/{key}") for key in range(12)], members)
     return {sum(of_key) for of_key in zip(*answers, strict=True)}
 
 

@@ -13,6 +13,7 @@ from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from tests.combinations import for_each
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -71,7 +72,7 @@ FORGERIES: dict[str, Callable[[Any, str, dict[str, bytes]], object]] = {
 
 
 @pytest.mark.skipif(not hasattr(HashStore, "list_keys"), reason="the stranger needs a torch that lists keys")
-@pytest.mark.parametrize("forgery", FORGERIES)
+@for_each(forgery=FORGERIES)
 def test_what_a_stranger_writes_is_not_read(forgery: str) -> None:
     server, earlier = HashStore(), HashStore()
     SignedStore(earlier, b"secret").select("earlier job").set("key", "old")

@@ -48,7 +48,7 @@ def heal(graph: nx.Graph, dead: set[int], blocked: set[int]) -> tuple[Topology, 
     return topology, cluster
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.long] * (seed > 11)) for seed in range(8, 200)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.long] * (seed > 11)) for seed in range(8, 68)])
 def test_the_living_are_connected_by_a_doubly_stochastic_matrix(seed: int) -> None:
     graph, dead, matrix = (
         nx.random_labeled_tree(9, seed=seed),

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.timeout(60)
 
 @every_wire
 @pytest.mark.parametrize("fails_again", [False, True])
+@pytest.mark.diagonal
 def test_an_error_of_the_handler_is_raised_and_ends_the_control_link_at_both_ends(
     wire: str, fails_again: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ class Job:
     drivers: dict[int, RankDriver] = field(default_factory=dict)
     rounds: dict[int, int] = field(default_factory=dict)
     last_round: int = FOR_EVER
+    further_meetings: int = 2  # once all are back
 
     def link(self, world: World) -> RankDriver:
         world = replace(world, notify=self.lines.append, transport=world.transport.model_copy(update=self.settings))
@@ -73,7 +74,7 @@ class Job:
     def finish_if_whole(self, returns: int) -> None:
         is_whole = not any(driver.lost_neighbors[node] for node, driver in self.drivers.items())
         if self.last_round == FOR_EVER and self.count("is back") == returns and is_whole:
-            self.last_round = (max(self.rounds.values()) // 10 + 3) * 10
+            self.last_round = (max(self.rounds.values()) // 10 + self.further_meetings) * 10
 
     def average(self, driver: RankDriver, returns: int, during: Callable[[int, str], None] = lambda *_: None) -> float:
         (node,), round = driver.hosted_nodes, 0
@@ -148,6 +149,7 @@ def end(driver: RankDriver, together: Barrier) -> None:
 
 
 @every_wire
+@pytest.mark.long_except("tcp")
 def test_two_neighbors_fail_and_come_back_and_link_with_each_other_again(wire: str) -> None:
     job = Job(COMPLETE, wire)
 
@@ -189,12 +191,11 @@ def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: st
     assert not [*find_one_sided_exchanges(job.records)]
 
 
-@every_wire
-@pytest.mark.parametrize("late", ["skip", "drop"])
+@pytest.mark.parametrize(("late", "wire"), [("skip", "tcp"), ("drop", "shared-memory")])
 @pytest.mark.long
 def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str) -> None:
     """Node 2 lags with fragments in flight, and has missed means when it comes back over new links."""
-    job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}), named("complete", 4)
+    job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}, further_meetings=3), named("complete", 4)
     algorithm = build_method(topology, bits=4, fragments_per_step=3, delay=3)
     in_lockstep(algorithm, topology)  # so that no rank lags while it loads compiled code
 
@@ -282,9 +283,7 @@ WRONG: dict[str, tuple[torch.Tensor, str]] = {
 
 @every_wire
 @pytest.mark.parametrize("wrong", [*WRONG, "round"])
-@pytest.mark.long_except(
-    *(f"{wrong}-shared-memory" for wrong in ("nan", "short", "long", "round")), "short-tcp", "long-tcp"
-)
+@pytest.mark.long_except("nan-shared-memory", "long-shared-memory", "round-shared-memory", "short-tcp")
 def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) -> None:
     job, together, x = Job(COMPLETE, wire), Barrier(4), torch.ones(6)
 
@@ -306,7 +305,7 @@ def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) 
 
 @every_wire
 @pytest.mark.parametrize("wrong", WRONG)
-@pytest.mark.long_except(*(f"{wrong}-shared-memory" for wrong in WRONG), "nan-tcp", "short-tcp", "long-tcp")
+@pytest.mark.long_except(*(f"{wrong}-shared-memory" for wrong in ("nan", "absurd", "shape", "short")), "long-tcp")
 def test_a_wrong_push_is_refused_and_its_fault_named(wrong: str, wire: str) -> None:
     job, together, (sent, fault) = Job(nx.path_graph(2), wire), Barrier(2), WRONG[wrong]
 

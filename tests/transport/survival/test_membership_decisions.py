@@ -12,6 +12,7 @@ from decentral.runtime.transport.store.timed_store import StoreCalls
 from decentral.runtime.transport.survival.edges import Edge, Listener
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import Expulsion, Notice
+from tests.case_tables import for_each_row
 
 
 class Wire(Edge):
@@ -115,7 +116,7 @@ def test_calls_of_a_silent_store_fail_until_it_answers_again() -> None:
     assert not calls._is_silent
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("rounds", "lead", "is_linked"),
     [(1000, 1, True), (1000, 50, False), (1000, -50, False), (None, 0, True), (None, 1, False)],
 )

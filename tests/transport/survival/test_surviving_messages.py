@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from threading import Event
+from time import sleep
 from typing import Any
 
 import networkx as nx
@@ -105,7 +106,7 @@ def test_the_news_waits_for_letters_of_a_later_round(wire: str) -> None:
                 if round == 0:
                     first = await came(1)
                     while len(driver._messages._kept) + driver._messages._arrived.qsize() < 1:
-                        pass
+                        sleep(0.002)
                     ahead.set()
                     dead.wait(PATIENCE_S)
                     other.set()
@@ -137,7 +138,7 @@ def test_what_is_sent_to_the_dead_is_dropped_and_a_death_is_known_without_waitin
                 await Send(0, number(1), KINDS)
                 dead.wait(PATIENCE_S)
                 while not Liveness(world.store).is_dead(0):
-                    pass
+                    sleep(0.002)
                 for _ in range(20):
                     await Send(0, BIG, KINDS)
                 assert await came(1) == [(0, SENDER_DIED)]

@@ -140,6 +140,7 @@ def test_a_ticket_holds_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.long_except("0")
 def test_any_bytes_at_the_port_take_bounded_memory_and_disturb_nobody(
     seed: int, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
