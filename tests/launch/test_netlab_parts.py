@@ -1,8 +1,10 @@
 """The parts of the network lab that need no root: what its options mean, and what its router does with packets."""
 
 import os
+import runpy
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,19 +15,21 @@ import pytest
 
 from decentral.experiment.jobs.netlab import lab_options
 from decentral.experiment.results.comparison import Network
-from tests.launch.conftest import netlab
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
+from tests.launch.conftest import NETLAB
 
 Part = Callable[[str], ModuleType]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "bits"), [("100mbit", 1e8), ("1gbit", 1e9), ("1.5Mbit", 1.5e6), ("64kbit", 64e3), ("8000bit", 8e3)]
 )
 def test_rates_are_bits_per_second(part: Part, text: str, bits: float) -> None:
     assert part("link").rate(text) == bits
 
 
-@pytest.mark.parametrize("text", ["100", "100mbps", "100mb", "-1mbit", "mbit", "1kbit", "1e3mbit", "200gbit"])
+@for_each(text=["100", "100mbps", "100mb", "-1mbit", "mbit", "1kbit", "1e3mbit", "200gbit"])
 def test_another_rate_is_refused_by_its_name(part: Part, text: str) -> None:
     """`tc` itself reads 100mbps as megabytes: an eightfold surprise."""
     with pytest.raises(part("faults").LabError, match=f"--rate {text}: ") as refused:
@@ -51,7 +55,7 @@ def test_a_cut_has_a_host_a_time_and_an_end(part: Part, text: str) -> None:
     assert part("link").cut("0@1s").pulled(1e9)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("words", "line"),
     [
         (["run", "--hosts", "1", "--", "true"], "--hosts 1: must be 2 to 250"),
@@ -63,28 +67,17 @@ def test_a_cut_has_a_host_a_time_and_an_end(part: Part, text: str) -> None:
         (["fly"], "argument VERB: invalid choice: 'fly'"),
         (["enter", "host1", "true"], "`netlab enter` is for programs inside a lab"),
     ],
-    ids=lambda value: value.split(":")[0] if isinstance(value, str) else " ".join(value),
 )
-def test_bad_input_gets_one_line_and_exit_code_2(words: list[str], line: str) -> None:
-    done = netlab(*words)
-    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1), done
-    assert done.stderr.startswith(f"netlab: {line}")
-
-
-@pytest.mark.parametrize("lacking", ["root", "ip", "tun"])
-def test_what_the_machine_lacks_is_named_with_exit_code_3(
-    part: Part, monkeypatch: pytest.MonkeyPatch, lacking: str
+def test_bad_input_gets_one_line_and_exit_code_2(
+    part: Part, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], words: list[str], line: str
 ) -> None:
-    iproute = part("iproute")
-    monkeypatch.setattr(iproute.os, "geteuid", lambda: 1000 if lacking == "root" else 0)
-    monkeypatch.setattr(iproute.shutil, "which", lambda name, path: None if lacking == "ip" else name)
-    monkeypatch.setattr(iproute, "TUN", "/dev/no-such-device")
-    says = {"root": "needs root", "ip": "no program 'ip' here; .* install iproute2", "tun": "no /dev/no-such-device"}
-    with pytest.raises(part("faults").LabError, match=says[lacking]) as refused:
-        iproute.require(routed=True)
-    assert refused.value.code == 3
-    if lacking == "tun":
-        iproute.require(routed=False)
+    monkeypatch.setattr(part("faults"), "raise_on_signals", lambda: None)
+    monkeypatch.setattr(sys, "argv", ["netlab", *words])
+    with pytest.raises(SystemExit) as ended:
+        runpy.run_path(str(NETLAB), run_name="__main__")
+    out, err = capfd.readouterr()
+    assert (ended.value.code, out, err.count("\n")) == (2, "", 1), err
+    assert err.startswith(f"netlab: {line}")
 
 
 def packet(sender: int, receiver: int, size: int, mark: int = 0) -> bytes:

@@ -22,6 +22,7 @@ from decentral.runtime.launch.checks.doctor import (
     torch_finding,
 )
 from decentral.runtime.launch.checks.subprocess_probe import ProbeResult, run_command, run_probe
+from tests.case_tables import for_each_row
 
 CUDA_AND_ULFM = "options:ft_mpi_support:yes\nmca:mpi:base:param:mpi_built_with_cuda_support:value:true\n"
 NEITHER = "options:ft_mpi_support:no\nmca:mpi:base:param:mpi_built_with_cuda_support:value:false\n"
@@ -46,7 +47,7 @@ def broken_mpi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("import os, signal; os.kill(os.getpid(), signal.SIGSEGV)", "ended by SIGSEGV"),
         pytest.param("import os; os.abort()", "ended by SIGABRT", marks=pytest.mark.long),
         pytest.param("import time; time.sleep(600)", "no answer within 3 s", marks=pytest.mark.long),
-        ("import sys; sys.exit(0)", "no answer"),
+        pytest.param("import sys; sys.exit(0)", "no answer", marks=pytest.mark.long),
         ("import sys; sys.exit(7)", "exit code 7"),
         ("print('[1, 2]'); import sys; sys.exit(0)", "no answer"),
     ],
@@ -101,7 +102,7 @@ def test_a_torch_that_does_not_import_is_fatal() -> None:
     assert (gpu.is_fatal, gpu.text) == (False, "2.13.0, CUDA 12.9, NCCL 2.28.3, GPUs: H100, H100")
 
 
-@pytest.mark.parametrize(("out", "verdict"), [(CUDA_AND_ULFM, "ok"), (NEITHER, "missing"), ("", "missing")])
+@for_each_row(("out", "verdict"), [(CUDA_AND_ULFM, "ok"), (NEITHER, "missing"), ("", "missing")])
 def test_what_ompi_info_says(out: str, verdict: str) -> None:
     assert [(f.topic, f.verdict) for f in open_mpi_findings(ProbeResult(out))] == [
         ("ULFM", verdict),

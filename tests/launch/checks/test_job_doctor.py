@@ -40,7 +40,6 @@ def test_all_pairs_of_few_hosts_are_measured_and_some_of_many() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.unforked
 def test_ranks_of_one_host_give_one_page() -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     done = subprocess.run(
@@ -53,7 +52,6 @@ def test_ranks_of_one_host_give_one_page() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.unforked
 @pytest.mark.usefixtures("machine")
 def test_links_between_hosts_are_measured() -> None:
     done = netlab("run", "--hosts", "3", "--rate", "100mbit", "--debian", "--", "decentral", "doctor", seconds=200)
@@ -65,7 +63,6 @@ def test_links_between_hosts_are_measured() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.unforked
 @pytest.mark.usefixtures("machine")
 def test_hosts_that_do_not_reach_each_other_are_named() -> None:
     """Both listen on docker0, which leads to no other host."""

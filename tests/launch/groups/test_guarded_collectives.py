@@ -78,6 +78,7 @@ def test_calls_work_until_a_rank_is_dead(world: World, peer: Any) -> None:
 
 @pytest.mark.usefixtures("peer")
 @pytest.mark.parametrize("name", [name for name in CALLS if name != "new_group"])
+@pytest.mark.long_except("barrier", "all_reduce", "recv")
 def test_a_call_does_not_wait_for_a_frozen_rank(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_collectives, "NAMING_S", 0.05)
     with pytest.raises(BrokenCollectiveError, match=f"distributed.{name}` .* node 1 has ended or does not respond"):

@@ -20,6 +20,8 @@ from decentral.runtime.launch.launchers.detection import (
     is_first_rank,
 )
 from decentral.runtime.launch.own_device import resolve_own_device
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 
 BY_HAND = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node-a", "MASTER_PORT": "29500"}
 TORCHRUN = BY_HAND | {"TORCHELASTIC_RUN_ID": "x", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
@@ -161,13 +163,13 @@ def test_what_is_typed_in_the_shell_of_a_step_of_several_tasks_is_no_rank(shell:
     assert detect_launcher(itself) == replace(BY_SRUN, rank=0)
 
 
-@pytest.mark.parametrize("name", CASES)
+@for_each(name=CASES)
 def test_what_the_launcher_says(name: str) -> None:
     environment, expected = CASES[name]
     assert detect_launcher(environment) == expected
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("environment", "told"),
     [
         (
@@ -212,7 +214,7 @@ def test_half_an_environment_is_refused(environment: Mapping[str, str], told: st
     assert told in str(caught.value)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected"),
     [
         ("login", ["login"]),
@@ -229,13 +231,13 @@ def test_a_node_list(text: str, expected: list[str]) -> None:
     assert slurm.expand_hosts(text) == expected
 
 
-@pytest.mark.parametrize("text", ["n[1", "n1]", "n[]", "n[a-b]", "n[3-1]", "n[1-]", "[", "n[1[2]]", "n[0-9999999]"])
+@for_each(text=["n[1", "n1]", "n[]", "n[a-b]", "n[3-1]", "n[1-]", "[", "n[1[2]]", "n[0-9999999]"])
 def test_a_node_list_that_is_none(text: str) -> None:
     with pytest.raises(MissingEnvironmentError, match="cannot be read; required: names such as"):
         slurm.expand_hosts(text)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("text", "expected"),
     [("4", [4]), ("2(x3),1", [2, 2, 2, 1]), ("1,2", [1, 2]), ("", []), ("2(x", []), ("2(x99999999)", [])],
 )
@@ -259,7 +261,7 @@ def test_a_meeting_point_as_torch_takes_it() -> None:
     assert BY_SRUN.rendezvous_url == f"tcp://gpu01:{PORT}"
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("environment", "expected"),
     [
         ({}, True),
@@ -281,7 +283,7 @@ def test_the_variables_that_were_read() -> None:
     assert list(describe_variables({"RANK": "1", "HOME": "/root", "PMI_SIZE": "2"})) == ["PMI_SIZE=2", "RANK=1"]
 
 
-@pytest.mark.parametrize("name", CASES)
+@for_each(name=CASES)
 def test_without_the_decisive_variables_no_launcher_is_found(name: str) -> None:
     """The advice to unset them never leads to another error about the same shell."""
     environment, expected = CASES[name]

@@ -2,17 +2,17 @@
 
 from collections.abc import Mapping
 
-import pytest
-
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 from tests.launch.launchers.test_detection import BATCH, BY_HAND, HYDRA, OPEN_MPI, SRUN, STEP_OF_ONE, TORCHRUN, without
 
 ALONE = TORCHRUN | {"RANK": "0", "WORLD_SIZE": "2", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
 HALF = without(TORCHRUN, "RANK", "WORLD_SIZE", "TORCHELASTIC_RUN_ID")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("environment", "told"),
     [
         ({"FLUX_TASK_RANK": "0", "FLUX_JOB_SIZE": "4"}, "Flux started several processes (FLUX_JOB_SIZE=4)"),
@@ -35,9 +35,8 @@ def test_processes_that_do_not_meet(environment: Mapping[str, str], told: str) -
     assert separate.startswith(told) or told in separate
 
 
-@pytest.mark.parametrize(
-    "environment",
-    [
+@for_each(
+    environment=[
         {},
         BY_HAND,
         TORCHRUN,
@@ -53,7 +52,7 @@ def test_processes_that_do_not_meet(environment: Mapping[str, str], told: str) -
         SRUN | BY_HAND,
         BATCH | OPEN_MPI,
         {"FLUX_TASK_RANK": "0", "FLUX_JOB_SIZE": "1", "PMIX_RANK": "0", "WORLD": "3"},
-    ],
+    ]
 )
 def test_nothing_is_said_if_all_meet(environment: Mapping[str, str]) -> None:
     assert describe_separate_jobs(detect_launcher(environment), environment=environment) is None

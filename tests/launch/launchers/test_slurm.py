@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,9 +14,8 @@ from tests.launch.launchers.slurm_lab import MissingSlurmError, SlurmLab, start_
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.unforked]
 
-ENDLESS = ("-s", "rounds=100000000", "-s", "evaluate_every=1000")
+ENDLESS = ("-s", "rounds=100000000", "-s", "evaluate_every=1000", "-s", "least_gradient_s=0.04")
 TRAIN = ("decentral", "train", "small.yaml", "-s", "nodes=2")
-SCRIPTS = pytest.mark.parametrize("launcher", ["slurm-srun", "slurm-torchrun"])
 ROOT = Path(__file__).parents[3]
 START_S = 120
 """Time that ranks have to import torch, on a machine that does other things too."""
@@ -64,10 +63,10 @@ def list_models(run: Path) -> Sequence[str]:
 MODELS = ["node-0.safetensors", "node-1.safetensors"]
 
 
-@SCRIPTS
-def test_a_submitted_script_trains_to_the_end(slurm: SlurmLab, decentral: Command, small: Path, launcher: str) -> None:
+def test_a_submitted_script_trains_to_the_end(slurm: SlurmLab, decentral: Command, small: Path) -> None:
+    """The script with srun alone does so in the test of job arrays."""
     folder = small.parent
-    job = slurm.submit(write_script(decentral, launcher), cwd=folder)
+    job = slurm.submit(write_script(decentral, "slurm-torchrun"), cwd=folder)
     assert slurm.wait_for_end(job) == "COMPLETED", read_log(folder, job)
     assert list_models(folder / "run") == MODELS
 
@@ -88,12 +87,12 @@ def test_the_tasks_of_a_step_are_ranks_of_one_run(slurm: SlurmLab, small: Path, 
     assert done.stdout.count("recorded in") == 1
 
 
-@SCRIPTS
 def test_a_requeued_job_goes_on_from_its_checkpoint_or_begins_anew(
-    slurm: SlurmLab, decentral: Command, small: Path, launcher: str
+    slurm: SlurmLab, decentral: Command, small: Path
 ) -> None:
+    """Slurm sends SIGTERM, which is also how it warns torchrun of the time limit."""
     folder, checkpoints = small.parent, small.parent / "run" / "checkpoints"
-    job = slurm.submit(write_script(decentral, launcher, *ENDLESS), cwd=folder)
+    job = slurm.submit(write_script(decentral, "slurm-torchrun", *ENDLESS), cwd=folder)
     wait_for_log(slurm, folder, job, "round 0 ")
     assert slurm.run("scontrol", "requeue", job).returncode == 0
     wait_for_log(slurm, folder, job, "started again: the run goes on from round ")
@@ -104,16 +103,25 @@ def test_a_requeued_job_goes_on_from_its_checkpoint_or_begins_anew(
     wait_for_log(slurm, folder, job, "started again: without a checkpoint the run begins anew")
 
 
-@SCRIPTS
+def bring_time_limit_near(slurm: SlurmLab, job: str) -> None:
+    """Have Slurm warn a job when it next looks at time limits, which it does every 30 s."""
+    shorter = slurm.run("scontrol", "update", f"JobId={job}", "EndTime=now+120seconds")
+    assert shorter.returncode == 0, shorter.stderr
+
+
+def send_warning(slurm: SlurmLab, job: str) -> None:
+    """Send at once the signal by which Slurm warns a job that survives failures."""
+    assert slurm.run("scancel", "--batch", "--signal=USR1", job).returncode == 0
+
+
 def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_next_job_goes_on(
-    slurm: SlurmLab, decentral: Command, small: Path, launcher: str
+    slurm: SlurmLab, decentral: Command, small: Path
 ) -> None:
-    folder, script = small.parent, write_script(decentral, launcher, *ENDLESS)
+    folder, script = small.parent, write_script(decentral, "slurm-srun", *ENDLESS)
     job = slurm.submit("--time=30", script, cwd=folder)
     following = slurm.submit("--dependency=singleton", script, cwd=folder)
     wait_for_log(slurm, folder, job, "round 0 ")
-    shorter = slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3")
-    assert shorter.returncode == 0, shorter.stderr
+    bring_time_limit_near(slurm, job)
     checkpoints = folder / "run" / "checkpoints"
     wait_until(lambda: any(checkpoints.glob("round-*/manifest.json")), 150, "there is a checkpoint")
     assert "DUE TO TIME LIMIT" not in read_log(folder, job)
@@ -121,23 +129,25 @@ def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_nex
     wait_for_log(slurm, folder, following, "started again: the run goes on from round ")
 
 
-@SCRIPTS
+@pytest.mark.parametrize(
+    ("launcher", "warn", "rounds"), [("slurm-srun", bring_time_limit_near, 1000), ("slurm-torchrun", send_warning, 300)]
+)
 def test_with_survive_a_job_longer_than_its_time_limit_is_requeued_and_finishes(
-    slurm: SlurmLab, decentral: Command, small: Path, launcher: str
+    slurm: SlurmLab, decentral: Command, small: Path, launcher: str, warn: Callable[[SlurmLab, str], None], rounds: int
 ) -> None:
     """The warning before the limit killed all ranks, and a requeued job began anew."""
-    settings = ("transport.survive=true", "rounds=2000", "evaluate_every=500", "least_gradient_s=0.04")
+    settings = ("transport.survive=true", f"rounds={rounds}", "evaluate_every=100", "least_gradient_s=0.04")
     folder, script = small.parent, write_script(decentral, launcher, *(f"-s{setting}" for setting in settings))
     job = slurm.submit("--time=30", script, cwd=folder)
     wait_for_log(slurm, folder, job, "round 0 ")
-    assert slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3").returncode == 0
+    warn(slurm, job)
     wait_until(lambda: slurm.describe_job(job)["Restarts"] == "1", 150, "the job is requeued")
     assert slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=30").returncode == 0
     assert slurm.wait_for_end(job, 300) == "COMPLETED", read_log(folder, job)
     assert json.loads((folder / "run" / "resumed.jsonl").read_text())["from_round"] > 0
     assert "not of the same nodes" not in read_log(folder, job)
     rows = (folder / "run" / "metrics.jsonl").read_text().splitlines()
-    assert [json.loads(row)["round"] for row in rows] == [*range(0, 2001, 500)]
+    assert [json.loads(row)["round"] for row in rows] == [*range(0, rounds + 1, 100)]
     assert list_models(folder / "run") == MODELS
 
 

@@ -14,6 +14,7 @@ from decentral.runtime.launch.launchers.torchrun import (
     explain_failures,
     write_error_file,
 )
+from tests.combinations import for_each
 
 
 def failure(rank: int, exitcode: int, at: int) -> ProcessFailure:
@@ -27,7 +28,7 @@ def code(*failures: tuple[int, int, int]) -> int:
     return explain_failures({rank: failure(rank, exitcode, at) for rank, exitcode, at in failures})[0]
 
 
-@pytest.mark.parametrize("exitcode", [1, 2, 3, 4, 5, 130])
+@for_each(exitcode=[1, 2, 3, 4, 5, 130])
 def test_a_ranks_own_exit_code_comes_back(exitcode: int) -> None:
     assert code((0, exitcode, 10)) == exitcode
 
@@ -42,7 +43,7 @@ def test_of_two_at_once_the_lower_rank_has_the_say() -> None:
     assert code((3, 5, 10), (1, 4, 10)) == 4
 
 
-@pytest.mark.parametrize("by", [signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT])
+@for_each(by=[signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT])
 def test_a_rank_that_a_signal_ended_is_a_lost_neighbor_with_the_signals_name(by: signal.Signals) -> None:
     """The kernel's out-of-memory killer leaves no word: without this line the job ends in silence."""
     ending = explain_failures({2: failure(2, -by, 10), 0: failure(0, 4, 11)})

@@ -43,7 +43,6 @@ def is_port_free(host: str, port: int) -> bool:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.unforked
 @pytest.mark.parametrize(("end", "code"), [("in peace", 0), ("killed", -9)])
 def test_the_port_is_free_after_a_job_that_was_started_by_hand(end: str, code: int) -> None:
     with socket.create_server((LOOPBACK, 0)) as free:
@@ -59,7 +58,6 @@ def test_the_port_is_free_after_a_job_that_was_started_by_hand(end: str, code: i
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.unforked
 @pytest.mark.skipif(which("mpirun") is None, reason="needs mpirun")
 def test_ranks_of_mpirun_meet_there(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)

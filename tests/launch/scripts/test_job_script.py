@@ -24,6 +24,8 @@ from decentral.runtime.launch.scripts.job_script import (
     resolve_launcher,
     to_literal_yaml,
 )
+from tests.case_tables import for_each_row
+from tests.combinations import for_each
 from tests.launch.scripts.conftest import get_environment
 from tests.launch.scripts.rendering import (
     EXPERIMENT,
@@ -44,13 +46,13 @@ TEMPLATES = sorted(path.name for path in (find_shipped_folder("launch") / "templ
 PARTS = {"parts.j2", "sbatch.j2"}
 
 
-@pytest.mark.parametrize("template", TEMPLATES)
+@for_each(template=TEMPLATES)
 def test_every_template_is_sound_and_used(template: str) -> None:
     assert get_environment().get_template(template)
     assert template in PARTS or any(template in launcher.files for launcher in LAUNCHERS.values())
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@for_each_row("launcher", LAUNCHERS)
 def test_every_script_is_one_that_bash_reads(tmp_path: Path, launcher: str) -> None:
     for hosts in (1, 2):
         script = script_of(launcher, rendered(tmp_path, launcher, ranks_per_host=4 // hosts))
@@ -59,7 +61,7 @@ def test_every_script_is_one_that_bash_reads(tmp_path: Path, launcher: str) -> N
         assert script.endswith("\n")
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@for_each_row("launcher", LAUNCHERS)
 def test_every_word_arrives_as_it_was_meant(tmp_path: Path, launcher: str) -> None:
     """File names and overrides are the user's: a space, a quote or a `$(...)` in them is a letter like any other."""
     made = job(tmp_path, launcher)
@@ -157,7 +159,7 @@ def test_each_task_of_a_job_array_has_its_own_run_folder(
     assert called["srun"][-3:] == ["--out", "runs/a run-3", "--continue"]
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("launcher", "gpu", "request_of_gpus"),
     [
         ("slurm-srun", "", "#SBATCH --gpus-per-node=2\n"),
@@ -174,11 +176,11 @@ def test_a_job_requests_a_gpu_for_each_rank(tmp_path: Path, launcher: str, gpu: 
     assert not re.search("gpus-per|nvidia|accelerators", next(iter(on_cpus.files.values())))
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("more", "cpus"),
     [({}, 1), ({"workers": 2}, 3), ({"gpus_per_host": 2}, 4), ({"gpus_per_host": 2, "cpus_per_rank": 2}, 2)],
 )
-@pytest.mark.parametrize("launcher", [name for name, kind in LAUNCHERS.items() if "cpus_per_rank" in kind.takes])
+@for_each_row("launcher", [name for name, kind in LAUNCHERS.items() if "cpus_per_rank" in kind.takes])
 def test_a_job_requests_cores_for_all_work_of_a_rank(
     tmp_path: Path, launcher: str, more: dict[str, Any], cpus: int
 ) -> None:
@@ -282,7 +284,7 @@ def test_the_installed_mpirun_knows_every_option_and_starts_all_ranks(tmp_path: 
     assert refused.returncode != 0
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("more", "told"),
     [
         ({"ranks_per_host": 3}, "4 nodes cannot be spread evenly at 3 ranks per host; use --ranks-per-host 2"),
@@ -301,7 +303,7 @@ def test_what_has_no_safe_place_in_a_script_is_refused(tmp_path: Path, more: dic
     assert told in str(caught.value)
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("launcher", "more", "told"),
     [
         ("torchrun", {"partition": "gpu"}, "does not support --partition; it is for slurm-srun, slurm-torchrun"),
@@ -337,7 +339,7 @@ def test_names_of_launchers() -> None:
         resolve_launcher("mpiron")
 
 
-@pytest.mark.parametrize(
+@for_each_row(
     ("name", "label"),
     [("Ring_1.b", "ring-1-b"), ("8nodes", "run-8nodes"), ("a" * 64, "a" * 50), ("a" * 49 + "-b", "a" * 49)],
 )
@@ -345,7 +347,7 @@ def test_a_name_in_kubernetes_form(tmp_path: Path, name: str, label: str) -> Non
     assert job(tmp_path, name=name).label == label
 
 
-@pytest.mark.parametrize("text", [EXPERIMENT, "a", "", " a\n", "a\n\n", "a: 'é' # 😀\n", "tab\t\n", "\u2028"])
+@for_each(text=[EXPERIMENT, "a", "", " a\n", "a\n\n", "a: 'é' # 😀\n", "tab\t\n", "\u2028"])
 def test_a_text_survives_yaml(text: str) -> None:
     indented = "x:\n  y: " + to_literal_yaml(text).replace("\n", "\n    ") + "\n"
     assert yaml.safe_load(indented) == {"x": {"y": text}}

@@ -91,7 +91,7 @@ def test_the_operators_know_every_field(
     tmp_path: Path, launcher: str, options: dict[str, Any], more: dict[str, Any]
 ) -> None:
     document = manifests(rendered(tmp_path, launcher, **options, **more))[-1]
-    jsonschema.validate(document["spec"], SPECS[document["kind"]])
+    jsonschema.Draft202012Validator(SPECS[document["kind"]]).validate(document["spec"])
 
 
 @pytest.mark.parametrize("launcher", ["kubernetes", "kubernetes-mpi"])
