@@ -37,6 +37,12 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _untrimmed_heap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep each `wrap` from searching the heap that thousands of tests have used for memory to return."""
+    monkeypatch.setattr("decentral.integrations.loop.session.return_freed_memory", lambda: None)
+
+
+@pytest.fixture(autouse=True)
 def _no_earlier_checkpointed_model() -> None:
     """The planners of distributed checkpoints would take the world of a model that an earlier test has left open."""
     CHECKPOINTED.clear()

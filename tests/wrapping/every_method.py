@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +19,8 @@ from tests.contract.ranks import on_ranks
 
 NODES = 3
 EVERY = 3
+WIRE = "shared-memory"
+"""For tests that are not about a transport: between threads it takes half the time of gloo."""
 SPARSE = {"compression": {"name": "top-k", "fraction": 0.3}, "consensus_step": 0.3}
 OPTIONS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("choco", "beer", "motef", "sparseloco"), SPARSE),
@@ -99,8 +101,8 @@ class Loop:
         return self.weights
 
 
-def in_sessions(work: Callable[[Session], Any], nodes: int = NODES, **transport: Any) -> list[Any]:
-    """Return `work(session)` of each rank; `transport` are keywords of `on_ranks`."""
+def in_sessions(work: Callable[[Session], Any], nodes: int = NODES, wire: str = WIRE, **transport: Any) -> list[Any]:
+    """Return `work(session)` of each rank; `wire` and `transport` are keywords of `on_ranks`."""
 
     def run(world: World) -> Any:
         session = Session(world)
@@ -109,5 +111,6 @@ def in_sessions(work: Callable[[Session], Any], nodes: int = NODES, **transport:
         finally:
             session.close()
 
-    with patch("decentral.integrations.loop.session.gc"):  # its collections would take most of the time
-        return on_ranks(nodes, run, **transport)
+    # Both search the whole heap of the tests' process, which would take most of the time.
+    with patch.multiple("decentral.integrations.loop.session", gc=DEFAULT, return_freed_memory=lambda: None):
+        return on_ranks(nodes, run, wire=wire, **transport)

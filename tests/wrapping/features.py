@@ -256,7 +256,7 @@ class Feature:
 
     def start(self) -> tuple[nn.Module, Optimizer]:
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
+            torch.default_generator.manual_seed(0)  # torch.manual_seed would take longer than the loop
             model = self.model().to(self.dtype)
         return model, self.optimizer(model)
 

@@ -19,6 +19,7 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.features import FEATURES, bare_sgd, batches, sgd
 from tests.wrapping.methods import CENTRAL, COMPRESSED, CORRECTED, METHODS, OWNING, SLOW, SUMMED, Drifting, TwoGradients
 
@@ -29,6 +30,7 @@ def wrapped_on_ranks(
     loop: Callable[[World, Session, nn.Module, Optimizer], Any],
     feature: str = "ordinary",
     optimizer: Callable[[nn.Module], Optimizer] = sgd,
+    wire: str = WIRE,
     **arguments: Any,
 ) -> list[Any]:
     """`loop(world, session, model, optimizer)` on each rank, its model drawn by the rank's own number."""
@@ -42,12 +44,12 @@ def wrapped_on_ranks(
         finally:
             session.close()
 
-    return on_ranks(NODES, work)
+    return on_ranks(NODES, work, wire=wire)
 
 
 def drawn(feature: str, seed: int) -> nn.Module:
     with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)
         return FEATURES[feature].model()
 
 
@@ -230,7 +232,7 @@ def test_a_lost_neighbor_ends_the_step_of_those_that_wait_for_it() -> None:
             optimizer.zero_grad()
         return "done"
 
-    told = wrapped_on_ranks(loop)
+    told = wrapped_on_ranks(loop, wire="gloo")
     assert told[2] == "gone"
     assert told[1].startswith(
         "node 2 has ended after 3 steps, and node 1 takes more; take the same number on every rank"

@@ -26,6 +26,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import build_statistics
 from tests.contract.ranks import on_ranks
 from tests.local_training.methods import choose_settings
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = pytest.mark.timeout(120)
@@ -116,7 +117,7 @@ def run(nodes: int, train: Callable[[Session], Any], **keywords: Any) -> list[An
         finally:
             session.close()
 
-    return on_ranks(nodes, work, **keywords)
+    return on_ranks(nodes, work, wire=WIRE, **keywords)
 
 
 class Result(NamedTuple):

@@ -19,6 +19,7 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import small_vectors
+from tests.combinations import for_each
 from tests.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
@@ -27,8 +28,6 @@ from tests.wrapping.state.test_saved_state import write_and_read
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
 SAVED_AT, ROUNDS = 5, 12
-ROUNDS_OF_EQUAL_BITS = 8
-"""For methods with common rounds. Each of them communicates before SAVED_AT and after it."""
 WIRE = "shared-memory"  # whose all-reduce adds in the order of the simulator
 NEEDS_SAMPLES, NEEDS_SERVER = "needs more of the samples", "needs a server"
 REFUSALS = {
@@ -41,8 +40,19 @@ REFUSALS = {
 ELSEWHERE = {"ddp": "needs torch's default process group, which threads cannot have; see test_beside_torch"}
 
 
+def choose_steps(name: str) -> tuple[int, int]:
+    """Return the step at which a method is saved, and its last; it communicates before the first and between both."""
+    if class_of(name).is_asynchronous:
+        return SAVED_AT, ROUNDS
+    section = build_settings(name)["algorithm"]
+    options = section if isinstance(section, dict) else {}
+    period = options.get("every", getattr(class_of(name), "every", 1)) + options.get("delay", 0)
+    return max(3, period + 1), max(5, 2 * period)
+
+
 def choose_settings(name: str) -> dict[str, Any]:
-    settings = build_settings(name, rounds=ROUNDS if class_of(name).is_asynchronous else ROUNDS_OF_EQUAL_BITS)
+    _, rounds = choose_steps(name)
+    settings = build_settings(name, rounds=rounds, evaluate_every=rounds)
     if isinstance(settings["algorithm"], dict) and settings["algorithm"].get("visits", 1) > 1:
         settings["algorithm"] = settings["algorithm"] | {"tokens": 1}  # which of several comes first is up to timing
     if isinstance(settings["algorithm"], dict) and "every_s" in settings["algorithm"]:  # real seconds in `wrap`
@@ -86,12 +96,14 @@ class Script:
             return flat_parameters(self.model)
 
 
-def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> list[tuple[Tensor, Tensor, int]]:
+def train_with_a_restart(
+    prepared: PreparedRun, settings: dict[str, Any], saved_at: int
+) -> list[tuple[Tensor, Tensor, int]]:
     """Return each rank's model, the averaged one and the job's step, of a job that was saved and restarted."""
 
     def first_job(session: Session) -> Any:
         script = Script(session, prepared, settings)
-        script.train(SAVED_AT)
+        script.train(saved_at)
         return write_and_read([[part.state_dict() for part in script.parts], script.batches.taken])
 
     saved = in_sessions(first_job, NODES, wire=WIRE)
@@ -118,7 +130,8 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
     prepared = prepare_run(settings)
     simulated = simulate(prepared, lambda *_: None)
     expected = [flat_parameters(simulated[node]) for node in range(NODES)]
-    models, averages, steps = zip(*train_with_a_restart(prepared, settings), strict=True)
+    saved_at, _ = choose_steps(name)
+    models, averages, steps = zip(*train_with_a_restart(prepared, settings, saved_at), strict=True)
     assert set(steps) == {settings["rounds"]}
     assert all(torch.equal(average, averages[0]) for average in averages)
     if not class_of(name).is_asynchronous:
@@ -160,7 +173,7 @@ def test_a_notice_names_the_line_of_the_script(session: Session) -> None:
     assert [each.filename for each in caught] == [__file__]
 
 
-@pytest.mark.parametrize("name", REFUSALS)
+@for_each(name=REFUSALS)
 def test_the_other_methods_say_why_they_cannot(name: str, session: Session) -> None:
     model = torch.nn.Linear(2, 2)
     with pytest.raises(ConfigError, match=REFUSALS[name]):

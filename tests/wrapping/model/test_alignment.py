@@ -16,6 +16,7 @@ from decentral.runtime import parameter_views
 from decentral.runtime.launch.world import World
 from decentral.runtime.parameter_views import ALIGNMENT
 from tests.contract.ranks import on_ranks
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.methods import COMPRESSED, CORRECTED, OWNING, TwoGradients
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.test_against_simulator import NODES, prepared
@@ -56,7 +57,7 @@ def train(algorithm: Any) -> list[tuple[Tensor, Tensor, bool]]:
         session.close()
         return flat_parameters(model), average, all(aligned)
 
-    return on_ranks(NODES, work)
+    return on_ranks(NODES, work, wire=WIRE)
 
 
 @pytest.mark.long_except("dsgd adapt-while-communicate")
@@ -74,7 +75,7 @@ def test_a_wrapped_loop_learns_the_same(algorithm: Any, monkeypatch: pytest.Monk
 
 
 def test_a_simulation_learns_the_same(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    ready = prepared(tmp_path, "dsgd", model={"name": "mlp", "hidden": [33]})
+    ready = prepared(tmp_path, "dsgd", rounds=STEPS, model={"name": "mlp", "hidden": [33]})
     expected = [flat_parameters(module) for module in simulate(ready, lambda _: None).values()]
     monkeypatch.setattr(parameter_views, "needs_alignment", lambda _: True)
     modules = simulate(ready, lambda _: None)

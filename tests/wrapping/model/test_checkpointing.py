@@ -1,6 +1,7 @@
 """Activation checkpointing: the round must begin before the loss is computed, also if gradients are computed later."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import pytest
@@ -15,10 +16,15 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.features import batches, mlp
 from tests.wrapping.methods import Drifting
 
-CTA = {"name": "dsgd", "order": "combine-then-adapt"}
+MOVING = {
+    "combine-then-adapt": {"name": "dsgd", "order": "combine-then-adapt"},
+    "gradient elsewhere": {"name": Drifting},
+}
+"""Algorithms that move the model before they ask for a gradient."""
 
 Forward = Callable[[nn.Module, Tensor], Tensor]
 
@@ -57,7 +63,12 @@ def trained_on_ranks(forward: Forward, algorithm: Any) -> list[Tensor]:
         session.close()
         return flat_parameters(module)
 
-    return on_ranks(2, work, timeout_s=5.0)
+    return on_ranks(2, work, wire=WIRE)
+
+
+@cache
+def train_plainly(case: str) -> list[Tensor]:
+    return trained_on_ranks(lambda model, inputs: model(inputs), MOVING[case])
 
 
 def evaluated(model: nn.Module, inputs: Tensor, forward: Forward) -> None:
@@ -69,12 +80,11 @@ def evaluated(model: nn.Module, inputs: Tensor, forward: Forward) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*None of the inputs have requires_grad")
 @pytest.mark.parametrize("forward", FORWARDS.values(), ids=FORWARDS)
-@pytest.mark.parametrize("algorithm", [CTA, {"name": Drifting}], ids=["combine-then-adapt", "gradient elsewhere"])
+@pytest.mark.parametrize("case", MOVING)
 @pytest.mark.diagonal
-def test_a_checkpointed_loop_is_the_plain_one(forward: Forward, algorithm: Any) -> None:
+def test_a_checkpointed_loop_is_the_plain_one(forward: Forward, case: str) -> None:
     """Symptom: the round began when the backward pass repeated the forward, and mixed the model in between."""
-    plain = trained_on_ranks(lambda model, inputs: model(inputs), algorithm)
-    assert all(map(torch.equal, trained_on_ranks(forward, algorithm), plain))
+    assert all(map(torch.equal, trained_on_ranks(forward, MOVING[case]), train_plainly(case)))
 
 
 class Repeated(torch.autograd.Function):

@@ -24,7 +24,7 @@ def make_small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 QUICK = {"dsgd": "gloo", "gradient-tracking": "shared-memory"}
-WIRES = dict(zip(CASES, cycle(("gloo", "shared-memory")))) | QUICK
+WIRES = dict(zip(CASES, cycle(("gloo", "shared-memory", "shared-memory")))) | QUICK
 """The methods take turns on the transports."""
 
 
@@ -53,7 +53,7 @@ def test_only_few_frames_are_held_at_a_time(monkeypatch: pytest.MonkeyPatch) -> 
 
     make_small(monkeypatch)
     monkeypatch.setattr(Exchanges, "collect", count)
-    in_sessions(lambda session: Loop.start(session, CASES["dsgd"] | {"algorithm": "dsgd"}).train(range(1)), 2)
+    in_sessions(lambda session: Loop.start(session, CASES["dsgd"] | {"algorithm": "dsgd"}).train(range(1)), 2, "gloo")
     assert sorted(held) == sorted([(posted, 0, 0) for posted in (3, 3, 3, 2, 1)] * 2)
 
 

@@ -11,7 +11,7 @@ from tests.wrapping.every_method import in_sessions
 
 pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:the first optimizer.step")
 
-STEPS = 60
+STEPS = 30
 DECAYS = (0.5, 0.1, 0.0)
 
 

@@ -15,6 +15,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.launch import step_counts
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.wrapping.every_method import WIRE
 
 pytestmark = pytest.mark.usefixtures("looks_often")
 
@@ -34,7 +35,7 @@ def wrap_linear(session: Session) -> tuple[nn.Module, GossipOptimizer]:
     return session.wrap(model, torch.optim.SGD(model.parameters(), lr=RATE), topology="ring")
 
 
-def run_on_ranks(loop: Callable[[World, Session], object]) -> list[object]:
+def run_on_ranks(loop: Callable[[World, Session], object], wire: str = "gloo") -> list[object]:
     def work(world: World) -> object:
         session = Session(world)
         try:
@@ -60,7 +61,7 @@ def test_who_has_joined_mixes_without_steps_of_its_own(pause_s: float) -> None:
             session.join([model])
         return first, model.weight.detach()  # type: ignore[operator, union-attr, return-value]
 
-    found = run_on_ranks(loop)
+    found = run_on_ranks(loop, WIRE)
     nodes = len(STEPS)
     mixing = sum(torch.eye(nodes).roll(shift, 0) for shift in (-1, 0, 1)) / 3
     expected = torch.cat([first for first, _ in found])  # type: ignore[misc]
@@ -86,7 +87,7 @@ def test_several_models_are_joined_together() -> None:
                     take_step(model, optimizer, world.rank)
         return [session.find_wrapped(model).rounds.round for model, _ in wrapped]
 
-    assert run_on_ranks(loop) == [[2 * max(STEPS)] * 2] * len(STEPS)
+    assert run_on_ranks(loop, WIRE) == [[2 * max(STEPS)] * 2] * len(STEPS)
 
 
 def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,18 +49,18 @@ def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     def work(session: Session) -> tuple[int, torch.Tensor]:
         loop, passes = Loop.start(session, {"algorithm": name}), 0
         optimizer: Any = loop.optimizer
-        for step in optimizer.steps(30):
+        for step in optimizer.steps(12):
             if session.world.rank == 0:
                 assert spent.wait(15), "the others have waited for this rank"
             loop.train([passes := passes + 1])
-            if step >= 15:
+            if step >= 6:
                 spent.set()
         assert optimizer.progress == 1
         with loop.wrapped.use_average(20.0):
             return passes, loop.weights
 
     passes, averages = zip(*in_sessions(work, wire="shared-memory"), strict=True)
-    assert sum(passes) >= 30 * NODES
+    assert sum(passes) >= 12 * NODES
     assert all(torch.equal(average, averages[0]) for average in averages)
     assert (averages[0] - 1).abs().mean() < 1  # nearer than the start; how much is up to timing
 
@@ -90,9 +90,10 @@ def test_nothing_stays_in_flight(ending: str) -> None:
 def test_all_ranks_end_a_budget_of_seconds_at_one_step(algorithm: str) -> None:
     def work(session: Session) -> int:
         loop = Loop.start(session, {"algorithm": algorithm})
-        sleep(0.05 * session.world.rank)
-        take(loop, seconds=0.2)
         optimizer: Any = loop.optimizer
+        sleep(0.05 * session.world.rank)
+        for step in optimizer.steps(seconds=0.2):
+            loop.train([step], after_step=lambda: sleep(0.01))
         ended_at: int = optimizer.loop.job_step
         take(loop, 2)
         assert optimizer.loop.job_step == ended_at + 2
