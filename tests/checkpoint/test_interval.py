@@ -20,14 +20,14 @@ def test_a_run_is_checkpointed_after_each_interval(on: str, tmp_path: Path) -> N
 
 
 def test_by_default_it_takes_minutes(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = Place(tmp_path, rounds=3, diagnostics=[])
     assert CheckpointStore(place.simulate("run", checkpoint={})).list_rounds() == []
     assert place.experiment().checkpoint.interval_s == 600
 
 
 def test_rounds_given_by_the_user_decide_alone(tmp_path: Path) -> None:
-    run = Place(tmp_path).simulate("run", checkpoint={"interval_s": 1e-9, "every": 9})
-    assert CheckpointStore(run).list_rounds() == [9, 14]
+    run = Place(tmp_path, rounds=4, diagnostics=[]).simulate("run", checkpoint={"interval_s": 1e-9, "every": 3})
+    assert CheckpointStore(run).list_rounds() == [3, 4]
 
 
 @pytest.mark.parametrize("name", ["swift", "async-sgd"])

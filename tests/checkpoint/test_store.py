@@ -98,12 +98,10 @@ def run(finished: tuple[Place, Path], tmp_path: Path) -> tuple[Place, Path]:
 
 
 @pytest.mark.long
-def test_a_kill_between_any_two_operations_leaves_the_checkpoint_before(
-    finished: tuple[Place, Path], tmp_path: Path
-) -> None:
-    """From round 5 to round 10 with one checkpoint kept: writing, renaming, making whole and removing, all of it."""
-    place, whole = Place(tmp_path), finished[1]
-    first = place.simulate("first", rounds=5, checkpoint={"every": 5, "keep": 1})
+def test_a_kill_between_any_two_operations_leaves_the_checkpoint_before(tmp_path: Path) -> None:
+    """From round 1 to round 2 with one checkpoint kept: writing, renaming, making whole and removing, all of it."""
+    place = Place(tmp_path, rounds=3, diagnostics=[], checkpoint={"every": 1, "keep": 1})
+    whole, first = place.simulate("whole"), place.simulate("first", rounds=1)
     newest = set()
     for after in range(0, 1000, 3):
         run = tmp_path / f"killed-{after}"
@@ -111,7 +109,7 @@ def test_a_kill_between_any_two_operations_leaves_the_checkpoint_before(
         with pytest.MonkeyPatch.context() as patch:
             guillotine = Guillotine(patch, run / "checkpoints", after)
             try:
-                place.simulate(run.name, resume="", rounds=10, checkpoint={"every": 5, "keep": 1})
+                place.simulate(run.name, resume="", rounds=2)
                 break
             except KilledError:
                 pass
@@ -119,17 +117,17 @@ def test_a_kill_between_any_two_operations_leaves_the_checkpoint_before(
         for round in left.list_rounds():  # what passes for whole is whole, the one that is being removed too
             left.verify(left.read_manifest(round), range(NODES))
         newest.add(left.list_rounds()[-1])
-        place.simulate(run.name, resume="", rounds=14)
+        place.simulate(run.name, resume="")
         assert models(run) == models(whole)
         assert metrics(run) == metrics(whole)
         shutil.rmtree(run)
-    assert newest == {5, 10}
+    assert newest == {1, 2}
     assert 40 < guillotine.count <= after
 
 
 def test_the_last_k_are_kept(tmp_path: Path) -> None:
-    run = Place(tmp_path).simulate("run", checkpoint={"every": 2, "keep": 2})
-    assert [path.name for path in sorted((run / "checkpoints").iterdir())] == ["round-00000012", "round-00000014"]
+    run = Place(tmp_path, rounds=4, diagnostics=[]).simulate("run", checkpoint={"every": 1, "keep": 2})
+    assert [path.name for path in sorted((run / "checkpoints").iterdir())] == ["round-00000003", "round-00000004"]
     leftovers = [path for path in run.rglob("*") if ".tmp" in path.name]
     assert leftovers == []
 

@@ -17,6 +17,7 @@ from decentral.experiment.setup.gradient_times import build_intervals, build_tim
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE, build_virtual_time
 from decentral.experiment.training.objective import flat_parameters
+from tests.combinations import for_each
 from tests.contract.test_experiment import DIGITS, prepared
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01, "rate_bit_s": 1e6}
@@ -26,6 +27,7 @@ SWIFT: dict[str, Any] = {
     "duration_s": 2.0,
     "evaluate_every_s": 0.5,
     "optimizer": {"lr": 0.4},
+    "diagnostics": [],
 }
 EVERYONE = ["swift", "ad-psgd", "async-gradient-push"]
 
@@ -65,16 +67,18 @@ def test_without_a_time_each_node_makes_its_steps(tmp_path: Path) -> None:
 
 
 def test_a_row_shows_the_models_of_its_time_not_later_ones(tmp_path: Path) -> None:
-    """The run to 2 s and its first half: the rows until then are the same, whatever came after."""
-    whole, _ = prepared(tmp_path, DIGITS, SWIFT)
-    half, _ = prepared(tmp_path, DIGITS, SWIFT, {"duration_s": 1.2})
+    """The run to 1.5 s and a shorter one: the rows until then are the same, whatever came after."""
+    measured = SWIFT | {"diagnostics": ["gradients", "predictions"]}
+    whole, _ = prepared(tmp_path, DIGITS, measured, {"duration_s": 1.5})
+    half, _ = prepared(tmp_path, DIGITS, measured, {"duration_s": 1.2})
     for one, other in zip(ran(whole)[1][:3], ran(half)[1], strict=False):
         assert one == other
 
 
 def test_a_log_is_the_same_each_time_and_replays_the_run(tmp_path: Path) -> None:
     clock = {**CLOCK, "loss": 0.1, "varies": "exponential", "log": True}
-    logged = prepared(tmp_path, DIGITS, SWIFT, {"algorithm": "ad-psgd", "clock": clock})[0]
+    pairs = SWIFT | {"algorithm": "ad-psgd", "evaluate_every_s": 2.0}
+    logged = prepared(tmp_path, DIGITS, pairs, {"clock": clock})[0]
     one, other = tmp_path / "one", tmp_path / "other"
     one.mkdir()
     other.mkdir()
@@ -82,7 +86,7 @@ def test_a_log_is_the_same_each_time_and_replays_the_run(tmp_path: Path) -> None
     ran(logged, other)
     assert (one / EVENT_LOG_FILE).read_bytes() == (other / EVENT_LOG_FILE).read_bytes()
     again = {"clock": {"replay": str(one / EVENT_LOG_FILE), "log": True}}
-    replayed, seen = ran(prepared(tmp_path, DIGITS, SWIFT, {"algorithm": "ad-psgd"}, again)[0], other)
+    replayed, seen = ran(prepared(tmp_path, DIGITS, pairs, again)[0], other)
     assert all(torch.equal(one, other) for one, other in zip(models, replayed, strict=True))
     assert (one / EVENT_LOG_FILE).read_bytes() == (other / EVENT_LOG_FILE).read_bytes()
     assert seen[-1].seconds >= 2.0
@@ -90,7 +94,7 @@ def test_a_log_is_the_same_each_time_and_replays_the_run(tmp_path: Path) -> None
 
 def test_a_synchronous_method_on_the_same_clock_replays_too(tmp_path: Path) -> None:
     clock = {**CLOCK, "loss": 0.1, "varies": {"name": "two-speed", "slowdown": 3}, "log": True}
-    plain = {"algorithm": "dsgd", "duration_s": None, "evaluate_every_s": None}
+    plain = {"algorithm": "dsgd", "rounds": 6, "evaluate_every": 3, "duration_s": None, "evaluate_every_s": None}
     models, seen = ran(prepared(tmp_path, DIGITS, SWIFT, plain, {"clock": clock})[0], tmp_path)
     replay = {"clock": {"replay": str(tmp_path / EVENT_LOG_FILE)}}
     replayed, again = ran(prepared(tmp_path, DIGITS, SWIFT, plain, replay)[0])
@@ -184,7 +188,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 }
 
 
-@pytest.mark.parametrize("which", BAD)
+@for_each(which=BAD)
 def test_what_does_not_fit_is_refused(which: str, tmp_path: Path) -> None:
     changed, told = BAD[which]
     with pytest.raises(ConfigError, match=told):
@@ -214,7 +218,7 @@ def test_bytes_of_pairs_are_foretold_in_the_mean(topology: Any, rounds: int, tmp
     """Nodes are nearly equally fast, which spreads their steps over time. A node of degree k is asked by each of its
     neighbors as often as that chooses it: the hub of a star by all in each step, and it answers all."""
     times = {"gradient_s": [0.125 * 1.001**node for node in range(6)], "latency_s": 0.0}
-    spread = {"clock": times, "nodes": 6, "rounds": rounds, "evaluate_every": rounds, "diagnostics": []}
+    spread = {"clock": times, "nodes": 6, "rounds": rounds, "evaluate_every": rounds}
     spread |= {"duration_s": None, "evaluate_every_s": None, "model": "linear", "optimizer": {"lr": 0.01}}
     ready, _ = prepared(tmp_path, DIGITS, SWIFT, spread, {"algorithm": "ad-psgd", "topology": topology})
     _, seen = ran(ready)

@@ -72,6 +72,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 def test_a_resumed_run_is_the_one_that_never_stopped(name: str, place: Place) -> None:
     place.changes |= {
         "algorithm": METHODS[name],
+        "evaluate_every": 14,
         "model": ["distilled:Mapped", "resumed_code:dropout", "resumed_code:normed"],
     }
     place.simulate("stopped", rounds=7)
@@ -103,6 +104,7 @@ def test_scores_are_means_over_the_models_that_python_returns(place: Place) -> N
 
 def test_a_list_is_dealt_to_consecutive_nodes_and_equal_entries_are_one_model(place: Place) -> None:
     assert [group.nodes for group in build_task(place.experiment(nodes=6), 0).groups] == [(2, 3), (0, 1, 4, 5)]
+    place.changes["rounds"] = 2
     listed = place.simulate("listed", algorithm="dsgd", model=["mlp", {"name": "mlp", "hidden": [64]}, "mlp"])
     assert_same(listed, place.simulate("one", algorithm="dsgd", model="mlp"))
 
@@ -126,7 +128,7 @@ TEXT = {
 )
 @ignore(TARGETS)
 def test_other_kinds_of_samples_are_distilled(changes: dict[str, Any], place: Place) -> None:
-    place.changes |= changes
+    place.changes |= changes | {"evaluate_every": 14, "checkpoint": {}}
     for method, without in ((TRUST, {"strength": 0}), (FEDDF, {"steps": 0})):
         taught = place.simulate(f"{method['name']}", algorithm=method)
         plain = place.simulate(f"{method['name']}-plain", algorithm=method | without)

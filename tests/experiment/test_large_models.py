@@ -20,10 +20,11 @@ from tests.wrapping.model.test_pieces import make_small
 
 LARGE_BYTES = 512
 """A fifth of the model."""
-BRIEF: dict[str, Any] = {"rounds": 9, "evaluate_every": 4}
+BRIEF: dict[str, Any] = {"rounds": 9, "evaluate_every": 7}
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", {"name": "streaming", "schedule": {"delay": 2}}], ids=str)
+@pytest.mark.long_except("dsgd")
 @ignore(LATER_CHECKPOINTS, STREAMING)
 def test_a_resumed_run_ends_as_that_of_a_small_model(
     algorithm: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -43,7 +44,7 @@ def test_a_resumed_run_ends_as_that_of_a_small_model(
 
 
 def test_evaluations_of_real_ranks_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place(tmp_path, **BRIEF)
+    place = Place(tmp_path, rounds=2, evaluate_every=1)
     small = place.on_ranks("small")
     monkeypatch.setattr(pieces, "LARGE_BYTES", LARGE_BYTES)
     large = place.on_ranks("large") / "models" / "node-1.safetensors"

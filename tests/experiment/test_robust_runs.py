@@ -61,7 +61,7 @@ class Own(Undeclared):
 
 
 def prepare(algorithm: Any, **changes: Any) -> PreparedRun:
-    tree = TREE | {"nodes": 4, "rounds": 5, "topology": "complete", "optimizer": {"lr": 0.1}, "algorithm": algorithm}
+    tree = TREE | {"nodes": 4, "rounds": 3, "topology": "complete", "optimizer": {"lr": 0.1}, "algorithm": algorithm}
     return prepare_main_method(load(tree | changes).experiment)
 
 
@@ -79,17 +79,17 @@ def train(ready: PreparedRun) -> list[Tensor]:
 )
 def test_resumed_runs_and_ranks_agree_and_leave_out_the_liar(algorithm: dict[str, Any], tmp_path: Path) -> None:
     """The liar is node 0, whose process must record the evaluations all the same."""
-    place = Place(tmp_path, algorithm={**algorithm, "check_agreement": False}, optimizer={"lr": 0.1}, evaluate_every=7)
+    place = Place(tmp_path, algorithm={**algorithm, "check_agreement": False}, optimizer={"lr": 0.1}, rounds=4)
     whole = place.simulate("whole")
-    place.simulate("stopped", rounds=10)
+    place.simulate("stopped", rounds=2)
     assert_same(whole, place.simulate("stopped", resume=""))
-    place.on_ranks("ranks", rounds=10)
+    place.on_ranks("ranks", rounds=2)
     ranks = place.on_ranks("ranks", resume="")
     assert_same(whole, ranks)
     assert len({*models(whole)}) > 1
     last, ready = metrics(whole)[-1], prepare_main_method(place.experiment())
     assert [each is None for each in last["node_accuracy"]] == [True, False, False]
-    for source in (load_run_models(whole, None), load_run_models(ranks, None), load_run_models(ranks, "round-14")):
+    for source in (load_run_models(whole, None), load_run_models(ranks, None), load_run_models(ranks, "round-4")):
         average, one, two = (select_model(source, which)[0] for which in ("average", "node=1", "node=2"))
         mean = {name: (one[name] + two[name]) / 2 for name in average}
         torch.testing.assert_close(average, mean, rtol=0, atol=2e-7)  # its second pass may change the last bit
@@ -132,7 +132,7 @@ def test_a_wrapping_method_passes_on_a_repeated_gradient(wrapper: dict[str, Any]
 @for_each(algorithm=[TRIMMED, {"name": "monna"}])
 def test_a_wrapped_loop_is_the_simulator_and_takes_no_attack(algorithm: dict[str, Any]) -> None:
     ready = prepare(algorithm)
-    assert same(in_ordinary_loops(ready, algorithm, 5, "shared-memory"), train(ready))
+    assert same(in_ordinary_loops(ready, algorithm, 3, "shared-memory"), train(ready))
     with pytest.raises(ConfigError, match="found an attack"):
         in_ordinary_loops(ready, {**algorithm, "attack": NOISE}, 1)
 

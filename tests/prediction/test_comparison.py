@@ -14,6 +14,7 @@ from decentral.experiment.report.prediction_table import PredictedValue, build_p
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.reading import read_comparison
 from tests.contract.test_experiment import DIGITS, prepared
+from tests.report.conftest import blank_curves  # noqa: F401
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}
 SWIFT: dict[str, Any] = {
@@ -25,6 +26,7 @@ SWIFT: dict[str, Any] = {
     "evaluate_every_s": 1.0,
     "rounds": 4,
     "evaluate_every": 2,
+    "diagnostics": [],
 }
 
 
@@ -64,6 +66,7 @@ def test_ddp_is_predicted_as_all_reduce(found: Comparison) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("blank_curves")
 def test_a_clock_twice_as_slow_predicts_half_the_steps(tmp_path: Path) -> None:
     found = predicted(tmp_path, [2 * each for each in CLOCK["gradient_s"]])
     errors = {name: (pace.error, seconds.error) for name, pace, seconds in compare_predictions(found)}

@@ -23,7 +23,13 @@ from tests.contract.test_experiment import DIGITS, prepared
 from tests.results.test_summary import row
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}
-SWIFT: dict[str, Any] = {"algorithm": "swift", "clock": CLOCK, "compare": [{"algorithm": "dsgd"}], "baselines": []}
+SWIFT: dict[str, Any] = {
+    "algorithm": "swift",
+    "clock": CLOCK,
+    "compare": [{"algorithm": "dsgd"}],
+    "baselines": [],
+    "diagnostics": [],
+}
 TIMED: dict[str, Any] = {"duration_s": 2.0, "evaluate_every_s": 1.0, "rounds": 4, "evaluate_every": 2}
 COUNTED: dict[str, Any] = {"rounds": 4, "evaluate_every": 2}
 

@@ -14,7 +14,7 @@ from tests.tracing.test_files import NODES, check_schema, check_shares, complete
 pytestmark = pytest.mark.timeout(60)
 
 STEPS = 8
-WHOLE: dict[str, Any] = {"rounds": STEPS, "evaluate_every": 4, "diagnostics": []}
+WHOLE: dict[str, Any] = {"rounds": STEPS, "evaluate_every": 4}
 PUSHING = [("gloo", "swift"), ("shared-memory", "async-gradient-push")]
 
 

@@ -41,6 +41,7 @@ BASE: dict[str, Any] = {
     "model": {"name": "mlp", "hidden": [16]},
     "optimizer": {"lr": 0.1, "momentum": 0.9},
     "topology": "ring",
+    "diagnostics": [],
 }
 VARIATIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "atc over gloo": ("gloo", {"name": "dsgd", "order": "adapt-then-combine"}),
@@ -104,7 +105,7 @@ def check_schema(events: Sequence[TraceEvent]) -> None:
 def test_a_traced_run_leaves_the_same_models_and_whole_traces(
     tmp_path: Path, wire: str, algorithm: dict[str, Any]
 ) -> None:
-    ready = prepared(tmp_path, algorithm)
+    ready = prepared(tmp_path, algorithm, diagnostics=["gradients"])
     plain, seen = trained(ready, wire, None), trained(ready, wire, TraceSettings(tmp_path))
     for one, other in zip(plain, seen, strict=True):
         assert torch.equal(one, other) or algorithm["name"] == "allreduce"  # gloo's order of summation is its own

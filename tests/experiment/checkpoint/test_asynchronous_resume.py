@@ -24,7 +24,12 @@ CLOCK: dict[str, Any] = {
     "loss": 0.1,
     "log": True,
 }
-STEPS: dict[str, Any] = {"clock": CLOCK, "optimizer": {"lr": 0.1}, "checkpoint": {"every": 5, "keep": 9}}
+STEPS: dict[str, Any] = {
+    "clock": CLOCK,
+    "optimizer": {"lr": 0.1},
+    "checkpoint": {"every": 5, "keep": 9},
+    "diagnostics": [],
+}
 TIME: dict[str, Any] = {"duration_s": 4.0, "evaluate_every_s": 0.7, "checkpoint": {"every_s": 1.1, "keep": 9}}
 STAR: dict[str, Any] = {"topology": "star"}
 DOWN = {
@@ -39,7 +44,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "swift": {"algorithm": "swift", "optimizer": {"lr": 0.1, "momentum": 0.9}},
     "swift bounded": {"algorithm": {"name": "swift", "max_delay": 1}},
     "swift for a time": {"algorithm": {"name": "swift", "every": 2}, **TIME},
-    "ad-psgd": {"algorithm": "ad-psgd", "model": "resumed_code:normed"},
+    "ad-psgd": {"algorithm": "ad-psgd", "model": "resumed_code:normed", "diagnostics": ["gradients"]},
     "ad-psgd bounded, for a time": {"algorithm": {"name": "ad-psgd", "max_delay": 0}, **TIME},
     "async-gradient-push": {"algorithm": "async-gradient-push", "topology": "star"},
     "async-gradient-push bounded": {
@@ -91,7 +96,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 @ignore(BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
-    place = Place(tmp_path, **STEPS | variation)
+    place = Place(tmp_path, **STEPS | {"evaluate_every": 7} | variation)
     whole = place.simulate("whole")
     first, *_, last = CheckpointStore(whole).list_rounds()
     assert 0 < first < last
@@ -153,7 +158,7 @@ def test_a_job_of_more_steps_than_lie_between_cuts_comes_to_its_end(tmp_path: Pa
 @ignore(BIASED)
 def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path) -> None:
     """No bits are promised where time is real: each goes on from where the other was."""
-    place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm, diagnostics=[])
+    place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm)
     place.on_ranks("run", rounds=5)
     place.simulate("run", resume="", rounds=10)
     run = place.on_ranks("run", resume="")
@@ -181,7 +186,9 @@ def test_the_other_unit_is_refused(change: dict[str, Any], told: str, at: Sequen
 
 
 def test_what_would_not_be_the_same_run_is_refused(tmp_path: Path) -> None:
-    place = Place(tmp_path, **STEPS | TIME, algorithm="swift")
+    place = Place(
+        tmp_path, **STEPS | TIME | {"evaluate_every_s": 4.0, "clock": CLOCK | {"gradient_s": 0.5}}, algorithm="swift"
+    )
     run = place.simulate("run")
     with pytest.raises(ConfigError, match=r"found 9\.0; the checkpoint has 4\.0"):
         place.simulate("run", resume="", duration_s=9.0)

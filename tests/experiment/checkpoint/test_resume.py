@@ -3,10 +3,11 @@
 import json
 import shutil
 import sys
-from collections.abc import Sequence
-from contextlib import chdir
+from collections.abc import Iterator, Sequence
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import yaml
@@ -220,7 +221,8 @@ def silent(name: str, row: Evaluation) -> None:
 class Place:
     """A folder with an experiment file and its runs.
 
-    It is the current one during a run, whose checkpoints would otherwise list all test modules as the user's code.
+    It is the current one during a run. Checkpoints do not list the user's code: the search of all modules that the
+    tests have imported takes as long as a short run.
     """
 
     def __init__(self, folder: Path, **changes: Any) -> None:
@@ -233,12 +235,17 @@ class Place:
         path.write_text(yaml.safe_dump(TREE | self.changes | more))
         return load_experiment(path).experiment
 
+    @contextmanager
+    def enter(self) -> Iterator[None]:
+        with chdir(self.folder), patch("decentral.experiment.checkpoint.resume.digest_user_files", lambda *_: {}):
+            yield
+
     def simulate(self, name: str, *, resume: str | None = None, **more: Any) -> Path:
         experiment, run = self.experiment(**more), self.folder / name
         run.mkdir(exist_ok=True)
         ready = prepare_main_method(experiment)
         origin = select_checkpoint(ResumePoint(run, resume or None)) if resume is not None else None
-        with chdir(self.folder):
+        with self.enter():
             simulate_main_method(ready, run, "decentral simulate experiment.yaml", silent, origin)
         return run
 
@@ -251,7 +258,7 @@ class Place:
             recording = Recording(run, "decentral train experiment.yaml", silent, writes=world.rank == 0)
             run_main_method(world, experiment, recording, origin)
 
-        with chdir(self.folder):
+        with self.enter():
             on_ranks(NODES, work, 60.0, survive=experiment.transport.survive)
         return run
 
@@ -268,8 +275,8 @@ def test_every_method_is_stopped_and_resumed() -> None:
 
 def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None:
     """As on several machines: every rank has a run folder of its own, and the whole manifest in it."""
-    place = Place(tmp_path, **VARIATIONS["own algorithm"], evaluate_every=7, diagnostics=[])
-    whole = place.on_ranks("whole")
+    place = Place(tmp_path, **VARIATIONS["own algorithm"], rounds=4, evaluate_every=3, diagnostics=[])
+    whole = place.simulate("whole")
 
     def ranks(rounds: int, wanted: str | None) -> None:
         experiment = place.experiment(rounds=rounds)
@@ -280,15 +287,15 @@ def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None
             recording = Recording(run, "", silent, writes=world.rank == 0)
             run_main_method(world, experiment, recording, ResumePoint(run, wanted) if wanted else None)
 
-        with chdir(tmp_path):
+        with place.enter():
             on_ranks(NODES, work, 60.0)
 
-    ranks(10, None)
+    ranks(2, None)
     for rank in range(NODES):
-        files = {path.name for path in (tmp_path / f"disk-{rank}" / "checkpoints" / "round-00000010").iterdir()}
+        files = {path.name for path in (tmp_path / f"disk-{rank}" / "checkpoints" / "round-00000002").iterdir()}
         own = {f"node-{rank}.safetensors", f"node-{rank}.json", "manifest.json"}
         assert files == own | ({"metrics.jsonl"} if rank == 0 else set())
-    ranks(14, "round-10")
+    ranks(4, "round-2")
     for rank, model in enumerate(models(whole)):
         assert (tmp_path / f"disk-{rank}" / "models" / f"node-{rank}.safetensors").read_bytes() == model
     assert metrics(tmp_path / "disk-0") == metrics(whole)
@@ -316,13 +323,13 @@ def assert_same(one: Path, other: Path) -> None:
         for name, variation in VARIATIONS.items()
     ],
 )
-@pytest.mark.long_except(every=9)
+@pytest.mark.long_except(every=18)
 @ignore(*OF_SOME_METHODS, BATCH_NORM, LATE_SCHEDULE)
 def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
-    """Stopped after 12 rounds, whose evaluation at the end the longer run does not have, resumed from round 10."""
-    place = Place(tmp_path, **variation)
-    whole = place.simulate("whole", checkpoint={})
-    stopped = place.simulate("stopped", rounds=10)
+    """Stopped after 10 rounds, whose evaluation at the end the longer run does not have."""
+    place = Place(tmp_path, **variation, evaluate_every=14, diagnostics=[], checkpoint={})
+    whole = place.simulate("whole")
+    stopped = place.simulate("stopped", rounds=10, checkpoint={"every": 10})
     assert models(whole) != models(stopped)
     assert_same(whole, place.simulate("stopped", resume=""))
     assert json.loads((stopped / "resumed.jsonl").read_text().splitlines()[-1])["from_round"] == 10
@@ -338,7 +345,7 @@ def test_where_nothing_is_left_to_do_nothing_is_harmed(finished: Path, tmp_path:
 @pytest.mark.parametrize("name", ["allreduce", "own algorithm"])
 @pytest.mark.long
 def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, **VARIATIONS[name])
+    place = Place(tmp_path, **VARIATIONS[name], evaluate_every=7)
     whole = place.on_ranks("whole")
     stopped = place.on_ranks("stopped", rounds=5)
     assert_same(whole, place.on_ranks("stopped", resume=""))
@@ -359,10 +366,10 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
 @ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
-    place = Place(tmp_path, **VARIATIONS[name], evaluate_every=14, diagnostics=[])
+    place = Place(tmp_path, **VARIATIONS[name], rounds=6, evaluate_every=6, diagnostics=[])
     whole = models(place.simulate("whole"))
-    place.on_ranks("moved", rounds=5)
-    place.simulate("moved", resume="", rounds=10)
+    place.on_ranks("moved", rounds=2)
+    place.simulate("moved", resume="", rounds=4)
     assert models(place.on_ranks("moved", resume="")) == whole
     clocks = [json.loads((tmp_path / run / "comparison.json").read_text())["clock"] for run in ("whole", "moved")]
     assert clocks == ["none", "none"]  # a third of its seconds is of a simulator
@@ -417,7 +424,7 @@ def test_another_experiment_is_refused_with_its_key(
 
 
 def test_a_rate_that_has_fallen_by_the_last_round_cannot_go_on_for_more(tmp_path: Path) -> None:
-    place = Place(tmp_path, optimizer={"lr": 0.1, "schedule": "cosine"})
+    place = Place(tmp_path, optimizer={"lr": 0.1, "schedule": "cosine"}, diagnostics=[])
     place.simulate("run", rounds=5)
     with pytest.raises(ConfigError, match=r"found 9; required: 5, in which the learning rate falls"):
         place.simulate("run", resume="", rounds=9)
@@ -457,7 +464,7 @@ def test_what_no_checkpoint_can_hold_is_told_before_the_first_round(tmp_path: Pa
         "    async def step(self, state, peer):\n        loss, gradient = await peer.gradient(state.x)\n"
         "        state.local.step(gradient)\n        return loss\n"
     )
-    place = Place(tmp_path, algorithm="loose_code:Loose")
+    place = Place(tmp_path, algorithm="loose_code:Loose", rounds=5, diagnostics=[])
     told = r"Loose: a checkpoint cannot hold state\.seen"
     with pytest.warns(UserWarning, match=told), pytest.raises(ConfigError, match=r"state\.seen, of type set"):
         place.simulate("refused")

@@ -106,7 +106,16 @@ def test_a_signal_ends_a_segment_at_all_nodes(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.parametrize(("algorithm", "nodes"), [("exact-diffusion", 5), ("ad-psgd", 5), ("swift", 2)])
 @pytest.mark.long_except("exact-diffusion-5", "swift-2")
 def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_path: Path) -> None:
-    place = Place(tmp_path, algorithm=algorithm, optimizer={"lr": 0.1}, clock={}, topology="complete")
+    place = Place(
+        tmp_path,
+        algorithm=algorithm,
+        optimizer={"lr": 0.1},
+        clock={},
+        topology="complete",
+        diagnostics=[],
+        evaluate_every=24,
+        checkpoint={"every": 14},
+    )
     before = read_metrics(place.simulate("run") / "metrics.jsonl")[-1]
     with pytest.warns(Notice, match="not of the same nodes, so nodes resume with models and optimizers alone"):
         last = read_metrics(place.simulate("run", resume="", nodes=nodes, rounds=24) / "metrics.jsonl")[-1]
@@ -120,7 +129,7 @@ def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_
     [("mcgd", "which cannot change"), ({"name": "ecd", "compression": "none"}, "only with -s transport.survive=true")],
 )
 def test_a_method_that_would_lose_its_model_is_not_resized(algorithm: Any, told: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, algorithm=algorithm, optimizer={"lr": 0.1})
+    place = Place(tmp_path, algorithm=algorithm, optimizer={"lr": 0.1}, rounds=1, diagnostics=[])
     place.simulate("run")
     with pytest.raises(ConfigError, match=told):
         place.simulate("run", resume="", nodes=5, rounds=24)

@@ -87,12 +87,17 @@ def test_gradients_at_the_start_grow_with_the_skew(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "sections",
-    [DIGITS, DIGITS | {"nodes": 60, "partition": "iid"}, QUADRATICS, TOPICS, DIGITS | {"nodes": 1}],
-    ids=["bubbles", "map", "no classes", "characters", "one node"],
+    ("sections", "kind"),
+    [
+        pytest.param(DIGITS, "svg", id="bubbles"),
+        pytest.param(DIGITS, "png", id="png"),
+        pytest.param(DIGITS | {"nodes": 60, "partition": "iid"}, "svg", id="map"),
+        pytest.param(QUADRATICS, "svg", id="no classes"),
+        pytest.param(TOPICS, "svg", id="characters"),
+        pytest.param(DIGITS | {"nodes": 1}, "svg", id="one node"),
+    ],
 )
-@pytest.mark.parametrize("kind", ["svg", pytest.param("png", marks=pytest.mark.long)])
-@pytest.mark.long_except("svg-bubbles")
+@pytest.mark.long_except("bubbles")
 @ignore(SMALL_NODES)
 def test_the_picture_is_whole_and_always_the_same(tmp_path: Path, sections: dict[str, Any], kind: str) -> None:
     held = held_by(tmp_path, sections)

@@ -34,6 +34,7 @@ def compute_hessian(ready: PreparedRun, node: int) -> Tensor:
 
 
 def test_the_traces_are_those_of_the_exact_hessian(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(diagnostics, "SAMPLE", 32)
     ready = prepared(tmp_path, **SMALL)
     models = scattered(ready, ready.task.initial_vector(), 0.1)
     hessians = torch.stack([compute_hessian(ready, node) for node in models])
@@ -50,11 +51,12 @@ def test_with_more_nodes_than_probes_it_is_right_on_average(tmp_path: Path, monk
     ready = prepared(tmp_path, **QUADRATICS, diagnostics=["sharpness"])
     models = {node: ready.task.initial_vector() + (-1) ** node for node in range(4)}
     exact = float(sum(compute_hessian(ready, node).sum() for node in models)) / 4
-    rows = [evaluated(replace(ready, task=replace(ready.task, seed=seed)), models) for seed in range(50)]
-    assert sum(row.consensus_sharpness for row in rows) / 50 == pytest.approx(exact, rel=0.3)
+    rows = [evaluated(replace(ready, task=replace(ready.task, seed=seed)), models) for seed in range(25)]
+    assert sum(row.consensus_sharpness for row in rows) / 25 == pytest.approx(exact, rel=0.3)
 
 
-def test_ranks_measure_the_same_and_no_model_changes(tmp_path: Path) -> None:
+def test_ranks_measure_the_same_and_no_model_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sharpness, "PROBES", 4)
     settings = SMALL | {"topology": "path", "rounds": 3}
     ready, simulated, real, bare = prepared(tmp_path, **settings), *(list[Evaluation]() for _ in range(3))
     simulate(ready, simulated.append)

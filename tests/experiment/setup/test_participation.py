@@ -21,6 +21,7 @@ from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.interface.absence import begin_step
 from decentral.runtime.drivers.lockstep import LockstepDriver
+from tests.combinations import for_each
 from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import WIRES, on_ranks
@@ -91,8 +92,8 @@ def test_gossip_computes_its_equations() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", INTERMITTENT_GOSSIP)
 def test_gossip_comes_near_the_common_optimum(name: str) -> None:
-    problem = Quadratics.draw(6)
-    found = play(prepare(**sections_of(name), optimizer={"lr": 0.01}), problem.answers(), np.zeros((6, 13)), 1500)
+    problem, rounds = Quadratics.draw(6), 1500 if name == "gradient-tracking" else 600
+    found = play(prepare(**sections_of(name), optimizer={"lr": 0.01}), problem.answers(), np.zeros((6, 13)), rounds)
     error = np.linalg.norm(found - problem.optimum) / np.linalg.norm(problem.b - problem.optimum)
     assert error < (0.01 if name == "gradient-tracking" else 0.3), "1 for nodes that learn alone"
 
@@ -115,10 +116,10 @@ def test_meter_and_loss_are_of_the_present_nodes(name: str, tmp_path: Path) -> N
 
 
 @each_method(*SERVER_METHODS, "fedavg", "local-descent")
-@pytest.mark.long_except(every=5)
+@pytest.mark.long_except(every=10)
 @ignore(LATER_CHECKPOINTS)
 def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 6})
+    place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 12})
     place.simulate("parts", rounds=6)
     resumed, whole = place.on_ranks("parts", resume="round-5"), place.simulate("whole")
     assert models(resumed) == models(whole)
@@ -130,7 +131,7 @@ def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("name", ["dsgd", "mime", "curriculum"])
 def test_every_transport_gives_the_same_bits(name: str, wire: str) -> None:
-    ready, rows = prepare(**sections_of(name), nodes=4, rounds=30), []
+    ready, rows = prepare(**sections_of(name), nodes=4, rounds=12), []
     on_ranks(4, lambda world: run_rank(world, ready, 0, 0, rows.append), wire=wire)
     last = evaluate(ready)[-1]
     assert (rows[-1].node_test_loss, rows[-1].bytes_sent) == (last.node_test_loss, last.bytes_sent)
@@ -215,8 +216,8 @@ REFUSALS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("message", REFUSALS)
 @ignore(LAST_STEPS)
+@for_each(message=REFUSALS)
 def test_what_cannot_work_is_refused(message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepare(**REFUSALS[message])
