@@ -60,19 +60,19 @@ def labels(page: str) -> list[str]:
     return [html.unescape(label) for label in re.findall(r'aria-label="([^"]*)"', section(page))]
 
 
-def test_who_cannot_see_the_pictures_hears_the_numbers(tmp_path: Path) -> None:
-    paces, staleness = labels(checked(tmp_path, told(tmp_path)))
+def test_the_slowest_node_is_named_in_the_picture_and_who_cannot_see_it_hears_the_numbers(tmp_path: Path) -> None:
+    page = checked(tmp_path, told(tmp_path))
+    assert re.findall(r">(node \d: [\d.]+)<", section(page)) == ["node 2: 0.50"]
+    assert "steps per second of each node, log scale" in section(page)
+    paces, staleness = labels(page)
     assert "swift: slowest node 2 with 0.50, median 4.50, fastest 6.00" in paces
     assert "ddp: slowest node 0 with 0.45, median 0.45, fastest 0.45" in paces
     assert "swift: 80.0% of staleness 0, median 0, 95% at most 1, oldest 2" in staleness
     assert "dsgd" not in staleness
 
 
-def test_the_slowest_node_is_named_in_the_picture_where_it_stands_out(tmp_path: Path) -> None:
-    found = section(checked(tmp_path, told(tmp_path)))
-    assert re.findall(r">(node \d: [\d.]+)<", found) == ["node 2: 0.50"]
-    assert "steps per second of each node, log scale" in found
-    near = section(checked(tmp_path / "near", told(tmp_path / "near", {"swift": [5.0, 4.5, 5.0, 6.0]})))
+def test_the_slowest_node_is_not_named_where_it_does_not_stand_out(tmp_path: Path) -> None:
+    near = section(checked(tmp_path, told(tmp_path, {"swift": [5.0, 4.5, 5.0, 6.0]})))
     assert not re.findall(r">(node \d: [\d.]+)<", near)
     assert "log scale<" in near.partition("Staleness of what")[2]
     assert "log scale<" not in near.partition("Staleness of what")[0]

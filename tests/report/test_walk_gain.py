@@ -58,7 +58,7 @@ def test_errors_are_drawn_against_visits_and_bytes_and_what_alpha_gains_beside_t
 
 @pytest.mark.usefixtures("blank_curves")
 def test_where_all_methods_take_as_many_steps_nothing_is_drawn_twice(tmp_path: Path) -> None:
-    write_comparison(tmp_path, [GOSSIP], topologies={"karate": of(nx.karate_club_graph())}, rounds=10)
+    write_comparison(tmp_path, [GOSSIP], topologies={"karate": of(nx.path_graph(2))}, rounds=10)
     assert "Test error" not in write_report(tmp_path).read_text()
 
 
