@@ -129,9 +129,7 @@ def test_other_vectors_take_torchs_operations() -> None:
     assert weighted_sum({0: 2.0}, {0: torch.empty(3, device="meta")}, out=torch.empty(3, device="meta")).is_meta
 
 
-@pytest.mark.parametrize("wide", [False, True], ids=["own dtype", "float64"])
-@pytest.mark.parametrize("count", [0, 1, 4])
-@pytest.mark.parametrize("size", [1, CHUNK, 2 * CHUNK + 3])
+@for_each(size=[1, CHUNK, 2 * CHUNK + 3], count=[0, 1, 4], wide=[False, True])
 def test_flow_is_what_torch_computes(size: int, count: int, wide: bool) -> None:
     generator = torch.Generator().manual_seed(0)
     own, total = torch.randn(size, generator=generator), torch.randn(size, generator=generator)

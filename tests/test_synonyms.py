@@ -10,6 +10,7 @@ from decentral.config.registry import METHODS
 from decentral.errors import suggest_name
 from decentral.synonyms import MISSING, OPTIMIZERS, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 from decentral.topology.gallery import list_names
+from tests.combinations import for_each
 
 METHOD_NAMES = [name for name in METHODS if name != "consensus-control"]
 
@@ -24,13 +25,18 @@ def collect_names(entry: _SchemaEntry, depth: int = 6) -> Iterator[str]:
             yield from collect_names(entry.child(key), depth - 1)
 
 
-def test_each_suggestion_is_a_name_of_an_experiment_file() -> None:
-    known = {*collect_names(_SchemaEntry.of(Experiment)), *list_names(), *OPTIMIZERS}
+@pytest.fixture(scope="module")
+def names_of_files() -> set[str]:
+    return {*collect_names(_SchemaEntry.of(Experiment))}
+
+
+def test_each_suggestion_is_a_name_of_an_experiment_file(names_of_files: set[str]) -> None:
+    known = {*names_of_files, *list_names(), *OPTIMIZERS}
     assert {meaning.partition(" ")[0] for meaning in SYNONYMS} - known == set()
     assert len(SYNONYMS) > 100
 
 
-@pytest.mark.parametrize("meaning", [each for each in SYNONYMS if " with " in each])
+@for_each(meaning=[each for each in SYNONYMS if " with " in each])
 def test_each_option_of_a_suggestion_exists(meaning: str) -> None:
     from decentral.config.loading import validate_sections
     from decentral.config.strict_yaml import parse_yaml
@@ -95,8 +101,8 @@ def test_a_name_unlike_all_gets_the_list() -> None:
 RULES = ["mean", "median", "trimmed-mean", "geometric-median", "krum", "multi-krum", "clipping", "nearest-neighbors"]
 
 
-def test_what_is_missing_is_missing_and_its_nearest_exists() -> None:
-    known = {*collect_names(_SchemaEntry.of(Experiment)), *OPTIMIZERS}
+def test_what_is_missing_is_missing_and_its_nearest_exists(names_of_files: set[str]) -> None:
+    known = {*names_of_files, *OPTIMIZERS}
     assert MISSING.keys() <= known
     for nearest, names in MISSING.items():
         kind = next((kind for kind in (METHODS, OPTIMIZERS, RULES) if nearest in kind), [nearest])
