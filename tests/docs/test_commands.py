@@ -22,6 +22,36 @@ BLOCK = re.compile(
 ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|RUN\b).*\n", re.MULTILINE)
 ALARM = re.compile(r"nothing like it|node \d+ (differs|is refused):")
 """Of a spike, or a changed script, which no page has."""
+SHORTER: dict[str, dict[str, str]] = {
+    "README.md": {"speedup five_families": "speedup five_families -s 'seeds=[0]'"},
+    "docs/concepts/asynchronous.md": {"rounds: 50": "rounds: 12", "duration_s: 4": "duration_s: 1"},
+    "docs/concepts/compression.md": {"rounds: 300": "rounds: 30"},
+    "docs/concepts/virtual-time.md": {"rounds: 100": "rounds: 30"},
+    "docs/guides/checkpoints.md": {"rounds: 400": "rounds: 100", "rounds=500": "rounds=120"},
+    "docs/guides/clusters.md": {"rounds: 100": "rounds: 20"},
+    "docs/guides/comparing.md": {
+        "rounds: 100}'": "rounds: 10}' -s rounds=20 -s 'seeds=[0, 1]'",
+        "train quickstart": "train quickstart -s rounds=20",
+    },
+    "docs/guides/distillation.md": {"rounds: 200": "rounds: 60"},
+    "docs/guides/fault-tolerance.md": {"steps(600)": "steps(250)", "rounds: 1000": "rounds: 600"},
+    "docs/guides/federated.md": {"rounds: 100": "rounds: 20"},
+    "docs/guides/internet.md": {"train.py 200": "train.py 60", "steps(1000)": "steps(600)"},
+    "docs/guides/slow-networks.md": {"rounds: 100": "rounds: 30"},
+    "docs/start/first-run.md": {
+        "speedup quickstart": "speedup quickstart -s 'seeds=[0]' -s rounds=50",
+        "rounds: 200": "rounds: 20",
+    },
+}
+"""What is replaced in a page, so that its runs have fewer steps and seeds."""
+
+
+def read_with_shorter_runs(page: Path) -> str:
+    text = page.read_text()
+    for long, short in SHORTER.get(page.relative_to(ROOT).as_posix(), {}).items():
+        assert long in text, f"{page.name} no longer has {long!r}: change SHORTER"
+        text = text.replace(long, short)
+    return text
 
 
 def copy_checkout(folder: Path) -> None:
@@ -53,7 +83,7 @@ def type_commands(commands: str, folder: Path) -> subprocess.CompletedProcess[st
 def test_every_command_succeeds(page: Path, tmp_path: Path) -> None:
     """Files that begin with their name are saved first, as the page asks. The commands of the results take hours."""
     copy_checkout(tmp_path)
-    for note, language, text, output in BLOCK.findall(page.read_text()):
+    for note, language, text, output in BLOCK.findall(read_with_shorter_runs(page)):
         if named := re.match(r"# ([\w-]+\.\w+)$", text, re.MULTILINE):
             (tmp_path / named[1]).write_text(text)
         elif language == "sh" and not note.startswith("not tested"):

@@ -5,7 +5,6 @@ import re
 import runpy
 import warnings
 from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,13 @@ from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
 from decentral.errors import Notice
-from tests.docs import generate
+from tests.combinations import for_each
+from tests.docs import api_page, generate
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
-every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+every_page = for_each(page=PAGES)
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -63,10 +63,12 @@ def test_programs_are_valid_and_import_what_there_is(page: Path) -> None:
     for program in blocks(page, "python"):
         for node in ast.walk(ast.parse(program)):
             if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("decentral"):
-                if "integrations" in node.module and find_spec(node.module.rpartition(".")[2]) is None:
-                    continue  # of packages that need not be installed
-                module = __import__(node.module, fromlist=[alias.name for alias in node.names])
-                assert all(hasattr(module, alias.name) for alias in node.names), f"{page.name}: {ast.unparse(node)}"
+                names = [alias.name for alias in node.names]
+                if node.module.startswith("decentral.integrations"):  # their packages need not be installed
+                    assert {*names} <= {each.name for *_, each in api_page.list_definitions(node.module)}
+                else:
+                    module = __import__(node.module, fromlist=names)
+                    assert all(hasattr(module, name) for name in names), ast.unparse(node)
 
 
 @every_page
