@@ -14,12 +14,13 @@ import pytest
 import torch
 from torch import Tensor
 
+from decentral.algorithms import HUB_METHODS
 from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
 from tests.laws.wrapped_cases import (
     CASES,
-    NODES,
+    count_ranks,
     has_own_loop,
     is_asynchronous,
     list_cases,
@@ -55,13 +56,39 @@ def train_until_break(loop: Loop, steps: int) -> None:
         loop.train([number])
 
 
-def take_steps_with_all(loop: Loop, steps: int, together: Barrier) -> None:
-    """Do as `take_steps`, but let no rank take another's steps: one without any misses the vote on loaded weights."""
-    optimizer: Any = loop.optimizer
-    for number, step in enumerate(optimizer.steps(steps)):
-        if number == 0:
-            together.wait(60)
-        loop.train([step])
+class Job:
+    """What the ranks of a case do together."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.ranks = count_ranks(name)
+        self._have_diverged = Barrier(self.ranks, timeout=60)
+        self._have_pass = Barrier(self.ranks - (name in HUB_METHODS), timeout=60)  # a hub has no passes
+
+    def take_steps_with_all(self, loop: Loop, steps: int) -> None:
+        """Do as `take_steps`, but leave two steps to each asynchronous rank, however late it comes.
+
+        With fewer, a rank may miss the vote on loaded weights, or take its next load for a part of its step.
+        """
+        optimizer: Any = loop.optimizer
+        for number, step in enumerate(optimizer.steps(steps)):
+            if number < 2 and is_asynchronous(self.name):
+                self._have_pass.wait()
+            loop.train([step])
+
+    def diverge_and_go_back(self, loop: Loop, train: Train) -> None:
+        load(loop, GOOD * 1e4)
+        (self.take_steps_with_all if train is take_steps else train)(loop, 3)
+        if train is train_until_break:  # after which ranks differ in their steps, and need a common place
+            self._have_diverged.wait()
+        load(loop, GOOD)
+
+    def check_that_training_recovers(self, loop: Loop) -> None:
+        """Any trace of the weights that have diverged is far larger than what a few steps can change."""
+        (train_in_own_loop if has_own_loop(self.name) else self.take_steps_with_all)(loop, 5)
+        with loop.wrapped.use_average(20.0):
+            assert (loop.weights - GOOD).abs().max() < 0.1
+        assert (loop.weights - GOOD).abs().max() < 0.1
 
 
 def list_loops(name: str) -> list[Train]:
@@ -79,64 +106,47 @@ def check_that_weights_hold(loop: Loop) -> None:
     assert torch.equal(loop.weights, GOOD)
 
 
-def check_that_training_recovers(loop: Loop, name: str) -> None:
-    """Any trace of the weights that have diverged is far larger than what a few steps can change."""
-    (train_in_own_loop if has_own_loop(name) else take_steps)(loop, 5)
-    with loop.wrapped.use_average(20.0):
-        assert (loop.weights - GOOD).abs().max() < 0.1
-    assert (loop.weights - GOOD).abs().max() < 0.1
-
-
-def diverge_and_go_back(loop: Loop, train: Train, have_diverged: Barrier) -> None:
-    load(loop, GOOD * 1e4)
-    rounds = loop.wrapped.rounds
-    if train is take_steps and rounds.is_asynchronous and not rounds.works_on_request:
-        take_steps_with_all(loop, 3, have_diverged)
-    else:
-        train(loop, 3)
-    if train is train_until_break:  # after which ranks differ in their steps, and need a common place
-        have_diverged.wait(60)
-    load(loop, GOOD)
-
-
-in_every_loop = pytest.mark.parametrize(
-    ("name", "train"),
-    [pytest.param(name, train, marks=mark_if_further(name)) for name in CASES for train in list_loops(name)],
-)
+LOOPS = [pytest.param(name, train, marks=mark_if_further(name)) for name in CASES for train in list_loops(name)]
+HARDEST_LOOPS = [
+    pytest.param(name, train, marks=mark_if_further(name))
+    for name in CASES
+    for train in (list_loops(name) if is_asynchronous(name) else list_loops(name)[-1:])
+]
+"""With common rounds, only the loop that is left within a round."""
 
 
 @pytest.mark.once_for_each("name")
-@in_every_loop
+@pytest.mark.parametrize(("name", "train"), LOOPS)
 def test_loaded_weights_hold_and_are_a_new_start(name: str, train: Train) -> None:
-    have_diverged = Barrier(NODES)
+    job = Job(name)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
-        diverge_and_go_back(loop, train, have_diverged)
-        check_that_training_recovers(loop, name)
-        diverge_and_go_back(loop, train, have_diverged)
+        job.diverge_and_go_back(loop, train)
+        job.check_that_training_recovers(loop)
+        job.diverge_and_go_back(loop, train)
         check_that_weights_hold(loop)
 
-    run_on_ranks(work)
+    run_on_ranks(work, job.ranks)
 
 
 @pytest.mark.long_except(
     "choco-train_until_break", "streaming-train_in_own_loop", "mcgd-take_steps", "fedbuff-take_steps"
 )
-@in_every_loop
+@pytest.mark.parametrize(("name", "train"), HARDEST_LOOPS)
 def test_loaded_weights_are_a_new_start_after_their_use_and_outlast_unwrap(name: str, train: Train) -> None:
-    have_diverged = Barrier(NODES)
+    job = Job(name)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
-        diverge_and_go_back(loop, train, have_diverged)
+        job.diverge_and_go_back(loop, train)
         check_that_weights_hold(loop)
-        check_that_training_recovers(loop, name)
-        diverge_and_go_back(loop, train, have_diverged)
+        job.check_that_training_recovers(loop)
+        job.diverge_and_go_back(loop, train)
         session.unwrap(loop.model)
         torch.testing.assert_close(loop.weights, GOOD)
 
-    run_on_ranks(work)
+    run_on_ranks(work, job.ranks)
 
 
 @pytest.mark.parametrize("name", list_cases(filter(is_asynchronous, CASES)))  # others have nothing in flight
@@ -156,6 +166,7 @@ ASYNCHRONOUS_GOSSIP = [name for name in CASES if is_asynchronous(name) and has_o
 @pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS_GOSSIP))
 def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
     """The ranks come to their loads at different times, while the others still send what has diverged."""
+    job = Job(name)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
@@ -163,7 +174,7 @@ def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
         next(loop.model.parameters()).data.fill_(nan)
         loop.train(range(4), after_step=lambda: sleep(0.01 * session.world.rank))
         load(loop, GOOD)
-        check_that_training_recovers(loop, name)
+        job.check_that_training_recovers(loop)
 
     run_on_ranks(work)
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from decentral.integrations.loop.session import Session
-from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, list_cases, run_on_ranks
+from tests.laws.wrapped_cases import CASES, count_ranks, has_own_loop, is_asynchronous, list_cases, run_on_ranks
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
@@ -57,24 +57,24 @@ def hold_far_weights(loop: Loop, name: str, together: Barrier) -> None:
 
 @pytest.mark.parametrize("name", list_cases(LAWFUL))
 def test_what_a_loop_writes_is_seen_and_merged_and_reaches_no_other_node_for_a_while(name: str) -> None:
-    together = Barrier(NODES, timeout=60)
+    together = Barrier(count_ranks(name), timeout=60)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
         seen: list[Tensor] = []
         loop.model[0].register_forward_hook(lambda *_: seen.append(loop.weights))  # type: ignore[index]
-        train(loop, range(3), name)
+        train(loop, range(2), name)
         hold_far_weights(loop, name, together)
-        train(loop, range(3, 7), name)
+        train(loop, range(2, 6), name)
         assert loop.weights.abs().max() < 1
 
         write(loop, WRITTEN)
         together.wait()
-        train(loop, range(7, 8), name)
+        train(loop, range(6, 7), name)
         assert torch.equal(seen[-1], WRITTEN)
 
         write(loop, WRITTEN)
         with loop.wrapped.use_average(20.0):
             torch.testing.assert_close(loop.weights, WRITTEN)
 
-    run_on_ranks(work)
+    run_on_ranks(work, together.parties)

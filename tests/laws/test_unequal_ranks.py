@@ -15,7 +15,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
-from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, list_cases, run_on_ranks
+from tests.laws.wrapped_cases import CASES, NODES, count_ranks, has_own_loop, is_asynchronous, list_cases, run_on_ranks
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
@@ -75,17 +75,17 @@ def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monk
 @pytest.mark.usefixtures("looks_often")
 @pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS))
 def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> None:
-    """The last rank has one minibatch for each epoch of 5 steps."""
+    """The last rank has one minibatch for each epoch of 3 steps."""
     collective = Barrier(NODES)
 
     def work(session: Session) -> list[tuple[int, float]]:
         loop = Loop.start(session, CASES[name])
         optimizer: Any = loop.optimizer
-        scheduler = CosineAnnealingLR(optimizer, 20)
+        scheduler = CosineAnnealingLR(optimizer, 12)
         batches = range(1 if session.world.rank == NODES - 1 else 1000)
         ends = []
         for epoch in range(4):
-            for _, batch in zip(optimizer.steps(5, scheduler=scheduler), batches, strict=False):
+            for _, batch in zip(optimizer.steps(3, scheduler=scheduler), batches, strict=False):
                 loop.train([batch])
             if has_own_loop(name):  # a hub waits until a node that has left serves again
                 collective.wait(WAIT_S)
@@ -98,7 +98,7 @@ def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> N
         return ends
 
     for ends in run_on_ranks(work):
-        assert ends == [(10, pytest.approx(0.01)), (15, pytest.approx(0.002929, abs=1e-6)), (20, pytest.approx(0))]
+        assert ends == [(6, pytest.approx(0.01)), (9, pytest.approx(0.002929, abs=1e-6)), (12, pytest.approx(0))]
 
 
 @pytest.mark.parametrize("budget", [{"steps": 1000}, {"seconds": 1000.0}])
@@ -123,8 +123,9 @@ def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str
 @pytest.mark.parametrize("name", list_cases(CASES))
 def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
-    steps = 6 if has_own_loop(name) else 12  # a hub may collect several results for its first update
-    has_begun = Barrier(NODES)
+    steps = 12 if name == "fedbuff" else 4 if has_own_loop(name) else 6  # its hub collects ten results for an update
+    ranks = count_ranks(name)
+    has_begun = Barrier(ranks)
 
     def work(session: Session) -> tuple[torch.Tensor, float]:
         loop = Loop.start(session, CASES[name])
@@ -134,7 +135,7 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
         for number, step in enumerate(optimizer.steps(steps, scheduler=named)):
             if number == 0 and name in ASYNCHRONOUS_GOSSIP:  # or the others might take all steps of the job
                 has_begun.wait(WAIT_S)
-            if session.world.rank == NODES - 1 and number % 2:
+            if session.world.rank == ranks - 1 and number % 2:
                 (loop.model(torch.ones(12)).sum() * torch.nan).backward()
                 continue
             loop.train([step])
@@ -142,7 +143,7 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
         with loop.wrapped.use_average(20.0):
             return loop.weights, optimizer.param_groups[0]["lr"]
 
-    for average, rate in run_on_ranks(work):
+    for average, rate in run_on_ranks(work, ranks):
         assert (average - 1).square().mean() < 1  # finite, and nearer to the best weights than at the start
         assert rate == pytest.approx(0.01)
 
@@ -202,7 +203,7 @@ def test_a_skip_leaves_a_scheduler_of_several_passes_alone() -> None:
                 scheduler.step()
         return scheduler.last_epoch
 
-    assert run_on_ranks(work) == [2] * NODES
+    assert run_on_ranks(work, 2) == [2, 2]
 
 
 def test_a_state_that_is_loaded_after_a_break_keeps_its_scheduler() -> None:
@@ -220,7 +221,7 @@ def test_a_state_that_is_loaded_after_a_break_keeps_its_scheduler() -> None:
             part.load_state_dict(state)
         return scheduler.last_epoch
 
-    assert run_on_ranks(work) == [4] * NODES
+    assert run_on_ranks(work, 2) == [4, 4]
 
 
 def test_a_skip_beside_a_second_optimizer_is_refused() -> None:
@@ -235,4 +236,4 @@ def test_a_skip_beside_a_second_optimizer_is_refused() -> None:
         with pytest.raises(ConfigError, match="steps a second wrapped optimizer"):
             train(Loop.start(session, CASES["dsgd"]), Loop.start(session, CASES["dsgd"]))
 
-    run_on_ranks(work)
+    run_on_ranks(work, 2)

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from decentral.algorithms import ROBUST_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.loop.arguments import settings
 from decentral.integrations.loop.session import Session
@@ -54,11 +55,16 @@ def is_asynchronous(name: str) -> bool:
     return bool(class_of(mixer if isinstance(mixer, str) else name.split(",")[0]).is_asynchronous)
 
 
-def run_on_ranks(work: Callable[[Session], Any]) -> list[Any]:
+def count_ranks(name: str) -> int:
+    """Return two, unless a third rank can lag or be without a token, or the method needs two neighbors."""
+    return NODES if is_asynchronous(name) or not has_own_loop(name) or name in ROBUST_METHODS else 2
+
+
+def run_on_ranks(work: Callable[[Session], Any], ranks: int = NODES) -> list[Any]:
     """Return `work(session)` of each rank. The ranks are threads."""
     # That context has a lock for the process, within which the ranks of `topology: auto` would wait for each other.
     with patch.object(settings, "rewrite_options_in_warnings", nullcontext):
-        return in_sessions(work, NODES, wire="shared-memory")
+        return in_sessions(work, ranks, wire="shared-memory")
 
 
 def take_steps(loop: Loop, steps: int) -> None:
