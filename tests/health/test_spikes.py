@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import count
+from threading import Barrier, Event
 from time import sleep
 from typing import Any
 
@@ -22,7 +24,7 @@ from tests.wrapping.test_survival import SETTINGS, SURVIVING
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
-NODES, VICTIM, EPOCH = 3, 1, 40
+NODES, VICTIM, EPOCH = 3, 1, 16
 
 
 @dataclass
@@ -42,16 +44,27 @@ class Outcome:
 
 
 def train(
-    name: str, disturb: Callable[[Pass], None], *, survive: bool = True, rate: Callable[[int], float] = lambda _: 1.0
+    name: str,
+    disturb: Callable[[Pass], None],
+    *,
+    survive: bool = True,
+    rate: Callable[[int], float] = lambda _: 1.0,
+    is_done: Callable[[], bool] = lambda: True,
 ) -> list[Outcome]:
-    """Train until all nodes have averaged together after the third epoch; the right weights are all 1."""
+    """Train for three epochs, and on until `is_done` and all nodes have averaged together, or one has diverged.
 
-    def work(world: World) -> Outcome:
+    The right weights are all 1.
+    """
+    has_diverged = Event()
+    is_last: dict[int, bool] = {}  # by epoch; the first rank to end it decides for all
+
+    def train_rank(world: World) -> Outcome:
         session, generator = Session(world), torch.Generator().manual_seed(world.rank)
         model = nn.Linear(6, 1, bias=False)
         arguments = build_wrap_arguments(name, **SETTINGS.get(name, {}))
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.03), **arguments)
         wrapped, scheduler, largest = session.find_wrapped(model), LambdaLR(optimizer, rate), 0.0
+        membership = wrapped.driver.membership
         for epoch in range(200):
             for number, _ in enumerate(optimizer.steps(EPOCH, scheduler=scheduler)):
                 inputs, noise = torch.randn(16, 6, generator=generator), torch.randn(16, 1, generator=generator)
@@ -64,25 +77,35 @@ def train(
 
                 optimizer.step(closure)
                 largest = max(largest, float(model.weight.detach().abs().max()))
-                sleep(0.002)
+                sleep(0.02 if membership and membership.lost else 0.002)  # few steps pass until a node is back
             with wrapped.use_average(20.0):
                 loss = float((model.weight.detach() - 1).square().sum())
-            if epoch >= 2 and wrapped.average.node_count == NODES:
+            may_end = epoch >= 2 and wrapped.average.node_count == NODES and is_done()
+            if is_last.setdefault(epoch, may_end or has_diverged.is_set()):
                 break
         session.close()
         return Outcome(loss, largest)
 
+    def work(world: World) -> Outcome:
+        try:
+            return train_rank(world)
+        except DivergedError:
+            has_diverged.set()
+            raise
+
     return on_ranks(NODES, work, wire="shared-memory", survive=survive)
 
 
-def spoil_once(harm: Callable[[nn.Linear], object]) -> Callable[[Pass], None]:
-    harms = [harm]
+def train_with_a_bad_step(name: str, harm: str, *, survive: bool = True) -> list[Outcome]:
+    """Spoil one step of the victim, once it has taken enough of them to know their usual size."""
+    passes, is_spoiled = count(1), Event()
 
     def disturb(at: Pass) -> None:
-        if harms and at.rank == VICTIM and at.epoch >= 1:
-            harms.pop()(at.model)
+        if at.rank == VICTIM and next(passes) == EPOCH + 1:
+            HARMS[harm](at.model)
+            is_spoiled.set()
 
-    return disturb
+    return train(name, disturb, survive=survive, is_done=is_spoiled.is_set)
 
 
 HARMS: dict[str, Callable[[Any], object]] = {
@@ -99,9 +122,9 @@ def list_lines(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
 
 @pytest.mark.parametrize("harm", ["gradient", "weights"])
 @pytest.mark.parametrize("name", SURVIVING)
-@pytest.mark.long_except("streaming-gradient", "dsgd-weights", "gradient-tracking-gradient")
+@pytest.mark.long_except("streaming-weights", "gradient-tracking-gradient")
 def test_a_bad_step_reaches_no_other_node(name: str, harm: str, caplog: pytest.LogCaptureFixture) -> None:
-    outcomes = train(name, spoil_once(HARMS[harm]))
+    outcomes = train_with_a_bad_step(name, harm)
     assert max(outcome.largest_weight for node, outcome in enumerate(outcomes) if node != VICTIM) < 5
     assert outcomes[VICTIM].loss < 12  # as at the start at worst
     (line,) = list_lines(caplog, "node_left_out")
@@ -116,14 +139,14 @@ def test_the_order_of_mixing_hides_no_bad_step(
     order: str, harm: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(SETTINGS, "dsgd", {"algorithm": {"name": "dsgd", "order": order}})
-    assert train("dsgd", spoil_once(HARMS[harm]))[VICTIM].loss < 0.2
+    assert train_with_a_bad_step("dsgd", harm)[VICTIM].loss < 0.2
     assert "most others show nothing like it" in list_lines(caplog, "node_left_out")[0]
 
 
 @pytest.mark.parametrize("name", ["dsgd", "streaming"])
 @pytest.mark.long_except("dsgd")
 def test_without_survive_the_job_names_the_node(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    train(name, spoil_once(HARMS["gradient"]), survive=False)
+    train_with_a_bad_step(name, "gradient", survive=False)
     (line,) = list_lines(caplog, "spike")
     assert line.startswith(f"node {VICTIM} has had a spike")
 
@@ -138,11 +161,6 @@ def test_a_node_that_has_spikes_again_and_again_ends() -> None:
         train("dsgd", disturb)
 
 
-def shift_all(at: Pass) -> None:
-    if (at.epoch, at.number) == (2, 0):
-        at.model.weight.add_(100)
-
-
 @pytest.mark.parametrize("survive", [True, False])
 @pytest.mark.parametrize("event", ["warm-up", "restart", "new weights"])
 @pytest.mark.parametrize("name", ["dsgd", "streaming", "choco", "ad-psgd"])
@@ -150,13 +168,18 @@ def shift_all(at: Pass) -> None:
 def test_what_all_nodes_do_raises_no_alarm(
     name: str, event: str, survive: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    rates = {"warm-up": lambda step: min(1e-8 * 4**step, 1), "restart": lambda step: 1e-5 if step < 90 else 1}
-    train(
-        name,
-        shift_all if event == "new weights" else lambda _: None,
-        survive=survive,
-        rate=rates.get(event, lambda _: 1),
-    )
+    together = Barrier(NODES, timeout=60)  # or the others might take all steps of an asynchronous node
+
+    def shift_all(at: Pass) -> None:
+        if event == "new weights" and (at.epoch, at.number) == (2, 0):
+            together.wait()
+            at.model.weight.add_(100)
+
+    rates = {
+        "warm-up": lambda step: min(1e-8 * 4**step, 1),
+        "restart": lambda step: 1e-5 if step < 2 * EPOCH + 3 else 1,
+    }
+    train(name, shift_all, survive=survive, rate=rates.get(event, lambda _: 1))
     assert list_lines(caplog, "node_left_out") + list_lines(caplog, "spike") == []
 
 
