@@ -54,8 +54,8 @@ class Outcome:
     steps: list[int]
 
 
-def run_script(world: World, name: str, is_back: Event, device: str, dies: bool) -> Outcome:
-    """Train in epochs, with an evaluation after each, until one epoch after the killed rank is back."""
+def run_script(world: World, name: str, have_gone_on: Event, is_back: Event, device: str, dies: bool) -> Outcome:
+    """Train in epochs, with an evaluation after each, four of them or until the killed rank is back."""
     session = Session(world)
     generator = torch.Generator().manual_seed(world.rank + 10 * world.returns)
     model = nn.Linear(6, 1)
@@ -80,7 +80,10 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
                 optimizer.zero_grad()
                 optimizer.step(lambda inputs=inputs: compute_loss(inputs).backward())  # type: ignore[misc, no-untyped-call]
                 steps.append(step)
-                sleep(0.002)
+                if step >= EPOCH + EPOCH // 2:
+                    have_gone_on.set()
+                if epoch and not (world.returns or is_back.is_set()):
+                    sleep(0.01)  # leave the processor to the rank that comes back
             counter.epochs += 1
             with wrapped.use_average(20.0), torch.no_grad():
                 average = model.weight.cpu().clone()
@@ -90,7 +93,7 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
             if world.returns and steps:  # the others may have taken all steps of an asynchronous epoch
                 is_back.set()
             has_all = wrapped.driver.gather({world.rank: [float(is_back.is_set())]})
-            if epoch >= 6 and all(row[0] != 0 for row in has_all):
+            if epoch >= 3 and all(row[0] != 0 for row in has_all):
                 break
     except KilledError:
         assert wrapped.driver.membership is not None
@@ -112,14 +115,14 @@ def test_the_others_go_on_and_a_restarted_script_takes_over_from_a_neighbor(name
 
 
 def check_survival(name: str, device: str, wire: str) -> None:
-    is_back = Event()
+    have_gone_on, is_back = Event(), Event()
 
     def work(world: World) -> Outcome | None:
         try:
-            return run_script(world, name, is_back, device, dies=world.rank == KILLED)
+            return run_script(world, name, have_gone_on, is_back, device, dies=world.rank == KILLED)
         except KilledError:
-            sleep(0.1)
-        return run_script(replace(world, returns=True), name, is_back, device, dies=False)
+            assert have_gone_on.wait(60)
+        return run_script(replace(world, returns=True), name, have_gone_on, is_back, device, dies=False)
 
     first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
     assert len(others) == 2

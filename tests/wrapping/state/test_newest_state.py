@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from time import sleep
 from typing import Any
@@ -27,7 +28,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:ranks have different weights"),
 ]
 
-EPOCH, RATE, DECAY = 6, 0.01, 0.99
+EPOCH, RATE, DECAY = 4, 0.01, 0.99
 MARK = 50.0
 """The weights of the newest checkpoints; a few steps move them little, and no others are near."""
 
@@ -79,20 +80,26 @@ def check_resumed(outcomes: list[Outcome]) -> None:
 
 
 CASES = {"lost and older": [None, 1, 0], "more nodes": [1, 1, 1, None, None], "fewer nodes": [1, 1]}
+"""For each node, the epoch of its checkpoint."""
+NAMES = [name for name in METHODS if name not in {"ddp", *REFUSALS}]
+"""Threads have no default process group, which DDP needs."""
+OTHER_SIZES = dict(zip(NAMES, cycle(("fewer nodes", "more nodes")))) | {
+    "streaming": "more nodes",
+    "choco": "fewer nodes",
+    "robust": "more nodes",  # two nodes have no honest majority
+}
+"""The methods take turns: with any other number of nodes, the state of the algorithm begins anew."""
 
 
 @pytest.mark.filterwarnings("ignore:.*state of other weights")
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("name", [name for name in METHODS if name not in {"ddp", *REFUSALS}])
-@pytest.mark.long_except("streaming-more nodes", "dsgd-fewer nodes", "choco-lost and older")
-def test_all_nodes_go_on_from_the_newest_state(name: str, case: str) -> None:
-    """Threads have no default process group, which DDP needs."""
-    if (name, case) == ("robust", "fewer nodes"):
-        pytest.skip("two nodes have no honest majority")
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.long_except("streaming", "choco")
+def test_all_nodes_go_on_from_the_newest_state(name: str) -> None:
     arguments = build_wrap_arguments(name)
     saved = run(arguments, 2, [None] * 3)
-    loads = [None if epoch is None else saved[node].checkpoints[epoch] for node, epoch in enumerate(CASES[case])]
-    check_resumed(run(arguments, 3, loads))
+    for case in ("lost and older", OTHER_SIZES[name]):
+        loads = [None if epoch is None else saved[node].checkpoints[epoch] for node, epoch in enumerate(CASES[case])]
+        check_resumed(run(arguments, 3, deepcopy(loads)))
 
 
 @pytest.mark.filterwarnings("ignore:.*state of other weights")
