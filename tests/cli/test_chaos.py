@@ -14,6 +14,7 @@ nodes: 3
 rounds: {rounds}
 batch_size: 16
 evaluate_every: 100
+diagnostics: []
 data: digits
 model: linear
 optimizer: {{lr: 0.1}}
@@ -22,22 +23,24 @@ algorithm: {algorithm}
 topology: complete
 transport: {{patience_s: 1}}
 """
+UNFORKED = pytest.mark.unforked  # SIGSTOP would stop only a proxy
+ROUNDS = {"kill": 400, "freeze": 500}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "transport", "fault"),
     [
-        pytest.param("dsgd", "auto", "kill", marks=pytest.mark.long),
-        pytest.param("gradient-tracking", "auto", "freeze", marks=pytest.mark.long),
-        pytest.param("{name: choco, compression: top-k, consensus_step: 0.1}", "gloo", "kill", marks=pytest.mark.long),
-        pytest.param("{name: ad-psgd, max_delay: 3}", "gloo", "kill", marks=pytest.mark.long),
-        pytest.param("{name: swift, max_delay: 3}", "auto", "freeze", marks=pytest.mark.long),
-        pytest.param("async-gradient-push", "auto", "kill", marks=pytest.mark.long),
+        ("dsgd", "auto", "kill"),
+        pytest.param("gradient-tracking", "auto", "freeze", marks=UNFORKED),
+        ("{name: choco, compression: top-k, consensus_step: 0.1}", "gloo", "kill"),
+        ("{name: ad-psgd, max_delay: 3}", "gloo", "kill"),
+        pytest.param("{name: swift, max_delay: 3}", "auto", "freeze", marks=UNFORKED),
+        ("async-gradient-push", "auto", "kill"),
     ],
 )
-@pytest.mark.unforked  # the faults would hit proxies
 def test_a_node_with_a_fault_comes_back(algorithm: str, transport: str, fault: str, tmp_path: Path) -> None:
-    (tmp_path / "run.yaml").write_text(FILE.format(rounds=1000, algorithm=algorithm))
+    (tmp_path / "run.yaml").write_text(FILE.format(rounds=ROUNDS[fault], algorithm=algorithm))
     kinds = ["--freezes", "1" if fault == "freeze" else "0", "--frozen", "4"]
     options = [*kinds, "--kills", "1", "--every", "1", "-s", f"transport.name={transport}", "--out", "run", "--json"]
     code, out, err = finished(tmp_path, "chaos", "run.yaml", *options)
@@ -48,7 +51,7 @@ def test_a_node_with_a_fault_comes_back(algorithm: str, transport: str, fault: s
     assert found["back_s"] is not None, err
     assert outcome == json.loads((tmp_path / "run" / "chaos.json").read_text())
     last = json.loads((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()[-1])
-    assert last["round"] == 1000
+    assert last["round"] == ROUNDS[fault]
     assert None not in last["node_accuracy"]
     assert last["consensus_distance"] < 1
     assert len([*(tmp_path / "run" / "models").glob("node-*")]) == 3

@@ -93,7 +93,7 @@ def test_a_deleted_run_folder_is_named(small: Path) -> None:
 def test_too_little_memory_is_one_line(small: Path) -> None:
     limit = 1_100_000_000
     done = subprocess.run(
-        [sys.executable, "-m", "decentral", "simulate", small.name, "-s", "model={name: mlp, hidden: [9000, 9000]}"],
+        [sys.executable, "-m", "decentral", "simulate", small.name, "-s", "model.hidden=[20000, 20000]"],
         cwd=small.parent,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (limit, limit)),
         capture_output=True,

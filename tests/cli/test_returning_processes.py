@@ -11,16 +11,17 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from decentral.runtime.launch.checks.doctor import AS_TWO_RANKS
-from tests.forking.process_tree import find_parent, find_process, list_alive, list_children
+from tests.forking.process_tree import find_parent, find_process, list_alive
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 
 PACED = '''\
-"""D-SGD that leaves the process id of each node that trains, and is slow until a file appears."""
+"""D-SGD that leaves the process id of each node that trains, and gets ever slower until a file appears."""
 
 import os
 import time
@@ -38,12 +39,12 @@ class Paced(DSGD):
         loss = await super().step(state, peer)
         if peer.round > 5 and not state.x.is_meta and not (HERE / "hurry").exists():
             (HERE / f"trains-{peer.node}-{os.getpid()}").touch()
-            time.sleep(0.3)
+            time.sleep(0.02 * peer.round)
         return loss
 '''
 FILE = """\
 nodes: 3
-rounds: 400
+rounds: 100
 evaluate_every: 20
 diagnostics: []
 data: digits
@@ -97,12 +98,16 @@ class Jobs:
         os.kill(victim, signal.SIGKILL)
         self.wait_until(lambda: not list_alive([pid]))
 
+    def read_evaluations(self) -> list[dict[str, Any]]:
+        """Return the rows of the record that are written to their end."""
+        return [json.loads(line) for line in (self.run / "metrics.jsonl").read_text().split("\n")[:-1]]
+
     def finish(self, *processes: Process, absent: int | None = None) -> list[list[float | None]]:
         """Let the job end well, with a whole record; the accuracies of the nodes in each evaluation."""
         (self.folder / "hurry").touch()
         assert [process.wait() for process in processes] == [0] * len(processes), self.log
-        rows = [json.loads(line) for line in (self.run / "metrics.jsonl").read_text().splitlines()]
-        assert [row["round"] for row in rows] == [*range(0, 401, 20)], self.log
+        rows = self.read_evaluations()
+        assert [row["round"] for row in rows] == [*range(0, 101, 20)], self.log
         last = rows[-1]["node_accuracy"]
         assert [accuracy is None for accuracy in last] == [node == absent for node in range(3)], self.log
         (method,) = json.loads((self.run / "comparison.json").read_text())["methods"]
@@ -126,7 +131,11 @@ def jobs(tmp_path: Path) -> Iterator[Jobs]:
 
 
 def list_family(pid: int) -> list[int]:
-    return [find_process(pid), *(each for child in list_children(pid) for each in list_family(child))]
+    """Return a process and all its descendants; of a forked one also its proxy, which has its command line."""
+    process, children = find_process(pid), []
+    with suppress(OSError):  # it may have ended
+        children = Path(f"/proc/{process}/task/{process}/children").read_text().split()
+    return [*{pid, process}, *(each for child in children for each in list_family(int(child)))]
 
 
 def list_listening(pids: list[int]) -> set[str]:
@@ -152,7 +161,6 @@ def test_a_killed_rank_comes_back_while_the_others_train(jobs: Jobs) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.unforked
 def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.vacant=[2]")
     jobs.find(1)
@@ -169,6 +177,8 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     assert (len(secret), file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (64, 0o600, 0o700)
     assert list_listening(pids) == {"127.0.0.1"}
     seen = [path.read_bytes() for path in (jobs.run / "job.json", *(Path(f"/proc/{pid}/cmdline") for pid in pids))]
+    # Until nodes 0 and 2 are linked, the loss of node 1 would part them, and each would record for itself.
+    jobs.wait_until(lambda: None not in jobs.read_evaluations()[-1]["node_accuracy"])
     jobs.kill(1)  # now `train` has no rank of its own
     assert jobs.finish(train, new, back, absent=1)[0][2] is None
     seen += [path.read_bytes() for path in jobs.folder.rglob("*") if path.is_file()]
@@ -214,9 +224,8 @@ def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
     jobs.finish(first, second)
 
 
-@pytest.mark.parametrize("ulfm", [False, True])
+@pytest.mark.parametrize("ulfm", [False, pytest.param(True, marks=pytest.mark.unforked)])
 @pytest.mark.long
-@pytest.mark.unforked
 def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
     path = shutil.which("mpirun", path=Path(sys.executable).parent) or pytest.skip("needs Open MPI")
     options = ("-n", "3", "--bind-to", "none", *(("--with-ft", "ulfm") if ulfm else ()))

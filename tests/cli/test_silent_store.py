@@ -7,8 +7,9 @@ import sys
 import pytest
 
 from tests.cli.test_returning_processes import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
+from tests.forking.process_tree import find_process
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.unforked]  # SIGSTOP would stop only a proxy
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 @pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
@@ -19,7 +20,7 @@ def test_nodes_drop_a_frozen_and_a_killed_neighbor_and_train_to_the_end(jobs: Jo
     command = (sys.executable, *TRAIN, *(word for setting in settings for word in ("-s", setting)))
     keeper, *_ = [jobs.start(*command, RANK=str(rank), **where) for rank in range(4)]
     frozen, _, _, killed = map(jobs.find, range(4))
-    os.kill(keeper.pid, signal.SIGSTOP)
+    os.kill(find_process(keeper.pid), signal.SIGSTOP)
     os.kill(frozen, signal.SIGSTOP)
     os.kill(killed, signal.SIGKILL)
     (jobs.folder / "hurry").touch()

@@ -69,6 +69,7 @@ def test_a_job_without_survive_keeps_its_status_in_its_folder(
 
 
 @pytest.mark.long
+@pytest.mark.processes
 @pytest.mark.parametrize("survive", ["true", "false"])
 def test_the_folder_of_a_running_experiment_shows_its_steps(decentral: Command, tmp_path: Path, survive: str) -> None:
     job = {"nodes": 2, "rounds": 10**6, "data": "digits", "model": "linear", "least_gradient_s": 0.02}

@@ -104,8 +104,9 @@ def test_the_node_that_records_is_killed_and_the_others_go_on(folder: Path) -> N
 
 @pytest.mark.long
 def test_a_death_of_the_last_is_the_end(folder: Path) -> None:
+    """Node 0 loses both neighbors at once, and waits for them until its timeout."""
     dies = ("-s", 'algorithm.dies={"0": 5, "1": 3, "2": 3}')
-    code, _, err = finished(folder, "train", "mortal.yaml", *dies, "--nproc", "3", "--out", "run")
+    code, _, err = finished(folder, "train", "mortal.yaml", *dies, "-s", "transport.timeout_s=10", "--out", "run")
     assert (code, err.count("no node is left")) == (4, 1), err
 
 

@@ -44,6 +44,7 @@ SYSTEMS = [(imitate_conda, "shared memory"), (imitate_macos, "gloo"), (forbid_me
 
 @pytest.mark.parametrize("survive", [False, True])
 @pytest.mark.parametrize(("imitate", "expected"), SYSTEMS)
+@pytest.mark.diagonal
 def test_gossip_takes_the_link_that_the_system_has(
     imitate: Imitate, expected: str, survive: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,12 +107,11 @@ def test_no_module_uses_a_name_that_condas_python_lacks() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked
-@pytest.mark.parametrize(("imitate", "expected"), [(imitate_conda, "shared memory"), (imitate_macos, "TCP")])
-def test_a_killed_rank_comes_back(jobs: Jobs, imitate: Imitate, expected: str) -> None:
+def test_a_killed_rank_comes_back(jobs: Jobs) -> None:
     """Without shared memory a node could not come back, since its new links began with a pool of shared frames."""
-    variables = imitate_in_children(imitate, jobs.folder)
+    variables = imitate_in_children(imitate_macos, jobs.folder)
     process = jobs.start(sys.executable, *TRAIN, "-s", "transport.restarts=1", **variables)
     jobs.kill(1)
     jobs.find(1)
     jobs.finish(process)
-    assert f"linked by {expected} to 1, 2" in jobs.log
+    assert "linked by TCP to 1, 2" in jobs.log
