@@ -20,8 +20,8 @@ def models(folder: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted((folder / "models").iterdir())]
 
 
-@pytest.mark.long_except("auto", "mpi")
-@pytest.mark.parametrize("transport", [pytest.param("auto", marks=pytest.mark.unforked), "mpi", "gloo"])
+@pytest.mark.long_except("mpi")
+@pytest.mark.parametrize("transport", ["auto", pytest.param("mpi", marks=pytest.mark.unforked), "gloo"])
 def test_mpirun_leaves_the_models_of_the_simulator(small: Path, decentral: Command, transport: str) -> None:
     train = ("-m", "decentral", "train", small.name, "-s", "nodes=2", "-s", f"transport.name={transport}")
     ended = mpirun(2, small.parent, *train, "--out", "real")

@@ -97,11 +97,18 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
         process.communicate()
 
 
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+
+
 @pytest.mark.unforked
-def test_train_gives_the_models_of_simulate_bit_by_bit(small: Path, decentral: Command) -> None:
+@pytest.mark.parametrize("launcher", [(), TORCHRUN], ids=["own launcher", "torchrun"])
+def test_train_gives_the_models_of_simulate_bit_by_bit(
+    small: Path, decentral: Command, launcher: tuple[str, ...]
+) -> None:
     two = ("-s", "nodes=2")
-    code, _, err = finished(small.parent, "train", small.name, *two, "--nproc", "2", "--out", "real")
-    assert code == 0, err
+    train = (sys.executable, *launcher, "-m", "decentral", "train", small.name, *two, "--out", "real")
+    done = subprocess.run(train, capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
     assert decentral("simulate", small.name, *two, "--out", "simulated").code == 0
     for node in range(2):
         name = f"models/node-{node}.safetensors"
@@ -130,14 +137,13 @@ def build(nodes):
 
 
 @pytest.mark.long
-def test_a_directed_schedule_of_a_users_file_gives_the_models_of_simulate(small: Path) -> None:
+def test_a_directed_schedule_of_a_users_file_gives_the_models_of_simulate(small: Path, decentral: Command) -> None:
     """One receives from another node than one sends to, and from another in the next round."""
     (small.parent / "one_peer.py").write_text(ONE_PEER)
     settings = ("-s", "topology=./one_peer.py", "-s", "transport.name=gloo")
     code, _, err = finished(small.parent, "train", small.name, "--nproc", "4", *settings, "--out", "real")
     assert code == 0, err
-    code, _, err = finished(small.parent, "simulate", small.name, *settings, "--out", "simulated")
-    assert code == 0, err
+    assert decentral("simulate", small.name, *settings, "--out", "simulated").code == 0
     digests = {
         run: [
             sha256((small.parent / run / f"models/node-{node}.safetensors").read_bytes()).hexdigest()
