@@ -132,7 +132,8 @@ def test_a_run_resumes_from_its_checkpoint() -> None:
 
 @pytest.mark.usefixtures("blank_curves")
 def test_a_comparison_has_a_table_and_all_runs() -> None:
-    compared = decentral.speedup(SMALL, simulated=True, seeds=[0, 1], compare=[{"topology": "complete"}], baselines=[])
+    methods = {"compare": [{"topology": "complete"}], "baselines": []}
+    compared = decentral.speedup(SMALL | methods, simulated=True, seeds=[0, 1], rounds=2)
     assert [len(runs) for runs in compared.runs.values()] == [2, 2]
     table = compared.to_pandas()
     assert list(table.index) == [name for name in table.index if name in compared.runs]
@@ -204,7 +205,6 @@ except KeyboardInterrupt:
 
 @pytest.mark.processes
 @pytest.mark.long
-@pytest.mark.unforked
 def test_an_interrupt_ends_all_processes_of_a_script(tmp_path: Path) -> None:
     script = SCRIPT.format(settings={**SMALL, "nodes": 2})
     process = subprocess.Popen(

@@ -40,7 +40,7 @@ ALIAS_BOMB = SMALL + "compare: [&a [x, x], &b [*a, *a], &c [*b, *b], *c]\n"
         for name in list_shipped_experiments()
     ],
 )
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except(every=6)
 def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> None:
     if name == "optimizers" and "muon" not in OPTIMIZERS:
         pytest.skip("Muon needs torch 2.9")

@@ -49,6 +49,7 @@ def test_half_the_bytes_and_a_quarter_of_the_steps(task: Task) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("blank_curves")
 def test_ddp_trains_with_each_option(small: Path, decentral: Command) -> None:
     """Accumulated over two minibatches of all samples, the gradient is that of one."""
     options = [{}, {"compression": "bf16"}, {"compression": "fp16"}, {"compression": "low-rank"}, {"every": 2}]
@@ -75,6 +76,7 @@ def test_ddp_trains_with_each_option(small: Path, decentral: Command) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("blank_curves")
 def test_ddp_gives_the_same_over_shared_memory_and_gloo(small: Path, decentral: Command) -> None:
     losses, transports = [], []
     for name in ("auto", "gloo"):

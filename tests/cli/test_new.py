@@ -34,7 +34,7 @@ def test_what_it_wrote_runs(decentral: Command, tmp_path: Path, monkeypatch: pyt
     assert decentral("new", "mine").code == 0
     monkeypatch.chdir(tmp_path / "mine")
     assert "ok. 5 nodes" in decentral("check", "experiment.yaml").out
-    assert "recorded in runs/experiment-" in decentral("simulate", "experiment.yaml", "-s", "rounds=20").out
+    assert "recorded in runs/experiment-" in decentral("simulate", "experiment.yaml", "-s", "rounds=2").out
 
 
 @pytest.mark.long

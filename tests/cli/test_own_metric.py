@@ -25,7 +25,7 @@ def error(outputs, targets):
 def scored(small: Path) -> Path:
     """An experiment of seconds, with a module of metrics beside it."""
     (small.parent / "scores.py").write_text(METRIC)
-    small.write_text(small.read_text().replace("target: 0.5\n", ""))
+    small.write_text(small.read_text().replace("target: 0.5\n", "diagnostics: []\n"))
     return small
 
 

@@ -23,7 +23,7 @@ DROPOUT = (
     "    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.Dropout(0.3), nn.BatchNorm1d(16),"
     " nn.Linear(16, 10))\n"
 )
-LONG = ("-s", "model=dropping:build", "-s", "nodes=2", "-s", "evaluate_every=100")
+LONG = ("-s", "model=dropping:build", "-s", "nodes=2", "-s", "evaluate_every=25")
 
 
 @pytest.fixture
@@ -67,8 +67,8 @@ def test_a_job_that_is_preempted_twice_ends_as_if_it_never_was(dropping: Path) -
         try:
             wait_for(run / "metrics.jsonl", rows_before, [process])
             nodes = list_children(process.pid)
-            process.send_signal(signal.SIGUSR1)
             known = len(CheckpointStore(run).list_rounds())
+            process.send_signal(signal.SIGUSR1)
             end = time.monotonic() + 60
             while len(CheckpointStore(run).list_rounds()) == known and time.monotonic() < end:
                 time.sleep(0.05)
@@ -118,11 +118,10 @@ def test_one_rank_that_a_scheduler_ends_takes_all_to_the_same_checkpoint(droppin
         assert (folder / "run" / name).read_bytes() == (folder / "whole" / name).read_bytes()
 
 
-def test_a_damaged_file_ends_all_ranks_with_2(dropping: Path) -> None:
+def test_a_damaged_file_ends_all_ranks_with_2(dropping: Path, decentral: Command) -> None:
     folder = dropping.parent
     overrides = (*LONG, "-s", "rounds=4", "-s", "checkpoint={every: 2}")
-    code, _, err = finished(folder, "simulate", dropping.name, *overrides, "--out", "run")
-    assert code == 0, err
+    assert decentral("simulate", dropping.name, *overrides, "--out", "run").code == 0
     (folder / "run" / "checkpoints" / "round-00000004" / "node-1.safetensors").write_bytes(b"torn")
     with ranks(folder, 2, "train", dropping.name, *overrides, "--resume", "run") as processes:
         told = [process.communicate(timeout=100)[1] for process in processes]

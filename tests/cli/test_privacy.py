@@ -94,7 +94,7 @@ VOIDING = {
 
 @for_each(setting=VOIDING)
 def test_what_voids_the_claim(private: Command, setting: str) -> None:
-    stated = private("simulate", "--json", "-s", setting).json["methods"][0]["privacy"]
+    stated = private("simulate", "--json", "-s", "rounds=1", "-s", setting).json["methods"][0]["privacy"]
     assert stated["epsilon"] is stated["delta"] is stated["epsilon_all_seeds"] is None
     assert stated["voided_by"][0].startswith(VOIDING[setting])
 

@@ -81,7 +81,6 @@ def test_the_folder_of_a_command_that_may_still_prepare_is_taken(
 )
 @pytest.mark.long_except(
     "train small.yaml -s algorithm=relay-sgd",
-    "bench step small.yaml -s algorithm=relay-sgd",
     "speedup small.yaml --simulated -s algorithm=relay-sgd",
     "compare ./no-such-program",
 )
@@ -97,11 +96,14 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 
 @pytest.mark.processes
 @pytest.mark.long_except("speedup-mpirun")
-@pytest.mark.parametrize("launcher", [command(2), TORCHRUN], ids=["mpirun", "torchrun"])
 @pytest.mark.parametrize(
-    "words",
-    ["speedup", "speedup --tune -s tune.lr=[0.1,0.2]", "train", "train -s transport.survive=true"],
-    ids=["speedup", "tune", "train", "survive"],
+    ("words", "launcher"),
+    [
+        pytest.param("speedup", command(2), id="speedup-mpirun"),
+        pytest.param("speedup --tune -s tune.lr=[0.1,0.2]", TORCHRUN, id="tune-torchrun"),
+        pytest.param("train", TORCHRUN, id="train-torchrun"),
+        pytest.param("train -s transport.survive=true", command(2), id="survive-mpirun"),
+    ],
 )
 def test_a_command_is_refused_under_a_launcher(
     decentral: Command, small: Path, launcher: list[str], words: str

@@ -70,7 +70,7 @@ def test_explain_draws_and_tells_how_to_launch(decentral: Command, small: Path) 
 
 
 def test_a_run_folder_is_never_written_over(decentral: Command, small: Path) -> None:
-    assert decentral("simulate", str(small), "--out", "run").code == 0
+    assert decentral("simulate", str(small), "-s", "rounds=1", "--out", "run").code == 0
     before = (small.parent / "run" / "metrics.jsonl").read_bytes()
     again = decentral("simulate", str(small), "--out", "run")
     assert again.code == 2
@@ -80,7 +80,7 @@ def test_a_run_folder_is_never_written_over(decentral: Command, small: Path) -> 
 
 @pytest.mark.usefixtures("blank_curves")
 def test_a_report_of_a_run(decentral: Command, small: Path) -> None:
-    decentral("simulate", str(small), "--out", "run")
+    decentral("simulate", str(small), "-s", "rounds=2", "--out", "run")
     result = decentral("report", "run", "--json")
     assert result.code == 0
     page = Path(result.json["report"]).read_text()
@@ -90,6 +90,7 @@ def test_a_report_of_a_run(decentral: Command, small: Path) -> None:
     assert "nowhere" in nothing.line
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_loss_that_is_not_finite_ends_the_run(decentral: Command, small: Path) -> None:
     result = decentral("simulate", str(small), "-s", "optimizer.lr=1e9", "--out", "run", "--json")
     assert result.code == 5
@@ -142,7 +143,9 @@ def test_a_users_graph_outside_the_repository(decentral: Command, small: Path) -
         'import networkx as nx\n\ndef build(nodes, *, hub: int = 0):\n    """A wheel."""\n'
         "    return nx.relabel_nodes(nx.wheel_graph(nodes), {0: hub, hub: 0})\n"
     )
-    result = decentral("simulate", str(small), "-s", "topology={name: ./graphs/wheel.py, hub: 2}", "--json")
+    result = decentral(
+        "simulate", str(small), "-s", "topology={name: ./graphs/wheel.py, hub: 2}", "-s", "rounds=1", "--json"
+    )
     assert result.code == 0
     (summary,) = result.json["topologies"].values()
     assert summary["max_degree"] == 3
@@ -218,8 +221,8 @@ def test_running_statistics_are_evaluated_and_saved_as_trained(decentral: Comman
         "from torch import nn\n\ndef build():\n"
         "    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10))\n"
     )
-    overrides = ("-s", "model=normed:build", "-s", "nodes=1", "-s", "rounds=100", "--out", "run", "--json")
-    result = decentral("simulate", str(small), *overrides)
+    overrides = ("-s", "model=normed:build", "-s", "nodes=1", "-s", "rounds=100", "-s", "evaluate_every=100")
+    result = decentral("simulate", str(small), *overrides, "--out", "run", "--json")
     assert "running statistics are not averaged" in result.err
     saved = load_file(small.parent / "run" / "models" / "node-0.safetensors")
     assert saved["2.num_batches_tracked"] == 100
@@ -242,8 +245,8 @@ def test_an_algorithm_of_the_users_own(decentral: Command, small: Path) -> None:
         "        return loss\n"
     )
     own = "algorithm={name: my_method:TwiceMixed, times: 1}"
-    decentral("simulate", str(small), "-s", own, "--out", "own")
-    decentral("simulate", str(small), "--out", "dsgd")
+    decentral("simulate", str(small), "-s", "rounds=3", "-s", own, "--out", "own")
+    decentral("simulate", str(small), "-s", "rounds=3", "--out", "dsgd")
     name = "models/node-2.safetensors"
     assert (small.parent / "own" / name).read_bytes() == (small.parent / "dsgd" / name).read_bytes()
     wrong = decentral("check", str(small), "-s", "algorithm={name: my_method:TwiceMixed, tims: 1}")

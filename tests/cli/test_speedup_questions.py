@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from decentral.experiment.comparison import compare
+from decentral.experiment.report import throughput_section
 from decentral.experiment.report.headline import build_headline
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
@@ -36,7 +37,10 @@ PLAIN_GOSSIP = ("-s", "algorithm=dsgd", "-s", "topology=ring")
 
 
 @pytest.fixture
-def speedup(decentral: Command, tmp_path: Path) -> Command:
+def speedup(decentral: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Command:
+    """`decentral speedup` on simulated nodes, whose report draws neither throughputs nor staleness."""
+    for figure in ("throughputs_svg", "staleness_svg"):
+        monkeypatch.setattr(throughput_section, figure, lambda *_, **__: "")
     (tmp_path / "budget.yaml").write_text(BUDGET)
     return lambda *options: decentral("speedup", "budget.yaml", "--simulated", *options)
 
@@ -60,11 +64,12 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
 @pytest.mark.usefixtures("blank_curves")
 def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
     free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
-    result = speedup(*free, "-s", "evaluate_every_s=0.2", "--json")
+    result = speedup(*free, "-s", "budget_s=0.1", "-s", "evaluate_every_s=0.05", "--json")
     assert result.json["methods"][0]["over_limit"]["median"] == pytest.approx(1, abs=1e-3)
 
 
 @pytest.mark.parametrize("model", ["merged", "every-node"])
+@pytest.mark.long_except("merged")
 @pytest.mark.usefixtures("blank_curves")
 def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, model: str) -> None:
     slow = (
@@ -75,6 +80,7 @@ def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, mode
         "-s",
         "partition={name: dirichlet, alpha: 0.3}",
     )
+    slow += ("-s", "baselines=[]")
     found = speedup(*slow, "-s", "target=0.6", "-s", f"target_model={model}", "--json").json["methods"][0]
     assert found["seconds_to_every_node"] is None or found["seconds_to_merged"] < found["seconds_to_every_node"]
     # These models are far apart, so their merge takes 16 bits.
@@ -85,7 +91,7 @@ def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, mode
 @pytest.mark.usefixtures("blank_curves")
 def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) -> None:
     fewer = "baselines=[{algorithm: allreduce, nodes: 3}]"
-    document = speedup(*PLAIN_GOSSIP, "-s", fewer, "--out", "a", "--json").json
+    document = speedup(*PLAIN_GOSSIP, "-s", fewer, "-s", "evaluate_every_s=0.4", "--out", "a", "--json").json
     run = by_name(document)["allreduce on 3 nodes"]["per_seed"][0]
     last = read_evaluations(tmp_path / "a" / run["folder"] / "metrics.jsonl")[-1]
     assert (len(last.bytes_sent), last.round) == (3, 38)
@@ -102,7 +108,7 @@ def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) ->
 def test_a_search_is_resumed_and_only_what_has_changed_runs_again(
     speedup: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tune = ("--tune", "-s", "tune={trials: 3, seed: 5, only: {streaming auto: [lr]}}", "-s", "budget_s=0.05")
+    tune = ("--tune", "-s", "tune={trials: 3, seed: 5, only: {streaming auto: [lr]}}", "-s", "budget_s=0.03")
     first = speedup(*tune, "--out", "a", "--json").json
     ours, local = (each["tuning"] for each in first["methods"])
     assert all(not each["options"] for each in ours["candidates"])
@@ -159,7 +165,7 @@ from decentral.cli.main import run
 from decentral.experiment.comparison.finished_runs import FinishedRuns
 
 find = FinishedRuns.find_or_run
-FinishedRuns.find_or_run = lambda *given: time.sleep(10 * int(os.environ["RANK"])) or find(*given)
+FinishedRuns.find_or_run = lambda *given: time.sleep(6 * int(os.environ["RANK"])) or find(*given)
 run()
 """
 

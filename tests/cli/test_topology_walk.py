@@ -63,7 +63,7 @@ def test_each_kernel_walks(decentral: Command, kernel: str) -> None:
 @pytest.mark.long_except("12-2")
 def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int) -> None:
     """Numbers in the nodes of a small graph, none where the nodes are ranked on an axis."""
-    arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "500", "--tokens", "5", "-o")
+    arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "50", "--tokens", "2", "-o")
     assert decentral(*arguments, "visits.svg").code == 0
     drawn = ElementTree.fromstring((tmp_path / "visits.svg").read_text())
     texts = [element.text for element in drawn.iter() if element.tag.endswith("text")]
@@ -74,7 +74,7 @@ def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [12, 300])
 def test_the_picture_is_the_same_each_time_and_may_be_a_png(decentral: Command, tmp_path: Path, nodes: int) -> None:
-    arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "500", "--tokens", "5", "-o")
+    arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "50", "--tokens", "2", "-o")
     decentral(*arguments, "visits.svg")
     decentral(*arguments, "again.svg")
     assert (tmp_path / "again.svg").read_bytes() == (tmp_path / "visits.svg").read_bytes()

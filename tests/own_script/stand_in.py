@@ -7,7 +7,6 @@ step, arrives twice as late. A learning rate multiplies its growth, and steps ar
 import json
 import os
 import sys
-from pathlib import Path
 
 wanted = json.loads(os.environ["DECENTRAL_MEASUREMENT"])
 algorithm = os.environ.get("DECENTRAL_ALGORITHM", "dsgd")
@@ -28,5 +27,6 @@ for rank in range(2):
         {"event": "end", "steps": steps, "seconds": steps * step_s, "step_s": step_s, "waited_s": 0.0, "bytes": 8.0},
     ]
     lines = "".join(json.dumps(event) + "\n" for event in events)
-    Path(wanted["folder"], f"rank-{rank}.jsonl").write_text(lines)
+    with open(f"{wanted['folder']}/rank-{rank}.jsonl", "w") as file:
+        file.write(lines)
 print("acc:", rate)  # noqa: T201

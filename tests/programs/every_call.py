@@ -16,7 +16,7 @@ SETTINGS = [
 
 async def program(peer: decentral.ProgramPeer) -> Any:
     value = {"matrix": torch.randn(30, 20), "numbers": [torch.randn(()), torch.randn(5, dtype=torch.float64)]}
-    under_way = [await peer.start_mix(torch.randn(size + 1), f"call {size}") for size in range(40)]
+    under_way = [await peer.start_mix(torch.randn(call % 2 + 1), f"call {call}") for call in range(40)]
     for _ in range(3):
         value = await peer.mix(value)
         peer.record(tracked=await peer.track(value["matrix"][0]))

@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from threading import Barrier
 from typing import Any
@@ -107,15 +108,19 @@ def launch(launcher: str, folder: Path, *arguments: str) -> subprocess.Completed
 LAUNCHES = [("torchrun", "shared-memory"), ("torchrun", "gloo"), ("mpirun", "mpi")]
 
 
+@cache
+def simulate_every_call() -> list[dict[str, Any]]:
+    return [vars(decentral.run_program(every_call.program, nodes=NODES, **each)) for each in every_call.SETTINGS]
+
+
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize(("launcher", "transport"), LAUNCHES)
 def test_a_program_gives_every_rank_the_simulated_result(launcher: str, transport: str, tmp_path: Path) -> None:
     job = launch(launcher, tmp_path, every_call.__file__, transport)
     assert job.returncode == 0, job.stderr
-    expected = [vars(decentral.run_program(every_call.program, nodes=NODES, **each)) for each in every_call.SETTINGS]
     for rank in range(NODES):
-        torch.testing.assert_close(torch.load(tmp_path / f"{rank}.pt"), expected, rtol=0, atol=0)
+        torch.testing.assert_close(torch.load(tmp_path / f"{rank}.pt"), simulate_every_call(), rtol=0, atol=0)
 
 
 @pytest.mark.long

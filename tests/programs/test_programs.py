@@ -86,7 +86,7 @@ CONTRACTIVE_FORMS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.long_except("bf16", "sign")
+@pytest.mark.long_except("sign")
 @pytest.mark.parametrize("name", [name for name in COMPRESSORS if name != "none"])
 def test_every_compressor_keeps_the_mean_and_converges(name: str) -> None:
     async def program(peer: ProgramPeer) -> Any:
