@@ -29,6 +29,7 @@ PRELOADED = (
     "torch.distributed.run",
     "sklearn.datasets",
     "decentral.cli.main",
+    "decentral.compression.fusion.kernels",
     "decentral.experiment.jobs.train",
     "decentral.integrations.loop.api",
     "decentral.integrations.loop.session",
@@ -85,6 +86,8 @@ def preload() -> None:
     registry = importlib.import_module("decentral.config.registry")
     for method in registry.METHODS:
         registry.class_of(method)
+    # pydantic builds the schema of an experiment at its first use.
+    importlib.import_module("decentral.config.loading").validate_sections(algorithm={"name": "streaming"})
     importlib.import_module("decentral.interface.fused").warm_up(sys.modules["torch"].float32)
     # Tests have more ranks than cores, where a rank that waits actively only takes time from the others.
     importlib.import_module("decentral.runtime.transport.media.active_waiting").ACTIVE_S = 0
