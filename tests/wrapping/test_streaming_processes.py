@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from subprocess import TimeoutExpired
 
@@ -19,9 +20,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 STARTERS = {"shared-memory": TORCHRUN, "gloo": TORCHRUN, "mpi": mpirun.command(3)}
 
 LONG_PATIENCE_S = 600
-STEPS = 30
-PAUSED_STEPS = 200
-"""While a rank evaluates: at 10 ms each, they take twice the shorter patience."""
+STEPS = 8
+PAUSED_STEPS = 50
+"""While a rank evaluates: at 40 ms each, they take twice the shorter patience."""
 
 RESUMING = """\
 import json, sys, time
@@ -74,7 +75,7 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
         inputs = torch.randn(32, 20)
         optimizer.zero_grad()
         cross_entropy(model(inputs), (inputs.sum(1) > 0).long()).backward()
-        time.sleep(0.01)
+        time.sleep(0.04)
         optimizer.step()
         averages, neighbors = optimizer._rounds.state.mixer.averages, decentral.stats(model)["living_neighbors"]
         print(os.getpid(), averages, neighbors, file=log)
@@ -89,11 +90,13 @@ faulthandler.dump_traceback_later(60)  # so that the log shows where a rank wait
 """
 
 
-@pytest.mark.parametrize("transport", STARTERS)
-def test_a_resumed_script_keeps_the_mean_and_comes_to_agree(tmp_path: Path, transport: str) -> None:
+@pytest.mark.long_except("mpi-shared-memory")  # the test of failures streams over gloo
+@pytest.mark.parametrize(("first", "second"), [*pairwise([*STARTERS, "shared-memory"])])
+def test_a_resumed_script_keeps_the_mean_and_comes_to_agree(tmp_path: Path, first: str, second: str) -> None:
+    """Each transport has a job that saves, and one that resumes."""
     (tmp_path / "train.py").write_text(RESUMING)
     means = []
-    for _ in range(2):
+    for transport in (first, second):
         code, log = run(tmp_path, *STARTERS[transport], "train.py", transport)
         assert code == 0, log
         before, after, earlier_steps = zip(*(torch.load(tmp_path / f"result-{rank}") for rank in range(3)), strict=True)

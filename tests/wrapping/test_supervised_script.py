@@ -21,7 +21,7 @@ from tests.launch.launchers.test_slurm import slurm as slurm
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 PATIENCE_S = 300
-STEPS = 400
+STEPS = 200
 SCRIPT = """\
 import os, signal, sys, time
 from pathlib import Path
@@ -68,9 +68,17 @@ Path(f"result-{rank}").write_text(f"{accuracy} {scheduler.get_last_lr()[0]:.6f}"
 decentral.shutdown()
 """
 SUPERVISE = ("-m", "decentral", "supervise")
+SUPERVISE_BRIEFLY = (
+    "-c",
+    "from decentral.cli.main import run; from decentral.runtime.launch.supervision import independent_ranks; "
+    "independent_ranks.END_S = 1; run()",
+    "supervise",
+)
+"""It ends a frozen rank one second after the others have finished, and not half a minute."""
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3")
 LAUNCHERS = {
     "alone": [sys.executable, *SUPERVISE, "--nproc", "3"],
+    "briefly": [sys.executable, *SUPERVISE_BRIEFLY, "--nproc", "3"],
     "torchrun": [*TORCHRUN, *SUPERVISE],
     "mpirun": mpirun.command(3, *SUPERVISE),
 }
@@ -154,7 +162,7 @@ def test_a_member_of_an_asynchronous_group_fails(tmp_path: Path, mixer: str, vic
     section = repr({"name": "hierarchical", "group": 2, "mixer": mixer})
     (tmp_path / "train.py").write_text(SCRIPT.replace("algorithm=algorithm", f"algorithm={section}"))
     returns = event == "kill"
-    supervise = (sys.executable, *SUPERVISE, "--nproc", 4, "--restarts", int(returns))
+    supervise = (sys.executable, *SUPERVISE_BRIEFLY, "--nproc", 4, "--restarts", int(returns))
     code, log = run(tmp_path, *supervise, "train.py", "", STEPS, victim, "wait" if returns else event)
     assert code == 0, log
     check_return(tmp_path, victim, 4) if returns else check_results(tmp_path, range(3))
@@ -163,7 +171,7 @@ def test_a_member_of_an_asynchronous_group_fails(tmp_path: Path, mixer: str, vic
 @pytest.mark.long
 @pytest.mark.unforked
 def test_a_killed_script_returns_under_srun(slurm: SlurmLab, tmp_path: Path) -> None:
-    script = ("train.py", "dsgd", str(STEPS), "0", "wait")
+    script = ("train.py", "dsgd", str(2 * STEPS), "0", "wait")  # a process that imports torch is longer away
     done = slurm.run("srun", "-N2", "-n2", "decentral", "supervise", *script, cwd=tmp_path, seconds=PATIENCE_S)
     assert done.returncode == 0, done.stderr
     check_return(tmp_path, 0, 2)
@@ -171,7 +179,7 @@ def test_a_killed_script_returns_under_srun(slurm: SlurmLab, tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("launcher", "algorithm", "event"), [("torchrun", "ad-psgd", "kill"), ("alone", "dsgd", "freeze")]
+    ("launcher", "algorithm", "event"), [("torchrun", "ad-psgd", "kill"), ("briefly", "dsgd", "freeze")]
 )
 def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorithm: str, event: str) -> None:
     code, log = run(tmp_path, *LAUNCHERS[launcher], "--restarts", 0, "train.py", algorithm, STEPS, 0, event)

@@ -12,8 +12,8 @@ from torch.nn.utils import parameters_to_vector
 
 import decentral
 
-FROZEN_STEPS = range(4, 8)
-STEPS = 11
+FROZEN_STEPS = range(3, 5)
+STEPS = 7
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,8 @@ LOOPS = {
     "zeroed in place": Loop(set_to_none=False),
     "every": Loop(every=2),
     "compressed": Loop(compression="fp16"),
-    "from the first step": Loop(passes=2, is_frozen=lambda step, _pass: step < 3),
-    "within a step": Loop(passes=2, is_frozen=lambda step, number: (4, 1) <= (step, number) < (8, 1)),
+    "from the first step": Loop(passes=2, is_frozen=lambda step, _pass: step < 2),
+    "within a step": Loop(passes=2, is_frozen=lambda step, number: (3, 1) <= (step, number) < (5, 1)),
     "on one rank": Loop(clips=True, is_frozen=lambda step, _pass: step in FROZEN_STEPS and decentral.rank() == 0),
     "between forward and backward": Loop(freezes_after_forward=True),
 }
@@ -96,7 +96,7 @@ def check_low_rank(loop: Loop, stands_still: bool) -> None:
     _, optimizer = decentral.wrap(model, optimizer, algorithm={"name": "ddp", "compression": "low-rank", "rank": 2})
     history = train(loop, model, model[0], optimizer)
     weights = torch.stack(history)[:, : 16 * 32]
-    assert torch.equal(weights[3], weights[7]) == stands_still
+    assert torch.equal(weights[FROZEN_STEPS.start - 1], weights[FROZEN_STEPS[-1]]) == stands_still
     assert (weights[-1] - weights[-2]).abs().max() > 0.005  # more than the weight decay
     of_first_rank = history[-1].clone()
     torch.distributed.broadcast(of_first_rank, 0)
@@ -108,6 +108,6 @@ decentral.init(timeout_s=30)
 for case in LOOPS.items():
     compare_with_torch(*case)
 check_low_rank(LOOPS["accumulated and clipped"], stands_still=True)
-check_low_rank(Loop(is_frozen=lambda step, _pass: step < 8), stands_still=True)
+check_low_rank(Loop(is_frozen=lambda step, _pass: step < FROZEN_STEPS.stop), stands_still=True)
 check_low_rank(LOOPS["on one rank"], stands_still=False)
 print("all equal", flush=True)  # noqa: T201

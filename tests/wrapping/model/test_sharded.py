@@ -36,6 +36,7 @@ MORE: dict[str, object] = {
     # The extra steps alone make the models equal, as D-SGD does with this W.
     "control": {"name": "consensus-control", "of": {"name": "dsgd", "every": 1000}, "target": 1e-7},
 }
+DIVISIONS = [*((order, "shards") for order in (*ORDERS, *MORE)), *((ORDERS[2], how) for how in ("copies", "tensors"))]
 
 
 def build_model() -> nn.Sequential:
@@ -133,7 +134,6 @@ def gather_parameters(model: nn.Module) -> Tensor:
 
 def train_divided(order: str, how: str) -> Tensor:
     """What each of four ranks does, as a user writes it."""
-    decentral.init(ranks_per_node=PARTS)
     model = divide(build_model(), how)
     check_norm(model)
     algorithm = MORE.get(order, {"name": "dsgd", "order": order})
@@ -149,7 +149,7 @@ def train_divided(order: str, how: str) -> Tensor:
             with decentral.evaluate_averaged(model), torch.no_grad():
                 compute_loss(model, 0, step)
     found = gather_parameters(model)
-    decentral.shutdown()
+    decentral.unwrap(model)
     return found
 
 
@@ -176,8 +176,8 @@ def run_loops_rank() -> None:
             continue
         model, passes = divide(build_model(), "shards"), []
         model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01), algorithm=name)
-        for steps, seconds in ((10, None), (None, 1.0), (10, None)):
-            time.sleep(0.5 * (dist.get_rank() % PARTS))
+        for steps, seconds in ((4, None), (None, 0.3), (4, None)):
+            time.sleep(0.15 * (dist.get_rank() % PARTS))
             for step in optimizer.steps(steps, seconds=seconds):
                 optimizer.zero_grad()
                 compute_loss(model, dist.get_rank(), step).backward()
@@ -207,15 +207,19 @@ def run_asynchronous_rank() -> None:
     decentral.shutdown()
 
 
-def run_rank(order: str, how: str) -> None:
-    expected = train_undivided(order, 1 if how == "tensors" else PARTS)[dist.get_rank() // PARTS]
-    tolerance = 1e-5 if order == "qg-dadam" else 1e-6  # Adam's quotients have larger rounding errors
-    torch.testing.assert_close(train_divided(order, how), expected, rtol=0, atol=tolerance)
+def run_rank() -> None:
+    decentral.init(ranks_per_node=PARTS)
+    for order, how in DIVISIONS:
+        expected = train_undivided(order, 1 if how == "tensors" else PARTS)[dist.get_rank() // PARTS]
+        tolerance = 1e-5 if order == "qg-dadam" else 1e-6  # Adam's quotients have larger rounding errors
+        difference = (train_divided(order, how) - expected).abs().max()
+        assert difference <= tolerance, (order, how, difference)
+    decentral.shutdown()
 
 
-def start_ranks(function: Callable[..., None], *arguments: str) -> None:
+def start_ranks(function: Callable[[], None]) -> None:
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={NODES * PARTS}"]
-    command = [*launcher, "-m", __name__, function.__name__, *arguments]
+    command = [*launcher, "-m", __name__, function.__name__]
     done = subprocess.run(command, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr[-3000:]
 
@@ -223,12 +227,8 @@ def start_ranks(function: Callable[..., None], *arguments: str) -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.skipif(torch.__version__.startswith("2.8."), reason="FSDP of torch 2.8 sums gradients over gloo")
-@pytest.mark.parametrize(
-    ("order", "how"),
-    [*((order, "shards") for order in (*ORDERS, *MORE)), *((ORDERS[2], how) for how in ("copies", "tensors"))],
-)
-def test_nodes_of_two_ranks_learn_what_undivided_ones_do(order: str, how: str) -> None:
-    start_ranks(run_rank, order, how)
+def test_nodes_of_two_ranks_learn_what_undivided_ones_do() -> None:
+    start_ranks(run_rank)
 
 
 @pytest.mark.long
@@ -255,5 +255,5 @@ def test_an_undivided_parameter_beside_shards_is_refused() -> None:
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    globals()[sys.argv[1]](*sys.argv[2:])
+    globals()[sys.argv[1]]()
     dist.destroy_process_group()

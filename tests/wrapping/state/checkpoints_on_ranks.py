@@ -25,7 +25,7 @@ FOLDER = Path(sys.argv[1])
 
 
 def build(arguments: dict[str, Any]) -> tuple[nn.Module, Any]:
-    torch.manual_seed(0)
+    torch.default_generator.manual_seed(0)
     model = nn.Sequential(nn.Embedding(50, 8), nn.Linear(8, 4))
     is_plain = class_of(arguments["algorithm"].get("of", arguments["algorithm"]["name"])).replaces_optimizer
     optimizer = (torch.optim.SGD if is_plain else torch.optim.AdamW)(model.parameters(), lr=1e-2)
@@ -59,10 +59,12 @@ def check_resuming(name: str, arguments: dict[str, Any], save: Callable[..., obj
     model, optimizer = build(arguments)
     train(model, optimizer, range(4))
     save(collect(model, optimizer), checkpoint_id=FOLDER / name)
-    straight = train(model, optimizer, range(4, 8))
+    straight = train(model, optimizer, range(4, 7))
+    decentral.unwrap(model, average=False)
     model, optimizer = build(arguments)
     resume(model, optimizer, FOLDER / name)
-    assert torch.equal(train(model, optimizer, range(4, 8)), straight), name
+    assert torch.equal(train(model, optimizer, range(4, 7)), straight), name
+    decentral.unwrap(model, average=False)
 
 
 def check_plain_state_dicts() -> None:

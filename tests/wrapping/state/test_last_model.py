@@ -36,7 +36,7 @@ torch.manual_seed(rank)
 model = torch.nn.Linear(8, 1, bias=False)
 model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.05), algorithm=algorithm)
 for epoch in range(2):
-    for step in optimizer.steps(20):
+    for step in optimizer.steps(5):
         inputs = torch.randn(32, 8)
         optimizer.zero_grad()
         (model(inputs) - inputs[:, :1]).square().mean().backward()

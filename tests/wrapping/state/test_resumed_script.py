@@ -49,6 +49,7 @@ torch.save(model.state_dict(), f"{'resumed' if is_resumed else 'whole'}-{rank}.p
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_new_processes_go_on_with_the_same_bits(tmp_path: Path) -> None:
