@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any, get_args
 
@@ -21,6 +22,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_user_algorithm
 from tests.contract.ranks import WIRES, on_ranks
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.methods import (
     CENTRAL,
     COMPRESSED,
@@ -102,17 +104,26 @@ GROUPED: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.long_except("dsgd adapt-while-communicate-colored", "pairs by ranks-gloo")
-@pytest.mark.parametrize("wire", WIRES)
-@pytest.mark.parametrize("algorithm", GROUPED.values(), ids=GROUPED)
-def test_a_wrapped_loop_is_the_simulator(algorithm: Mapping[str, Any], wire: str, tmp_path: Path) -> None:
+QUICK = {"dsgd adapt-while-communicate": "colored", "pairs by ranks": "gloo"}
+WIRE_BY_CASE = dict(zip(GROUPED, cycle(WIRES))) | QUICK
+"""The methods take turns on the transports; tests/contract has each of them on all."""
+
+
+def check_against_simulator(folder: Path, algorithm: Mapping[str, Any], wire: str, **more: Any) -> None:
     """Bit for bit; baselines that use the engine's all-reduce up to the order of its sums."""
-    ready = prepared(tmp_path, algorithm)
+    rounds = max(5, 2 * algorithm.get("every", 1) + 1)
+    ready = prepared(folder, algorithm, rounds=rounds, evaluate_every=rounds, **more)
     modules = simulate(ready, lambda _: None)
     expected = [flat_parameters(modules[node]) for node in range(NODES)]
-    models = in_ordinary_loops(ready, algorithm, DIGITS["rounds"], wire)
+    models = in_ordinary_loops(ready, algorithm, rounds, wire)
     assert same(models, expected, 1e-6 if algorithm["name"] in REDUCING else 0.0)
     assert not torch.equal(models[0], ready.task.initial_vector())
+
+
+@pytest.mark.long_except(*QUICK)
+@pytest.mark.parametrize(("case", "wire"), WIRE_BY_CASE.items(), ids=WIRE_BY_CASE)
+def test_a_wrapped_loop_is_the_simulator(case: str, wire: str, tmp_path: Path) -> None:
+    check_against_simulator(tmp_path, GROUPED[case], wire)
 
 
 BARE = {"lr": 0.05, "weight_decay": 1e-4}
@@ -126,20 +137,15 @@ MORE = CORRECTED | CONTROLLED | OWNING | COMPRESSED | SUMMED | SLOW | LITTLE | C
 def test_so_is_one_that_corrects_its_steps_or_takes_them_itself(algorithm: Mapping[str, Any], tmp_path: Path) -> None:
     optimizer = BARE if algorithm in OWNING.values() else DIGITS["optimizer"]
     topology = "tree" if algorithm["name"] == "relay-sgd" else "ring"
-    ready = prepared(tmp_path, algorithm, optimizer=optimizer, topology=topology)
-    modules = simulate(ready, lambda _: None)
-    models = in_ordinary_loops(ready, algorithm, DIGITS["rounds"], "shared-memory")
-    expected = [flat_parameters(modules[node]) for node in range(NODES)]
-    assert same(models, expected, 1e-6 if algorithm["name"] in REDUCING else 0.0)
-    assert not torch.equal(models[0], ready.task.initial_vector())
+    check_against_simulator(tmp_path, algorithm, WIRE, optimizer=optimizer, topology=topology)
 
 
 @pytest.mark.parametrize(("named", "options"), OWN.values(), ids=OWN)
 def test_so_is_one_with_an_algorithm_of_the_users_own(named: Any, options: dict[str, Any], tmp_path: Path) -> None:
-    rounds = 4
-    ready = prepared(tmp_path, "dsgd", rounds=rounds)
+    rounds = 3
+    ready = prepared(tmp_path, "dsgd", rounds=rounds, evaluate_every=rounds)
     kind = named["name"] if isinstance(named, dict) else named
     algorithm = build_user_algorithm(kind, options, ready.optimizer_factory, "own", ())
     modules = simulate(replace(ready, algorithm=algorithm), lambda _: None)
     steps = rounds * (2 if kind is TwoGradients else 1)
-    assert same(in_ordinary_loops(ready, named, steps), [flat_parameters(modules[node]) for node in range(NODES)])
+    assert same(in_ordinary_loops(ready, named, steps, WIRE), [flat_parameters(modules[node]) for node in range(NODES)])

@@ -17,6 +17,7 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.wrapping.every_method import WIRE
 from tests.wrapping.features import batches, mlp, sgd
 from tests.wrapping.test_ranks import drawn, trained
 
@@ -27,6 +28,7 @@ def told_on_ranks(
     loop: Loop,
     made: Callable[[nn.Module, int], Optimizer] = lambda model, _: sgd(model),
     timeout_s: float = 20.0,
+    wire: str = WIRE,
     **arguments: Any,
 ) -> list[str]:
     """Whatever two ranks that run `loop` are warned about; arguments of `wrap` may be functions of the rank."""
@@ -42,7 +44,7 @@ def told_on_ranks(
 
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
-        on_ranks(2, work, timeout_s)
+        on_ranks(2, work, timeout_s, wire)
     return [str(one.message) for one in told if issubclass(one.category, UserWarning)]
 
 
@@ -233,7 +235,7 @@ def test_an_average_that_one_node_alone_asks_for() -> None:
         with pytest.raises(LostNeighborError, match="AllReduce"):
             trained(model, optimizer, seed=world.rank)
 
-    told_on_ranks(loop, timeout_s=3.0, algorithm="allreduce")
+    told_on_ranks(loop, timeout_s=3.0, wire="gloo", algorithm="allreduce")
 
 
 class Heavier(Algorithm):

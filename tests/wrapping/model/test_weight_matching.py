@@ -15,6 +15,7 @@ from decentral.runtime.launch.world import World
 from tests.combinations import for_each
 from tests.contract.ranks import on_ranks
 from tests.nn.matched_models import ROWS, around
+from tests.wrapping.every_method import WIRE
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*buffers stay")
 INPUTS = ROWS.double()
@@ -49,7 +50,7 @@ def test_the_matched_average_of_permuted_copies_is_the_original(buffers: Any) ->
         torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
         session.close()
 
-    on_ranks(3, work)
+    on_ranks(3, work, wire=WIRE)
 
 
 @for_each(name=("dsgd", "fedavg"))
@@ -81,7 +82,7 @@ def test_permuted_nodes_learn_what_nodes_with_one_order_do_and_resume(name: str)
         assert torch.equal(whole, train(4, matching, train(3, matching)[1])[0])
         session.close()
 
-    on_ranks(3, work)
+    on_ranks(3, work, wire=WIRE)
 
 
 @pytest.mark.usefixtures("without_launcher")

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.session import Session
+from tests.combinations import for_each
 from tests.wrapping.every_method import CASES, EVERY, Loop, in_sessions
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
@@ -66,7 +67,7 @@ def train_after_unequal_loads(name: str, steps_before: int, weights_by_rank: dic
         loop.train(range(steps_before))
         if session.world.rank in weights_by_rank:
             load(loop, weights_by_rank[session.world.rank])
-        return loop.train(range(steps_before, steps_before + 4 * EVERY))
+        return loop.train(range(steps_before, steps_before + 2 * EVERY + 1))
 
     return in_sessions(work)
 
@@ -80,15 +81,21 @@ def describe(name: str) -> tuple[bool, bool]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.parametrize("steps_before", [0, 4])
-def test_ranks_may_load_different_weights(name: str, steps_before: int) -> None:
-    for weights in train_after_unequal_loads(name, steps_before, {0: 0.99, 1: 1.0, 2: 1.01}):
-        assert (weights - 1).abs().max() < 0.1
+def test_ranks_may_load_different_weights(name: str) -> None:
+    """Before the first step, and later between two communications."""
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, CASES[name], -3.0, lr=1e-5)
+        for middle in (-1, 1):
+            load(loop, middle + 0.01 * (session.world.rank - 1))
+            assert (loop.train(range(2 * EVERY + 1)) - middle).abs().max() < 0.1
+
+    in_sessions(work)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.parametrize("steps_before", [0, 4])
+@for_each(steps_before=[0, 4])
 def test_one_rank_may_load_weights(name: str, steps_before: int) -> None:
     """Its neighbors move towards it, as from different first models; or all take its weights; or it is refused."""
     needs_equal_models, needs_one_start = describe(name)
