@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.experiment.checkpoint.test_resume import Place
+from tests.local_training.methods import EIGHT_ROUNDS
 from tests.local_training.test_batch_sizes import AGREED, BASE, DIVE, FOLLOWS
 from tests.local_training.test_data_order import ORDERS, PACED
 from tests.local_training.test_regularizers import REGULARIZERS
@@ -16,6 +17,8 @@ SURVIVING = {"transport": {"name": "gloo", "survive": True, "patience_s": 60}}
 GROWING = BASE | {"adaptive_batch": AGREED}
 FOLLOWING = GROWING | {"optimizer": FOLLOWS}
 SCHEDULE = {"schedule": {"name": "refined", "file": "rates.txt", "rounds": 14}}
+ORDERED = {order: {"order": order, "batch_size": 70} for order in ORDERS if isinstance(order, str)}
+"""Batches so large that an epoch ends within the run."""
 TOGETHER = GROWING | {
     "optimizer": OPTIMIZERS["lookahead"] | FOLLOWS | SCHEDULE | {"lr": 0.005},
     "order": PACED,
@@ -24,11 +27,12 @@ TOGETHER = GROWING | {
 
 FOR_DDP: dict[str, dict[str, Any]] = {
     **{name: {"optimizer": section} for name, section in OPTIMIZERS.items()},
-    **{f"order-{number}": {"order": order, "batch_size": 70} for number, order in enumerate(ORDERS)},
     **{kind: {"sparsity": SECTIONS[kind]} for kind in ("dpf", "core", "trp")},
     **{f"together-{kind}": TOGETHER | {"sparsity": SECTIONS[kind]} for kind in ("dpf", "core", "trp")},
-    **{section["name"]: {"regularizers": section} for section in REGULARIZERS[1:]},
-    "schedule": {"optimizer": SCHEDULE},
+    "spectral": {"regularizers": REGULARIZERS[1]} | ORDERED["with-replacement"],
+    "wasserstein": {"regularizers": REGULARIZERS[2]} | ORDERED["random-reshuffling"],
+    "schedule": {"optimizer": SCHEDULE} | ORDERED["single-shuffle"],
+    "anti-curriculum": {"order": PACED | {"name": "anti-curriculum"}, "batch_size": 70},
     "reference": BASE | {"optimizer": {"name": "adam", "lr": 0.01, "batch_scaling": {"reference": 16}}},
     "divebatch": BASE | {"adaptive_batch": DIVE},
     "agreed": FOLLOWING,
@@ -51,9 +55,12 @@ CASES = FOR_DDP | {
     },
 }
 
+ON_RANKS = [case for case in CASES if case not in OPTIMIZERS] + ["nested", "rotational-adamw", "frugal-svd", "m-fac"]
+"""Of the optimizers, one for each kind of state; tests/optim/test_own_loop.py saves and loads all of them on ranks."""
+
 
 def build_place(folder: Path, case: str) -> Place:
     """Nine hidden units, so that on an accelerator some parameters are copies."""
     folder.mkdir(exist_ok=True)
     (folder / "rates.txt").write_text("0.5\n1\n0\n")
-    return Place(folder, **{"nodes": 4, "model": {"name": "mlp", "hidden": [9]}} | CASES[case])
+    return Place(folder, **EIGHT_ROUNDS | {"nodes": 4, "model": {"name": "mlp", "hidden": [9]}} | CASES[case])

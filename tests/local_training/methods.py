@@ -12,9 +12,14 @@ T = TypeVar("T")
 SIMULATED = [name for name in METHODS if name != "ddp"]
 PRIVATE = ("dp-sgd", "diff2")
 
+EIGHT_ROUNDS: dict[str, Any] = {"rounds": 8, "evaluate_every": 8, "checkpoint": {"every": 5}}
+"""A method that communicates in every fourth round does so before the checkpoint of round 5, and after it."""
+FOUR_ROUNDS: dict[str, Any] = {"rounds": 4, "evaluate_every": 4, "checkpoint": {"every": 2}}
+
 OPTIONS: dict[str, dict[str, Any]] = {
     **{name: {"noise": 0.1, "randomness": "seed"} for name in PRIVATE},
     "consensus-control": {"of": "dsgd", "target": 0.2, "relative": True},
+    "fedbuff": {"buffer": 2},
     "feddf": {"steps": 2},
     "fedfix": {"every_s": 3.0},
     "monna": {"f": 0},

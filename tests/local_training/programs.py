@@ -1,5 +1,7 @@
 """Runs that need processes of their own: `python -m tests.local_training.programs ranks|device|join FOLDER`."""
 
+import os
+import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -18,14 +20,14 @@ from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from tests.accelerator import device
 from tests.experiment.checkpoint.test_resume import silent
-from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, SECTIONS, build_place
+from tests.local_training.cases import CASES, FOR_DDP, ON_RANKS, OPTIMIZERS, SECTIONS, build_place
 from tests.nn.matched_models import ROWS, around
 from tests.optim.test_torch_behavior import build, differentiate, draw, train
 from tests.wrapping.model.test_sparsity import check_wrapped_loop
 
 
 def run_on_ranks(folder: Path) -> None:
-    """As one of four ranks, stop and resume each case; and run it by DDP."""
+    """As one of four ranks, stop and resume some cases, and run some by DDP."""
     world = World.join(detect_launcher(), Transport(), 4, 0)
 
     def run(case: str, name: str, checkpoint_name: str | None = None, **changes: Any) -> None:
@@ -41,22 +43,22 @@ def run_on_ranks(folder: Path) -> None:
             ResumePoint(out, checkpoint_name) if checkpoint_name else None,
         )
 
-    for case in CASES:
+    for case in ON_RANKS:
         run(case, case, rounds=5)
         run(case, case, "round-5")
     for case in FOR_DDP:
-        run(case, f"{case}-ddp", algorithm="ddp", checkpoint={}, rounds=10)
-    run("divebatch", "asynchronous", algorithm="ad-psgd", adaptive_batch={"name": "norm-test", "max_size": 64})
+        run(case, f"{case}-ddp", algorithm="ddp", checkpoint={}, diagnostics=[])
+    growing = {"name": "norm-test", "max_size": 64}
+    run("divebatch", "asynchronous", algorithm="ad-psgd", adaptive_batch=growing, rounds=14)
 
 
 def run_on_device(folder: Path) -> None:
-    """Simulate each case on the second device: at once, and with a stop."""
+    """Simulate each case on the second device: at once, and again from a checkpoint."""
     device.register()
     for case in CASES:
         place = build_place(folder, case)
-        place.simulate(case, device=device.NAME)
-        place.simulate(f"{case}-stopped", device=device.NAME, rounds=5)
-        place.simulate(f"{case}-stopped", device=device.NAME, resume="")
+        shutil.copytree(place.simulate(case, device=device.NAME), folder / f"{case}-resumed")
+        place.simulate(f"{case}-resumed", device=device.NAME, resume="round-5")
     for kind in SECTIONS:
         check_wrapped_loop(folder, kind, "dsgd", device.NAME)
     assert WeightMatching(around(lambda _, h: h).to(device.NAME), ROWS.to(device.NAME)).unit_count == 19
@@ -77,4 +79,5 @@ def run_uneven_loops(folder: Path) -> None:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
+    os.fsync = lambda _: None  # or checkpoints would wait for the disk
     {"ranks": run_on_ranks, "device": run_on_device, "join": run_uneven_loops}[sys.argv[1]](Path(sys.argv[2]))

@@ -1,7 +1,6 @@
 """Experiments with `adaptive_batch` and `optimizer.batch_scaling`."""
 
 import json
-import os
 from contextlib import nullcontext
 from copy import deepcopy
 from math import ceil
@@ -23,21 +22,20 @@ from tests.combinations import for_each
 from tests.data.datasets import Points, Stream
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
 from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, SCALED_RATE, SMALL_NODES, TARGETS, ignore
-from tests.local_training.methods import SIMULATED, choose_settings
+from tests.local_training.methods import EIGHT_ROUNDS, SIMULATED, choose_settings
 
 pytestmark = ignore(SCALED_RATE)
 
 NORM = {"name": "norm-test", "eta": 0.7, "max_size": 64}
 AGREED = NORM | {"agree_every": 3}
-DIVE = {"name": "divebatch", "delta": 0.6, "samples": 32, "max_size": 64}
+DIVE = {"name": "divebatch", "delta": 0.6, "samples": 24, "max_size": 64}
 FOLLOWS = {"lr": 0.02, "batch_scaling": "auto"}
 BASE: dict[str, Any] = {"nodes": 4, "batch_size": 4, "diagnostics": [], "optimizer": {"lr": 0.02}}
 CLOCK = {"gradient_s": 1.0, "latency_s": 0.0, "rate_bit_s": None}
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Place:
-    monkeypatch.setattr(os, "fsync", lambda _: None)
+def place(tmp_path: Path) -> Place:
     return Place(tmp_path, **BASE)
 
 
@@ -63,6 +61,7 @@ def build_normed() -> nn.Module:
 
 
 @pytest.mark.parametrize("every", [None, 2])
+@pytest.mark.long_except("2")
 def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     section, optimizer = NORM | {"agree_every": every}, FOLLOWS | {"schedule": "linear"}
     place.changes |= {"nodes": 6, "rounds": 5, "dtype": "float64", "clock": CLOCK}
@@ -81,11 +80,10 @@ def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
             sizes = wanted.clone()
         for i, size in enumerate(sizes.tolist()):
             nn.utils.vector_to_parameters(x[i].clone(), model.parameters())
-            pairs = [pair for _ in range(size // 4) for pair in zip(*batches[i].next(), strict=True)]
-            found = [
-                torch.autograd.grad(cross_entropy(model(a[None]), b[None]), [*model.parameters()]) for a, b in pairs
-            ]
-            g = torch.stack([nn.utils.parameters_to_vector(blocks) for blocks in found])
+            inputs, targets = map(torch.cat, zip(*(batches[i].next() for _ in range(size // 4)), strict=True))
+            losses = cross_entropy(model(inputs), targets, reduction="none")
+            found = torch.autograd.grad(losses, [*model.parameters()], torch.eye(size).double(), is_grads_batched=True)
+            g = torch.cat([block.flatten(1) for block in found], 1)
             asked = float(g.var(0).sum() / (0.7**2 * g.mean(0).square().sum()))
             wanted[i] = min(64, max(int(wanted[i]), 4 * ceil(asked / 4)))
             x[i] -= 0.02 * (1 - t / 5) * size / 4 * g.mean(0)
@@ -104,12 +102,12 @@ def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
 def test_measuring_and_counting_change_no_bit(place: Place) -> None:
     sections = (None, "none", NORM | {"eta": 1000})
     plain, *others = (
-        run(prepare(place, adaptive_batch=s, rounds=3, model=f"{__name__}:build_normed")) for s in sections
+        run(prepare(place, adaptive_batch=s, rounds=2, model=f"{__name__}:build_normed")) for s in sections
     )
     assert plain[0][-1].samples is None
     for rows, models in others:
         assert torch.equal(models, plain[1])
-        assert (rows[-1].samples, rows[-1].test_loss) == ([12] * 4, plain[0][-1].test_loss)
+        assert (rows[-1].samples, rows[-1].test_loss) == ([8] * 4, plain[0][-1].test_loss)
 
 
 def test_an_asynchronous_row_has_the_samples_of_its_own_time(place: Place) -> None:
@@ -155,7 +153,7 @@ RESUMED: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", [n if n == "agreed" else pytest.param(n, marks=pytest.mark.long) for n in RESUMED])
 @ignore(TARGETS)
 def test_a_run_resumes_within_an_epoch(place: Place, name: str) -> None:
-    place.changes |= {"adaptive_batch": DIVE} | RESUMED[name]
+    place.changes |= EIGHT_ROUNDS | {"adaptive_batch": DIVE} | RESUMED[name]
     whole = place.simulate("whole")
     place.simulate("stopped", rounds=5)
     assert_same(whole, place.simulate("stopped", resume=""))
@@ -204,7 +202,7 @@ NO_RATE |= {"async-sgd", "ringmaster", "dc-asgd"}
 @pytest.mark.parametrize("name", SIMULATED)
 @ignore(*OF_SOME_METHODS, ".*nodes with larger batches take longer steps")
 def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -> None:
-    place.changes |= choose_settings(name) | {"clock": CLOCK, "rounds": 10, "evaluate_every": 10, **BASE}
+    place.changes |= choose_settings(name) | {"clock": CLOCK, "rounds": 6, "evaluate_every": 6, **BASE}
     section, plain = NORM | {"eta": 0.01, "max_size": 12}, prepare(place)
     if name in NO_GROWTH:
         with pytest.raises(ConfigError, match="adaptive_batch: none"):

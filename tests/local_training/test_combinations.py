@@ -24,7 +24,7 @@ from tests.local_training.test_sparsity import assert_deployed
 @ignore(LONG_CURRICULUM, SCALED_RATE)
 def test_all_parts_act_at_once_and_resume(tmp_path: Path) -> None:
     place = build_place(tmp_path, "together-matched")
-    place.changes |= {"regularizers": REGULARIZERS, "rounds": 8}
+    place.changes |= {"regularizers": REGULARIZERS}
     whole = place.simulate("whole")
     place.simulate("stopped", rounds=5)
     assert_same(whole, place.simulate("stopped", resume=""))
@@ -59,9 +59,9 @@ def build_tied() -> nn.Module:
 @ignore(BATCH_NORM)
 @pytest.mark.long_except("{'sparsity': 'dpf', 'weight_matching': 'evaluation'}")
 def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str], tmp_path: Path) -> None:
-    run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=5, **changes).simulate("run")
+    run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=2, diagnostics=[], **changes).simulate("run")
     for which in ("average", "node=1"):
-        build_tied().load_state_dict(model := load_model(run, "round-5", which)[0])
+        build_tied().load_state_dict(model := load_model(run, "round-2", which)[0])
         torch.testing.assert_close(model, load_model(run, None, which)[0])
 
 

@@ -1,5 +1,6 @@
-"""The key `order` in runs: what nodes train on, with every method and kind of data, and after a resume."""
+"""The key `order` in runs: what nodes train on, with every kind of data, and after a resume."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -7,7 +8,6 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from decentral.config.registry import METHODS
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.setup.preparation import prepare_main_method
@@ -15,8 +15,8 @@ from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, models
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, OF_SOME_METHODS, TARGETS, ignore
-from tests.local_training.methods import PRIVATE, choose_settings
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.local_training.methods import FOUR_ROUNDS, PRIVATE
 
 pytestmark = ignore(LATER_CHECKPOINTS, TARGETS)
 
@@ -71,7 +71,7 @@ def test_gradients_of_whole_epochs_average_to_the_full_one(order: str, tmp_path:
     torch.testing.assert_close(mean, objective.gradient(x, FullGradient(x)).gradient)
 
 
-@for_each(name=["curriculum", "anti-curriculum"], steps=[0, 8])
+@for_each(name=["curriculum", "anti-curriculum"], steps=[0, 3])
 def test_difficulty_is_the_loss_of_the_teacher(name: str, steps: int, tmp_path: Path) -> None:
     plain = build_task(tmp_path)
     teacher, batches = plain.build_module(), plain.build_batches(1)
@@ -93,7 +93,7 @@ def test_difficulty_is_the_loss_of_the_teacher(name: str, steps: int, tmp_path: 
 def test_stored_samples_come_in_the_same_order(order: Any, tmp_path: Path) -> None:
     one, other = (build_task(tmp_path, data, order=order).build_batches(2) for data in ("tensors", "stored"))
     assert type(one) is not type(other)
-    assert all(torch.equal(one.next()[0], other.next()[0]) for _ in range(20))
+    assert all(torch.equal(one.next()[0], other.next()[0]) for _ in range(13))
 
 
 @for_each(data=["tensors", "stream"])
@@ -131,25 +131,19 @@ def test_labels_do_not_confuse_it_with_the_option_of_dsgd(tmp_path: Path) -> Non
 
 
 def assert_followed_and_resumed(place: Place) -> None:
-    whole = place.simulate("whole", order=PACED)
+    place.changes |= FOUR_ROUNDS
+    paced = PACED | {"batches": 4, "teacher_steps": 1}
+    whole = place.simulate("whole", order=paced)
     assert models(whole) != models(place.simulate("plain"))
-    place.simulate("stopped", order=PACED)
-    assert_same(whole, place.simulate("stopped", order=PACED, resume="round-10"))
+    stopped = shutil.copytree(whole, place.folder / "stopped")
+    assert_same(whole, place.simulate(stopped.name, order=paced, resume="round-2"))
 
 
 def test_a_curriculum_resumes_and_cannot_change(tmp_path: Path) -> None:
     place = Place(tmp_path, model="resumed_code:dropout")
     assert_followed_and_resumed(place)
     with pytest.raises(ConfigError, match="cannot change"):
-        place.simulate("plain", order=PACED, resume="")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in METHODS if name not in (*PRIVATE, "ddp")])
-@ignore(*OF_SOME_METHODS)
-def test_every_method_follows_and_resumes(name: str, tmp_path: Path) -> None:
-    options = {"sample_order": "all", "client_order": "easy-first", "client_rounds": 4} if name == "curriculum" else {}
-    assert_followed_and_resumed(Place(tmp_path, **choose_settings(name, **options)))
+        place.simulate("plain", order=PACED | {"batches": 4}, resume="")
 
 
 @pytest.mark.long

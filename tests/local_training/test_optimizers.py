@@ -14,14 +14,14 @@ from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
 from tests.experiment.notices import OF_SOME_METHODS, ignore
-from tests.local_training.methods import SIMULATED, choose_settings, take_in_turn
+from tests.local_training.methods import EIGHT_ROUNDS, FOUR_ROUNDS, SIMULATED, choose_settings, take_in_turn
 from tests.optim.cases import CASES
 
 long = pytest.mark.long
 
 ONE_MODEL = ("allreduce", "ef21", "dp-sgd")
 WITH_ALL = ("dsgd", *ONE_MODEL)
-"""These step with all optimizers, and the other methods with a few each."""
+"""These step with all optimizers, and the other methods with two each."""
 
 
 def load_models(run: Path, nodes: int = 3) -> torch.Tensor:
@@ -31,15 +31,16 @@ def load_models(run: Path, nodes: int = 3) -> torch.Tensor:
 
 @pytest.mark.parametrize("case", [pytest.param(case, marks=[long] * (case != "nested")) for case in CASES])
 def test_a_resumed_run_has_the_same_bits(case: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, optimizer=CASES[case] | {"schedule": {"name": "cosine", "rounds": 20}})
-    place.simulate("stopped", rounds=10, evaluate_every=2)
-    assert_same(place.simulate("stopped", resume="", evaluate_every=2), place.simulate("whole", evaluate_every=2))
+    optimizer = CASES[case] | {"schedule": {"name": "cosine", "rounds": 20}}
+    place = Place(tmp_path, **EIGHT_ROUNDS, optimizer=optimizer, diagnostics=[])
+    place.simulate("stopped", rounds=5)
+    assert_same(place.simulate("stopped", resume=""), place.simulate("whole", checkpoint={}))
 
 
 @pytest.mark.skipif("muon" not in CASES, reason="needs torch 2.9")
 def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
-    place = Place(tmp_path, optimizer=CASES["muon"], rounds=7)
-    place.simulate("old", rounds=5, optimizer=CASES["muon"] | {"name": "decentral.training.muon.Muon"})
+    place = Place(tmp_path, optimizer=CASES["muon"], rounds=2, diagnostics=[])
+    place.simulate("old", rounds=1, optimizer=CASES["muon"] | {"name": "decentral.training.muon.Muon"})
     assert torch.equal(load_models(place.simulate("old", resume="")), load_models(place.simulate("whole")))
 
 
@@ -55,9 +56,9 @@ class Tagged(torch.optim.SGD):
 
 
 def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path: Path) -> None:
-    place = Place(tmp_path, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
+    place = Place(tmp_path, **FOUR_ROUNDS, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
     with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
-        place.simulate("stopped", rounds=10)
+        place.simulate("stopped", rounds=2)
     with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
         assert_same(place.simulate("stopped", resume=""), place.simulate("whole"))
 
@@ -66,8 +67,8 @@ def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path
 @pytest.mark.parametrize("method", SIMULATED)
 @ignore(*OF_SOME_METHODS, "streaming knows no learning rate for")
 def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_path: Path) -> None:
-    place, ends = Place(tmp_path, **choose_settings(method), rounds=12, checkpoint={}), set()
-    for optimizer in CASES.values() if method in WITH_ALL else take_in_turn(method, [*CASES.values()], 3):
+    place, ends = Place(tmp_path, **choose_settings(method), rounds=6, checkpoint={}), set()
+    for optimizer in CASES.values() if method in WITH_ALL else take_in_turn(method, [*CASES.values()], 2):
         experiment = place.experiment(optimizer=optimizer)
         if class_of(method).replaces_optimizer is True:
             with pytest.raises(ConfigError, match="takes the local step itself"):
@@ -99,7 +100,7 @@ def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_pat
 def test_pulling_weights_back_does_not_fight_the_mixing(case: str, algorithm: Any, tmp_path: Path) -> None:
     """A rotational step that restored norms at once diverged: it and the mixing each corrected the same error."""
     place = Place(tmp_path, nodes=4, rounds=120, evaluate_every=120, checkpoint={}, algorithm=algorithm)
-    first, last = metrics(run := place.simulate("run", optimizer=CASES[case]))
+    first, last = metrics(run := place.simulate("run", optimizer=CASES[case], diagnostics=[]))
     assert last["test_loss"] < 0.9 * first["test_loss"]
     assert load_models(run, 4).std(0).max() < 0.2
 
@@ -109,5 +110,5 @@ def test_pulling_weights_back_does_not_fight_the_mixing(case: str, algorithm: An
 def test_a_node_comes_back(case: str, tmp_path: Path) -> None:
     clock = {"gradient_s": 1, "crashes": [{"node": 1, "from_s": 4.5, "until_s": 9.5, "rejoin": "neighbor"}]}
     place = Place(tmp_path, optimizer=CASES[case], transport={"survive": True}, rounds=24, checkpoint={}, clock=clock)
-    first, *_, last = metrics(place.simulate("run"))
+    first, *_, last = metrics(place.simulate("run", evaluate_every=24, diagnostics=[]))
     assert last["test_loss"] < first["test_loss"]

@@ -1,7 +1,9 @@
-"""Every case on four real processes and on a second device, against the simulator."""
+"""Cases on four real processes and on a second device, against the simulator."""
 
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import torch
 from tests.accelerator.device import can_build
 from tests.experiment.checkpoint.test_resume import metrics
 from tests.experiment.notices import LONG_CURRICULUM, SCALED_RATE, TARGETS, ignore
-from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, build_place
+from tests.local_training.cases import CASES, FOR_DDP, ON_RANKS, OPTIMIZERS, build_place
 from tests.local_training.test_optimizers import load_models
 from tests.local_training.test_sparsity import SECTIONS, assert_deployed, export
 
@@ -36,6 +38,12 @@ def on_device(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_program("device", tmp_path_factory.mktemp("device"))
 
 
+@pytest.fixture(scope="module")
+def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """A function that returns the simulated run of a case, which ranks and device are both compared with."""
+    return cache(lambda case: build_place(tmp_path_factory.mktemp("simulated"), case).simulate(case, checkpoint={}))
+
+
 def read_counts(run: Path) -> list[Any]:
     return [[row[key] for key in ("batch_sizes", "samples", "bytes_sent", "moved_units")] for row in metrics(run)]
 
@@ -46,14 +54,18 @@ def assert_close(one: Path, other: Path, case: str, tolerance: float) -> None:
     assert differences.median() < 1e-4 if case in OPTIMIZERS else differences.max() <= tolerance
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_processes_that_stop_and_resume_equal_the_simulator(case: str, on_ranks: Path, tmp_path: Path) -> None:
-    real, simulated = on_ranks / case, build_place(tmp_path, case).simulate(case)
+@pytest.mark.parametrize("case", ON_RANKS)
+def test_processes_that_stop_and_resume_equal_the_simulator(
+    case: str, on_ranks: Path, simulate: Callable[[str], Path]
+) -> None:
+    real, simulated = on_ranks / case, simulate(case)
     assert torch.equal(load_models(real, 4), load_models(simulated, 4))
     assert read_counts(real) == read_counts(simulated)
     torch.testing.assert_close(export(real, "average"), export(simulated, "average"))
     if case.startswith("matched"):
         assert metrics(real)[-1]["moved_units"] > 0
+    if "adaptive_batch" in CASES[case]:
+        assert max(metrics(real)[-1]["batch_sizes"]) > 4
     if case in SECTIONS:
         for which in ("average", *(f"node={node}" for node in range(4))):
             assert_deployed(export(real, which), case)
@@ -62,7 +74,7 @@ def test_processes_that_stop_and_resume_equal_the_simulator(case: str, on_ranks:
 @pytest.mark.parametrize("case", FOR_DDP)
 def test_ddp_trains_as_all_reduce_does(case: str, on_ranks: Path, tmp_path: Path) -> None:
     ddp = on_ranks / f"{case}-ddp"
-    reduced = build_place(tmp_path, case).simulate(case, algorithm="allreduce", rounds=10)
+    reduced = build_place(tmp_path, case).simulate(case, algorithm="allreduce", checkpoint={}, diagnostics=[])
     assert len(load_models(ddp, 4).unique(dim=0)) == 1
     assert_close(ddp, reduced, case, 1e-5)
     assert read_counts(ddp) == read_counts(reduced)
@@ -74,10 +86,12 @@ def test_batches_of_asynchronous_processes_grow(on_ranks: Path) -> None:
 
 @pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")
 @pytest.mark.parametrize("case", CASES)
-def test_a_second_device_resumes_and_gives_the_models_of_the_cpu(case: str, on_device: Path, tmp_path: Path) -> None:
-    assert torch.equal(load_models(on_device / case, 4), load_models(on_device / f"{case}-stopped", 4))
+def test_a_second_device_resumes_and_gives_the_models_of_the_cpu(
+    case: str, on_device: Path, simulate: Callable[[str], Path]
+) -> None:
+    assert torch.equal(load_models(on_device / case, 4), load_models(on_device / f"{case}-resumed", 4))
     tolerance = 1e-6 if "spectral" in str(CASES[case]) else 0  # its power method rounds otherwise there
-    assert_close(on_device / case, build_place(tmp_path, case).simulate(case), case, tolerance)
+    assert_close(on_device / case, simulate(case), case, tolerance)
 
 
 def test_ranks_of_one_model_still_have_one_after_they_joined(tmp_path: Path) -> None:

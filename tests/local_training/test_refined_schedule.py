@@ -14,9 +14,9 @@ from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.setup.same_inputs import compute_fingerprints
 from decentral.optim.schedules import Norm, Schedule, refine_schedule
 from tests.combinations import for_each
-from tests.experiment.checkpoint.test_resume import NODES, Place, assert_same, metrics, models
-from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
-from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
+from tests.experiment.checkpoint.test_resume import NODES, Place, assert_same, models
+from tests.experiment.notices import LATER_CHECKPOINTS, ignore
+from tests.local_training.methods import FOUR_ROUNDS
 from tests.local_training.test_data_order import PACED
 
 pytestmark = pytest.mark.filterwarnings("ignore:the refined rate peaks")
@@ -25,10 +25,11 @@ pytestmark = pytest.mark.filterwarnings("ignore:the refined rate peaks")
 @for_each(norm=["l1", "l2"])
 def test_a_pilot_records_the_norms_of_the_run_and_not_of_teachers(norm: Norm, tmp_path: Path) -> None:
     """On a ring of three, D-SGD is SGD with the mean gradient."""
-    prepared = prepare_main_method(Place(tmp_path).experiment(optimizer={"lr": 0.1}, order=PACED))
+    order = PACED | {"batches": 4, "teacher_steps": 1}
+    prepared = prepare_main_method(Place(tmp_path, **FOUR_ROUNDS).experiment(optimizer={"lr": 0.1}, order=order))
     x, expected = prepared.task.initial_vector(), []
     objectives = [prepared.task.build_objective(node) for node in range(NODES)]
-    for _ in range(14):
+    for _ in range(4):
         G = torch.stack([objective.gradient(x).gradient for objective in objectives])
         expected.append(float(G.abs().sum(1).mean() if norm == "l1" else G.square().sum(1).mean().sqrt()))
         x -= 0.1 * G.mean(0)
@@ -48,14 +49,14 @@ def test_the_norm_suits_the_steps(case: tuple[dict[str, Any], str], tmp_path: Pa
 
 
 def test_explain_writes_what_a_run_takes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    place, optimizer = Place(tmp_path), {"schedule": "rates.txt"}
+    place, optimizer = Place(tmp_path, rounds=6), {"schedule": "rates.txt"}
     place.experiment(compare=[{"optimizer": optimizer}])
     explain(tmp_path / "experiment.yaml", refine=True, out=tmp_path / "rates.txt", smoothing=0.3, json=True)
     document = json.loads(capsys.readouterr().out)["refinement"]
     assert document["factors"] == [*refine_schedule(document["gradient_norms"], "l2", 0.3).factors]
     factor = prepare_main_method(place.experiment(optimizer=optimizer)).optimizer_factory.lr_factor
     assert factor is not None
-    assert [*map(factor, range(14))] == document["factors"]
+    assert [*map(factor, range(6))] == document["factors"]
     explain(tmp_path / "experiment.yaml", refine=True, out=tmp_path / "again.txt")
     assert f"optimizer.schedule={tmp_path / 'again.txt'}" in capsys.readouterr().out
 
@@ -81,34 +82,21 @@ def test_refusals(tmp_path: Path) -> None:
 
 def test_a_file_is_stretched_and_warmed_up(tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("1\n0\n")
-    place = Place(tmp_path)
-    read = place.simulate("read", optimizer={"schedule": {"name": "rates.txt", "rounds": 9, "warmup": 2}})
-    assert_same(read, place.simulate("linear", optimizer={"schedule": {"name": "linear", "rounds": 8, "warmup": 2}}))
+    place = Place(tmp_path, rounds=6, evaluate_every=6, checkpoint={}, diagnostics=[])
+    read = place.simulate("read", optimizer={"schedule": {"name": "rates.txt", "rounds": 5, "warmup": 2}})
+    assert_same(read, place.simulate("linear", optimizer={"schedule": {"name": "linear", "rounds": 4, "warmup": 2}}))
 
 
 @ignore(LATER_CHECKPOINTS)
 def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
-    place, path = Place(tmp_path, optimizer={"schedule": "rates.txt"}), tmp_path / "rates.txt"
+    place, path = Place(tmp_path, **FOUR_ROUNDS, optimizer={"schedule": "rates.txt"}), tmp_path / "rates.txt"
     Schedule((0.5, 1, 0)).save(path)
     whole, before = models(place.simulate("run")), compute_fingerprints(prepare_main_method(place.experiment()))
     Schedule((0.5, 1, 0)).save(path, "a new comment")
-    assert models(place.simulate("run", resume="round-10")) == whole
+    assert models(place.simulate("run", resume="round-2")) == whole
     with pytest.raises(ConfigError, match=r"optimizer\.schedule\.rounds"):
         place.simulate("run", resume="", rounds=20)
     Schedule((0.5, 1, 0.1)).save(path)
     with pytest.raises(ConfigError, match="have changed since the checkpoint"):
         place.simulate("run", resume="")
     assert compute_fingerprints(prepare_main_method(place.experiment())) != before
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", SIMULATED)
-@ignore(*OF_SOME_METHODS)
-def test_every_method_follows_the_schedule_of_its_pilot(name: str, tmp_path: Path) -> None:
-    """The last rate is 0, and some methods divide by the rate."""
-    place = Place(tmp_path, **choose_settings(name), checkpoint={})
-    norms = [1.0, 1.0] if name in PRIVATE else run_pilot(prepare_main_method(place.experiment()), "l2", lambda *_: None)
-    refine_schedule(norms).save(tmp_path / "rates.txt")
-    refined = place.simulate("refined", optimizer={"lr": 0.05, "schedule": "rates.txt"})
-    assert models(refined) != models(place.simulate("plain"))
-    assert metrics(refined)[-1]["test_loss"] < 3

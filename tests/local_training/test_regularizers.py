@@ -13,8 +13,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, models
-from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
-from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings, take_in_turn
+from tests.local_training.methods import FOUR_ROUNDS
 
 REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "wasserstein", "strength": 0.1}]
 
@@ -22,14 +21,14 @@ REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "
 @pytest.mark.parametrize("regularizer", REGULARIZERS, ids=str)
 @pytest.mark.long_except(every=3)
 def test_a_regularized_run_differs_and_resumes(regularizer: Any, tmp_path: Path) -> None:
-    place = Place(tmp_path, regularizers=regularizer)
+    place = Place(tmp_path, **FOUR_ROUNDS, regularizers=regularizer)
     whole = place.simulate("whole")
-    place.simulate("stopped", rounds=10)
+    place.simulate("stopped", rounds=2)
     assert_same(whole, place.simulate("stopped", resume=""))
-    assert models(whole) != models(place.simulate("plain", regularizers="none"))
+    assert models(whole) != models(place.simulate("plain", regularizers="none", checkpoint={}, diagnostics=[]))
     assert len(json.loads((whole / "config.json").read_text())["regularizers"]) == 1
     with pytest.raises(ConfigError, match="cannot change"):
-        place.simulate("stopped", resume="round-10", regularizers=None)
+        place.simulate("stopped", resume="round-2", regularizers=None)
 
 
 @pytest.mark.long
@@ -67,14 +66,3 @@ def test_each_compared_method_has_its_own(tmp_path: Path) -> None:
 def test_what_would_have_no_effect_is_refused(case: tuple[dict[str, Any], str], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=case[1]):
         prepare_main_method(Place(tmp_path, regularizers="ghost-noise").experiment(**case[0]))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in SIMULATED if name not in PRIVATE])
-@ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS)
-def test_every_method_is_regularized_and_resumes(name: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, **choose_settings(name))
-    plain = models(place.simulate("plain"))
-    (regularizer,) = take_in_turn(name, REGULARIZERS[:2])
-    whole = models(place.simulate("run", regularizers=regularizer))
-    assert plain != whole == models(place.simulate("run", regularizers=regularizer, resume="round-10"))

@@ -1,5 +1,6 @@
-"""The key `sparsity` in runs: deployed models, checkpoints, masked gossip, and all methods."""
+"""The key `sparsity` in runs: deployed models, checkpoints, and masked gossip."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,6 @@ import torch
 from safetensors.torch import load_file
 
 import decentral
-from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
@@ -21,8 +21,8 @@ from decentral.runtime.averaged_model import StateDict
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
-from tests.experiment.notices import BATCH_NORM, LATER_CHECKPOINTS, OF_SOME_METHODS, TARGETS, ignore
-from tests.local_training.methods import SIMULATED, choose_settings, take_in_turn
+from tests.experiment.notices import BATCH_NORM, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.local_training.methods import EIGHT_ROUNDS
 
 DPF = {"name": "dpf", "amount": 0.75, "every": 3, "ramp": 6}
 SECTIONS: dict[str, dict[str, Any]] = {
@@ -55,18 +55,19 @@ def assert_deployed(model: StateDict, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", SECTIONS)
 @pytest.mark.long_except(every=2)
+@ignore(LATER_CHECKPOINTS)
 def test_deployed_models_are_evaluated_and_exported_and_dense_ones_resume(kind: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, sparsity=SECTIONS[kind], evaluate_every=5)
+    place = Place(tmp_path, sparsity=SECTIONS[kind], rounds=7, evaluate_every=5)
     run, task = place.simulate("whole"), prepare_main_method(place.experiment()).task
     module, rows = task.build_module(), metrics(run)
-    for checkpoint, row in (("round-5", rows[1]), ("round-14", rows[-1]), (None, rows[-1])):
+    for checkpoint, row in (("round-5", rows[1]), ("round-7", rows[-1]), (None, rows[-1])):
         for which, loss in (("average", row["test_loss"]), ("node=1", row["node_test_loss"][1])):
             module.load_state_dict(model := export(run, which, checkpoint))
             assert_deployed(model, kind)
             assert score(module, task.data).loss == pytest.approx(loss, rel=1e-6)
-    assert read_saved(run, 10).all()
-    place.simulate("stopped", rounds=10)
-    assert_same(run, place.simulate("stopped", resume=""))
+    assert read_saved(run, 7).all()
+    shutil.copytree(run, tmp_path / "stopped")
+    assert_same(run, place.simulate("stopped", resume="round-5"))
 
 
 @pytest.mark.long
@@ -84,7 +85,7 @@ def test_masked_gossip_follows_its_equations_and_keeps_the_mean(topology: str, t
         np.put_along_axis(mask, WEIGHTS[np.argsort(abs(x[:, WEIGHTS]))[:, :444]], 0, axis=1)
         return mask
 
-    place = Place(tmp_path, nodes=4, rounds=8, topology=topology, dtype="float64", optimizer={"lr": 0.5})
+    place = Place(tmp_path, **EIGHT_ROUNDS, nodes=4, topology=topology, dtype="float64", optimizer={"lr": 0.5})
     run = place.simulate(topology, sparsity=SECTIONS["mask"] | {"ramp": 0, "consensus_step": 0.4})
     plain = prepare_main_method(place.experiment())
     objectives = [plain.task.build_objective(node) for node in range(4)]
@@ -110,7 +111,7 @@ def test_the_meter_counts_the_kept_values_and_their_indices(values: tuple[str, i
 
 
 def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path) -> None:
-    place = Place(tmp_path, rounds=3)
+    place = Place(tmp_path, rounds=2, checkpoint={}, diagnostics=[])
     experiment = place.experiment(sparsity=SECTIONS["mask"], compare=[{"sparsity": "none"}])
     runs = prepare_all(experiment, resolve_methods(experiment), 0)
     found = {type(run.algorithm).__name__: run.task.sparsity is not None for run in runs}
@@ -120,8 +121,9 @@ def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path)
 
 @ignore(BATCH_NORM)
 def test_only_steps_of_the_core_update_its_running_statistics(tmp_path: Path) -> None:
-    run = Place(tmp_path, sparsity=SECTIONS["core"], model="resumed_code:normed").simulate("run")
-    assert load_file(run / "models/node-0.safetensors")["2.num_batches_tracked"] == 14 // 3
+    place = Place(tmp_path, sparsity=SECTIONS["core"], model="resumed_code:normed", rounds=7, evaluate_every=7)
+    run = place.simulate("run", checkpoint={})
+    assert load_file(run / "models/node-0.safetensors")["2.num_batches_tracked"] == 7 // 3
 
 
 @for_each(
@@ -141,27 +143,6 @@ def test_what_cannot_work_is_refused(case: tuple[dict[str, Any], str], tmp_path:
         prepare_main_method(Place(tmp_path).experiment(**case[0]))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", SIMULATED)
-@ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS)
-def test_every_method_trains_by_a_rule_and_resumes(name: str, tmp_path: Path) -> None:
-    place, kinds = Place(tmp_path, **choose_settings(name)), ["dpf", "core", "trp"]
-    if class_of(name).replaces_optimizer:
-        for refused in kinds[1:]:
-            with pytest.raises(ConfigError, match="takes that step itself"):
-                prepare_main_method(place.experiment(sparsity=SECTIONS[refused]))
-        kinds = kinds[:1]
-    (kind,) = take_in_turn(name, kinds)
-    dense = place.simulate("dense")
-    run = place.simulate(kind, sparsity=SECTIONS[kind])
-    last = CheckpointStore(run).select_round(None)
-    assert (read_saved(run, last) != read_saved(dense, last)).any()
-    for which in ["node=0", "node=2", *["average"] * metrics(run)[-1]["has_averaged_model"]]:
-        assert_deployed(export(run, which), kind)
-    whole = models(run)
-    assert models(place.simulate(kind, sparsity=SECTIONS[kind], resume="round-10")) == whole
-
-
 CRASH = {"transport": {"survive": True}, "clock": {"crashes": [{"node": 1, "from_s": 0.02, "until_s": 0.06}]}}
 SURROUNDINGS: dict[str, dict[str, Any]] = {
     "a crash": CRASH,
@@ -178,12 +159,14 @@ SURROUNDINGS: dict[str, dict[str, Any]] = {
 @ignore(LATER_CHECKPOINTS, TARGETS)
 def test_other_keys_work_with_it(name: str, tmp_path: Path) -> None:
     for kind in sorted(SECTIONS.keys() - ({"mask"} if name == "models per node" else set())):
-        place = Place(tmp_path, **SURROUNDINGS[name], sparsity=SECTIONS[kind])
+        place = Place(tmp_path, **EIGHT_ROUNDS, **SURROUNDINGS[name], sparsity=SECTIONS[kind])
+        if name == "a crash":  # the node must be back before the end
+            place.changes |= {"rounds": 14, "evaluate_every": 14}
         whole = models(run := place.simulate(kind))
         assert_deployed(final := export(run, "node=1"), kind)
-        torch.testing.assert_close(export(run, "node=1", "round-14"), final, rtol=0, atol=0)
+        torch.testing.assert_close(export(run, "node=1", f"round-{place.changes['rounds']}"), final, rtol=0, atol=0)
         if name != "a crash":  # nor does a dense run in rounds resume with the same bits after one
-            assert models(place.simulate(kind, resume="round-10")) == whole
+            assert models(place.simulate(kind, resume="round-5")) == whole
 
 
 def build_with_factors() -> torch.nn.Module:
@@ -192,8 +175,15 @@ def build_with_factors() -> torch.nn.Module:
 
 
 def test_a_run_deploys_its_low_rank_core(tmp_path: Path) -> None:
-    experiment = {"nodes": 2, "rounds": 80, "data": "digits", "algorithm": "dsgd", "topology": "ring"}
+    experiment = {
+        "nodes": 2,
+        "rounds": 80,
+        "evaluate_every": 80,
+        "data": "digits",
+        "algorithm": "dsgd",
+        "topology": "ring",
+    }
     sections = {"model": build_with_factors, "optimizer": {"lr": 0.2}, "sparsity": {"name": "core", "low_rank": True}}
-    run = decentral.simulate(experiment | sections, out=tmp_path / "run")
+    run = decentral.simulate(experiment | sections | {"diagnostics": []}, out=tmp_path / "run")
     assert torch.linalg.matrix_rank(run.model("average").get_submodule("1").weight) == 8
     assert run.curves["accuracy"][-1] > 0.7

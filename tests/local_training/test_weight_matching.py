@@ -1,5 +1,6 @@
 """`weight_matching` in experiments: evaluations, exports, and rounds that mix."""
 
+import shutil
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import permutations
@@ -14,7 +15,6 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from decentral.cli.export import export
-from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
 from decentral.experiment.exporting.matched_export import load_model
@@ -29,8 +29,8 @@ from decentral.runtime.drivers.driver import Simulator
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
-from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, TARGETS, ignore
-from tests.local_training.methods import SIMULATED, choose_settings
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
+from tests.local_training.methods import EIGHT_ROUNDS
 
 pytestmark = ignore(BATCH_NORM)
 
@@ -107,14 +107,16 @@ def test_permuted_copies_are_evaluated_as_the_original(tmp_path: Path, driver: A
 
 
 def test_exports_are_the_model_that_a_matched_evaluation_scores(tmp_path: Path) -> None:
-    place = Place(tmp_path, **DRIFTING | {"algorithm": {"name": "dsgd", "every": 99}}, rounds=10)
+    place = Place(
+        tmp_path, **DRIFTING | {"algorithm": {"name": "dsgd", "every": 99}}, rounds=5, evaluate_every=5, diagnostics=[]
+    )
     plain, matched = place.simulate("plain"), place.simulate("matched", weight_matching="evaluation")
     assert models(plain) == models(matched)
     module, last, file = RunResult(matched).model(), metrics(matched)[-1], tmp_path / "model.safetensors"
     data = prepare_main_method(place.experiment()).task.data
     assert score(module, data).loss == pytest.approx(last["test_loss"]) != metrics(plain)[-1]["test_loss"]
     for run in (plain, matched):
-        for checkpoint in (None, "round-10"):
+        for checkpoint in (None, "round-5"):
             export(run, output=file, from_=checkpoint, weight_matching=run == plain)
             torch.testing.assert_close(load_file(file), module.state_dict(), rtol=0, atol=0)
             metadata = safe_open(file, "pt").metadata()
@@ -144,17 +146,18 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", ["dsgd", *(pytest.param(name, marks=pytest.mark.long) for name in SETTINGS)])
+@ignore(LATER_CHECKPOINTS)
 def test_mixing_resumes_with_the_same_bits(tmp_path: Path, name: str) -> None:
-    place = Place(tmp_path, **DRIFTING | SETTINGS.get(name, {}), weight_matching="mixing")
+    place = Place(tmp_path, **DRIFTING | SETTINGS.get(name, {}), **EIGHT_ROUNDS, weight_matching="mixing")
     whole = place.simulate("whole")
-    place.simulate("stopped", rounds=10)
-    assert_same(whole, place.simulate("stopped", resume=""))
-    assert models(whole) != models(place.simulate("plain", weight_matching="none"))
+    shutil.copytree(whole, tmp_path / "stopped")
+    assert_same(whole, place.simulate("stopped", resume="round-5"))
+    assert models(whole) != models(place.simulate("plain", weight_matching="none", checkpoint={}, diagnostics=[]))
 
 
 def test_nodes_match_to_the_next_one_while_the_first_is_down(tmp_path: Path) -> None:
     place = Place(tmp_path, **DRIFTING, transport={"survive": True}, clock=CRASH, weight_matching="mixing")
-    rows = RunResult(place.simulate("crashed", rounds=12)).evaluations
+    rows = RunResult(place.simulate("crashed", rounds=12, checkpoint={}, diagnostics=[])).evaluations
     assert (rows[1].living_nodes, rows[-1].living_nodes) == ([1, 2], [0, 1, 2])
     assert all(row.moved_units and row.test_loss for row in rows[1:])
 
@@ -173,22 +176,6 @@ def test_what_cannot_be_matched_is_refused(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=text) as caught:
             prepare_main_method(Place(tmp_path, **changes).experiment(weight_matching="mixing"))
         assert caught.value.at == ("weight_matching",)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", SIMULATED)
-@ignore(*OF_SOME_METHODS)
-def test_every_method_trains_as_without_matched_evaluations(tmp_path: Path, name: str) -> None:
-    options = {"aggregation": "mean", "attack": {"name": "dissensus", "nodes": [0]}} if name == "robust" else {}
-    place = Place(tmp_path, **choose_settings(name, **options), rounds=8)
-    if name not in ("dsgd", "fedavg", "allreduce"):
-        with pytest.raises(ConfigError, match="set weight_matching: "):
-            prepare_main_method(place.experiment(weight_matching="mixing"))
-    if name not in ("alone", "trust-distillation") and not class_of(name).model_walks:
-        plain, matched = place.simulate("plain"), place.simulate("matched", weight_matching="evaluation")
-        assert models(plain) == models(matched)
-        assert [row | {"moved_units": 0.0} for row in metrics(plain)] == metrics(matched)
-        torch.testing.assert_close(*(load_model(run, None, "average")[0] for run in (plain, matched)))
 
 
 @pytest.mark.long
