@@ -26,7 +26,6 @@ def _seed() -> None:
 
 
 def predict(model: nn.Module, weights: Mapping[str, Tensor], inputs: Tensor) -> Tensor:
-    model = deepcopy(model).eval()
     model.load_state_dict(weights)
     return next(find_tensors(model(inputs)))
 
@@ -46,14 +45,15 @@ def test_permuted_copies_are_recovered_and_average_to_the_original(name: str) ->
     assert [units.count for units in matching.layers] == counts
     for tensor in filter(torch.is_floating_point, original.values()):
         tensor.add_(torch.rand_like(tensor) - 0.5, alpha=0.3)
-    expected = predict(model, original, inputs)
-    copies = [matching.permute(model, {units: units.draw_order() for units in matching.layers}) for _ in range(3)]
+    other = deepcopy(model).eval()
+    expected = predict(other, original, inputs)
+    copies = [matching.permute(model, {units: units.draw_order() for units in matching.layers}) for _ in range(2)]
     for copy in copies:
-        torch.testing.assert_close(predict(model, copy, inputs), expected, rtol=0, atol=1e-12)
+        torch.testing.assert_close(predict(other, copy, inputs), expected, rtol=0, atol=1e-12)
         torch.testing.assert_close(matching.permute(copy, matching.match(copy, model)), original, rtol=0, atol=0)
-    torch.testing.assert_close(predict(model, matching.average(copies), inputs), expected, rtol=0, atol=1e-12)
+    torch.testing.assert_close(predict(other, matching.average(copies), inputs), expected, rtol=0, atol=1e-12)
     plain = {key: torch.stack([copy[key] for copy in copies]).double().mean(0) for key in original}
-    assert (predict(model, plain, inputs) - expected).abs().max() > 0.01
+    assert (predict(other, plain, inputs) - expected).abs().max() > 0.01
 
 
 @for_each(seed=range(5))

@@ -12,6 +12,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from decentral import optim
 from decentral.optim.state import iterate_state_tensors
+from tests.combinations import for_each
 from tests.optim import oracles
 from tests.optim.oracles import STEPS, Array, Gradient
 
@@ -83,7 +84,7 @@ def test_options_of_a_group_work_as_in_pytorch_optimizer(name: str, option: str,
     assert_close(descend(build, lr=0.01, betas=(0.9, 0.9), weight_decay=0.02, weight_decouple=True)[-1].sum(), total)
 
 
-@pytest.mark.parametrize("name", ["AdaBelief", "DiffGrad"])
+@for_each(name=["AdaBelief", "DiffGrad"])
 def test_the_other_options_of_a_group_in_pytorch_optimizer_are_refused(name: str) -> None:
     for option, value in {"adanorm": True, "adanorm_r": 0.95, "adam_debias": True}.items():
         with pytest.raises(ValueError, match=f"found {option}, which only the package"):
@@ -129,7 +130,7 @@ def look_ahead(k: Any, alpha: Any, momentum: Any = "keep") -> Array:
     return descend(lambda groups: kind(heavy_ball(groups), k, alpha, momentum))
 
 
-@pytest.mark.parametrize("momentum", ["keep", "reset", "pullback"])
+@for_each(momentum=["keep", "reset", "pullback"])
 def test_lookahead_is_its_recursion(momentum: str) -> None:
     for k, alpha in [([4], [0.8]), ([3, 2, 2], [0.8, 0.6, 0.3])]:
         assert_close(look_ahead(k, alpha, momentum)[-1], oracles.lookahead(START, noisy, k, alpha, momentum))
@@ -172,21 +173,21 @@ def test_neurons_keep_their_norms_and_turn_by_the_angle_although_gossip_shrinks_
     assert_close(x.data.flatten(1).norm(dim=1) / norms, 0.5 + angle / 4, atol=angle / 40)
 
 
-@pytest.mark.parametrize("start", [START[0], 0 * START, 0 * START + 1, START[:, :1], START[:, :2]])
+@for_each(start=[START[0], 0 * START, 0 * START + 1, START[:, :1], START[:, :2]])
 def test_what_cannot_turn_takes_the_original_step(start: Array) -> None:
     run = partial(descend, gradient=lambda x, t: np.cos(x + t), start=start, lr=0.1, weight_decay=0.1)
     assert_close(run(optim.RotationalAdamW), run(AdamW))
     assert_close(run(optim.RotationalSGD), run(SGD, momentum=0.9))
 
 
-@pytest.mark.parametrize("subspace", SUBSPACES)
+@for_each(subspace=SUBSPACES)
 def test_frugal_lies_between_adamw_and_sign_sgd(subspace: str) -> None:
     run = partial(descend, optim.FRUGAL, subspace=subspace, every=5, lr=0.1)
     assert_close(run(density=1, weight_decay=0.2), descend(AdamW, lr=0.1, weight_decay=0.2))
     assert_close(run(density=0), descend(SGD, lambda x, t: np.sign(noisy(x, t)), lr=0.1))
 
 
-@pytest.mark.parametrize("subspace", SUBSPACES)
+@for_each(subspace=SUBSPACES)
 def test_frugal_is_its_equation(subspace: str) -> None:
     def build(groups: Any, **options: Any) -> Optimizer:
         return optim.FRUGAL([group["params"][0] for group in groups], 0.1, subspace=subspace, every=5, **options)
@@ -209,7 +210,7 @@ def test_frugal_is_its_equation(subspace: str) -> None:
         assert not np.array_equal(run(), run(seed=1))
 
 
-@pytest.mark.parametrize("subspace", SUBSPACES)
+@for_each(subspace=SUBSPACES)
 def test_frugal_has_state_for_its_subspace_alone(subspace: Any) -> None:
     weights = [Parameter(torch.zeros(8, 4)) for _ in range(4)]
     optimizer = optim.FRUGAL(weights, subspace=subspace, every=1)

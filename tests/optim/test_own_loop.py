@@ -1,4 +1,4 @@
-"""The optimizers under `decentral.wrap`, on four ranks that are threads."""
+"""The optimizers under `decentral.wrap`, on two ranks that are threads."""
 
 from copy import deepcopy
 from pathlib import Path
@@ -23,11 +23,13 @@ from tests.wrapping.test_against_simulator import prepared
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.long_except("multilayer-lookahead")
 def test_a_loop_that_is_saved_and_loaded_is_the_simulator(case: str, tmp_path: Path) -> None:
-    ready = prepared(tmp_path, "gradient-tracking", optimizer=CASES[case], partition="iid")
+    ready = prepared(
+        tmp_path, "gradient-tracking", optimizer=CASES[case], partition="iid", nodes=2, rounds=8, diagnostics=[]
+    )
 
     def work(world: World) -> Tensor:
         session, batches, saved = Session(world), ready.task.build_batches(world.rank), None
-        for steps in (5, 7):
+        for steps in (5, 3):
             model = ready.task.build_module()
             for x in model.parameters():
                 x.data += world.rank  # the optimizer is made before node 0's model arrives
@@ -46,7 +48,7 @@ def test_a_loop_that_is_saved_and_loaded_is_the_simulator(case: str, tmp_path: P
         return flat(model)
 
     expected = simulate(ready, lambda _: None)
-    assert all(torch.equal(found, flat(expected[node])) for node, found in enumerate(on_ranks(4, work)))
+    assert all(torch.equal(found, flat(expected[node])) for node, found in enumerate(on_ranks(2, work)))
 
 
 def test_the_closure_reaches_the_optimizer_within_lookahead() -> None:

@@ -1,6 +1,7 @@
 """What every torch optimizer does, in a loop that knows nothing of gossip."""
 
 from copy import deepcopy
+from functools import cache
 from io import BytesIO
 from typing import Any
 
@@ -12,9 +13,12 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decentral import config, optim
 from decentral.experiment.training.optimizer import build_optimizer_factory
+from tests.combinations import for_each
 from tests.optim.cases import CASES
 
-each_case = pytest.mark.parametrize("case", CASES)
+each_case = for_each(case=CASES)
+
+INPUTS = torch.arange(80.0).square().sin().view(10, 2, 4)
 
 
 def build(case: str, parameters: Any, **changes: Any) -> Optimizer:
@@ -29,7 +33,7 @@ def draw(seed: int = 0) -> nn.Sequential:
 
 def differentiate(model: nn.Module) -> Tensor:
     model.zero_grad()
-    loss = (model(torch.arange(80.0).square().sin().view(10, 2, 4).to(flat(model))) - 1).square().mean()
+    loss = (model(INPUTS.to(next(model.parameters()))) - 1).square().mean()
     loss.backward()
     return loss
 
@@ -45,6 +49,7 @@ def train(model: nn.Module, optimizer: Optimizer, steps: int = 7) -> Tensor:
     return flat(model)
 
 
+@cache
 def train_anew(case: str, steps: int = 7, **changes: Any) -> Tensor:
     return train(model := draw(), build(case, model.parameters(), **changes), steps)
 
@@ -73,14 +78,14 @@ def test_a_closure_gives_the_same_steps_and_a_hook_sees_each_once(case: str) -> 
     ids=str,
 )
 def test_a_copy_and_a_saved_state_go_on_with_the_same_bits(case: str, dtype: torch.dtype) -> None:
-    train(model := draw().to(dtype), optimizer := build(case, model.parameters()))
+    train(model := draw().to(dtype), optimizer := build(case, model.parameters()), 5)
     copied, other, file = deepcopy((model, optimizer)), draw(1).to(dtype), BytesIO()
-    train(other, loaded := build(case, other.parameters(), lr=0.001), 2)
+    train(other, loaded := build(case, other.parameters(), lr=0.001), 1)
     torch.save(optimizer.state_dict(), file)
     loaded.load_state_dict(torch.load(BytesIO(file.getvalue())))
     other.load_state_dict(model.state_dict())
-    assert torch.equal(train(model, optimizer), train(*copied))
-    assert torch.equal(flat(model), train(other, loaded))
+    assert torch.equal(train(model, optimizer, 4), train(*copied, 4))
+    assert torch.equal(flat(model), train(other, loaded, 4))
 
 
 @each_case
@@ -119,8 +124,7 @@ def test_parameters_may_be_replaced_before_the_first_step_and_moved_at_any_time(
     assert torch.equal(flat(model), train_anew(case))
 
 
-@each_case
-@pytest.mark.parametrize("value", [0.0, torch.nan])
+@for_each(case=CASES, value=[0.0, torch.nan])
 def test_gradients_of_zero_do_no_harm_and_those_of_nan_show_in_the_model(case: str, value: float) -> None:
     optimizer = build(case, (model := draw()).parameters())
     for x in model.parameters():

@@ -129,6 +129,7 @@ def test_the_mean_has_the_noise_that_is_accounted() -> None:
 
 def test_samples_are_drawn_independently() -> None:
     objective, at = build_objective(np.eye(40), -np.ones(40)), torch.zeros(40).double()  # gradient k is unit vector k
+    objective.pass_size = 40
     taken = torch.stack(
         [ClippedSum(at, 1.0, 0.25, RandomSource(bytes([key]))).compute(objective) for key in range(200)]
     )

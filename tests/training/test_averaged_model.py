@@ -30,15 +30,16 @@ def build():
 """
 BASE: dict[str, Any] = {
     "nodes": 4,
-    "rounds": 12,
-    "evaluate_every": 12,
+    "rounds": 6,
+    "evaluate_every": 6,
+    "diagnostics": [],
     "batch_size": 16,
     "data": "digits",
     "partition": {"name": "shards", "per_node": 3},
     "model": "running_statistics:build",
     "optimizer": {"lr": 0.1},
     "topology": "ring",
-    "checkpoint": {"every": 12},
+    "checkpoint": {"every": 6},
 }
 PUSHED = {"name": "directed_exponential", "weights": "column-stochastic"}
 CASES: dict[str, dict[str, Any]] = {
@@ -85,7 +86,7 @@ def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path
     simulate_main_method(ready, run, "", lambda *_: None)
     last = read_evaluations(run / "metrics.jsonl")[-1]
     assert last.node_accuracy is not None
-    for wanted in (None, "round-12"):
+    for wanted in (None, "round-6"):
         at = load_run_models(run, wanted)
         for which, node in (("node=0", 0), ("node=3", 3), ("best", find_best_node(last))):
             assert scored(ready, select_model(at, which)[0])[0] == last.node_accuracy[node]

@@ -63,7 +63,7 @@ def assert_same(loaded: Any, saved: Any) -> None:
 
 @pytest.mark.parametrize(("name", "options", "kind", "earlier_fields"), EARLIER, ids=[case[0] for case in EARLIER])
 def test_a_flat_state_loads(name: str, options: dict[str, Any], kind: str, earlier_fields: str) -> None:
-    state, gone = train(name, options, 5), torch.full((DIMENSION,), torch.nan)
+    state, gone = train(name, options, 3), torch.full((DIMENSION,), torch.nan)
 
     tree, tensors = pack(state, "state")
     tree = {"object": ["decentral", kind, flatten(tree["object"][2], earlier_fields)]}

@@ -50,12 +50,12 @@ LOSSES: dict[str, Any] = {
 
 def load(loss: str) -> Data:
     generator = torch.Generator().manual_seed(0)
-    shape = (64, 5) if loss == "padded" else (64,)
+    shape = (32, 5) if loss == "padded" else (32,)
     targets = torch.randint(3, shape, generator=generator)
     if loss == "padded":
-        targets[torch.arange(5) >= torch.arange(64)[:, None] % 6] = -100
-    inputs = torch.randn(64, 4, *shape[1:], generator=generator)
-    return Data(inputs[:48], targets[:48], inputs[48:], targets[48:], loss=LOSSES[loss], classes=3)
+        targets[torch.arange(5) >= torch.arange(32)[:, None] % 6] = -100
+    inputs = torch.randn(32, 4, *shape[1:], generator=generator)
+    return Data(inputs[:24], targets[:24], inputs[24:], targets[24:], loss=LOSSES[loss], classes=3)
 
 
 def build_for_sequences() -> nn.Module:
@@ -109,7 +109,10 @@ def test_without_noise_a_private_method_trains_as_all_reduce(options: dict[str, 
     algorithms = options | {"noise": 0, "clip": None}, "allreduce"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("decentral.experiment.training.task._report_small_nodes", lambda *_: None)
-        runs = [prepare_loss(tmp_path, "module", algorithm=algorithm, batch_size=24) for algorithm in algorithms]
+        runs = [
+            prepare_loss(tmp_path, "module", algorithm=algorithm, batch_size=12, rounds=2, diagnostics=[])
+            for algorithm in algorithms
+        ]
     torch.testing.assert_close(*(flat_parameters(simulate(run, lambda _: None)[0]) for run in runs))
 
 

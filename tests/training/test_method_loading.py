@@ -27,6 +27,7 @@ from decentral.topology.analysis.compatibility import assess_methods
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
+from tests.combinations import for_each
 from tests.contract.directed import directed
 from tests.contract.problems import graph, shipped
 from tests.contract.runs import sgd
@@ -36,6 +37,7 @@ TREE: dict[str, Any] = {
     "rounds": 6,
     "batch_size": 16,
     "evaluate_every": 6,
+    "diagnostics": [],
     "data": "digits",
     "model": "linear",
     "optimizer": {"lr": 0.1},
@@ -187,7 +189,7 @@ JUDGED = {
 }
 
 
-@pytest.mark.parametrize("on", JUDGED)
+@for_each(on=JUDGED)
 def test_methods_refuse_what_topology_explain_says_they_do(on: str) -> None:
     topology = JUDGED[on]
     methods = {

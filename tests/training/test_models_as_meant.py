@@ -41,10 +41,10 @@ def build() -> nn.Module:
     return Watched(nn.Flatten(), nn.Dropout(0.1), nn.Linear(4, 2)).eval()
 
 
-def load() -> tuple[Tensor, ...]:
-    inputs = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
+def load(samples: int = 104) -> tuple[Tensor, ...]:
+    inputs = torch.randn(samples + 8, 4, generator=torch.Generator().manual_seed(0))
     targets = (inputs.sum(1) > 0).long()
-    return inputs[:104], targets[:104], inputs[104:], targets[104:]
+    return inputs[:samples], targets[:samples], inputs[samples:], targets[samples:]
 
 
 def metric(outputs: Tensor, _: Tensor) -> Tensor:
@@ -71,7 +71,9 @@ def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: lis
     """A model from `from_pretrained` trained without dropout, and other passes took up to 1024 samples."""
     for name in names:
         PASSES.clear()
-        ready = prepare(tmp_path, **choose_settings(name))
+        settings = choose_settings(name)
+        settings |= {"unlabeled": 8} if "unlabeled" in settings else {}
+        ready = prepare(tmp_path, **settings, data={"name": f"{__name__}:load", "samples": 40})
         assert max(samples for samples, _, _ in PASSES) <= 4, name
         PASSES.clear()
         simulate(ready, lambda _: None)

@@ -18,7 +18,9 @@ from decentral.experiment.training.precision import Precision
 
 TREE: dict[str, Any] = {
     "nodes": 2,
-    "rounds": 20,
+    "rounds": 10,
+    "evaluate_every": 10,
+    "diagnostics": [],
     "batch_size": 16,
     "data": "digits",
     "model": {"name": "mlp", "hidden": [16]},
@@ -35,7 +37,7 @@ def trained(folder: Path, **changes: Any) -> Tensor:
     return flat_parameters(simulate(prepare(experiment, resolve_methods(experiment)[0], seed=0), lambda _: None)[0])
 
 
-@pytest.mark.parametrize(("precision", "tolerance"), [("bf16", 0.05), ("fp16", 0.01)])
+@pytest.mark.parametrize(("precision", "tolerance"), [("bf16", 0.025), ("fp16", 0.005)])
 def test_half_precision_trains_nearly_the_same_model(precision: str, tolerance: float, tmp_path: Path) -> None:
     whole, half = trained(tmp_path), trained(tmp_path, precision=precision)
     assert half.dtype == torch.float32

@@ -24,7 +24,7 @@ CASES: dict[str, dict[str, Any]] = {
     "gossip": {"algorithm": "dsgd", **RARELY},
     "no minibatches": {"algorithm": {"name": "local-descent", "every": 2, "gradient": "full"}},
 }
-QUICK = ("mcgd", "async-sgd", "server", "gossip")
+QUICK = ("mcgd", "async-sgd", "server")
 
 
 def build() -> nn.Module:
@@ -40,7 +40,9 @@ def load() -> tuple[Tensor, ...]:
 
 def build_place(folder: Path, case: str) -> Place:
     own = {"model": f"{__name__}:build", "data": f"{__name__}:load", "partition": "iid", "optimizer": {"lr": 0.05}}
-    return Place(folder, **own | CASES[case] | {"rounds": 8, "evaluate_every": 8, "checkpoint": {"every": 4}})
+    return Place(
+        folder, **own | CASES[case] | {"rounds": 8, "evaluate_every": 8, "checkpoint": {"every": 4}, "diagnostics": []}
+    )
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.long] * (case not in QUICK)) for case in CASES])
