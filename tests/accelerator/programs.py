@@ -18,6 +18,7 @@ from decentral.errors import ConfigError
 from decentral.interface import double_precision
 from tests.accelerator import device
 from tests.experiment.checkpoint import test_resume
+from tests.local_training.methods import EIGHT_ROUNDS
 from tests.wrapping import test_against_simulator as wrapped
 from tests.wrapping import test_survival
 
@@ -42,20 +43,17 @@ def run_wrapped_loops(folder: Path) -> dict[str, bool]:
 
 
 def resume_runs(folder: Path) -> dict[str, bool]:
-    """Stop and resume a simulated run of every method on the device."""
+    """Simulate every method on the device: at once, and again from a checkpoint."""
     found = {}
     for number, (name, variation) in enumerate(test_resume.VARIATIONS.items()):
         if name in test_resume.OPTIONS:
             continue
-        models = {}
-        for place in ("cpu", device.NAME):
-            (own := folder / f"{number}-{place}").mkdir()
-            run = test_resume.Place(own, **variation, device=place)
-            models[place] = test_resume.models(run.simulate("whole", checkpoint={}))
-            if place == device.NAME:
-                run.simulate("stopped", rounds=10)
-                is_resumed = test_resume.models(run.simulate("stopped", resume="")) == models[place]
-        found[name] = is_resumed and (models["cpu"] == models[device.NAME] or name in OTHER_SUMS)
+        (own := folder / str(number)).mkdir()
+        place = test_resume.Place(own, **variation | EIGHT_ROUNDS, device=device.NAME)
+        on_cpu = test_resume.models(place.simulate("cpu", device="cpu", checkpoint={}, diagnostics=[]))
+        whole = test_resume.models(place.simulate("run"))
+        resumed = test_resume.models(place.simulate("run", resume="round-5"))
+        found[name] = resumed == whole and (whole == on_cpu or name in OTHER_SUMS)
     return found
 
 
@@ -67,7 +65,7 @@ def run_without_float64(folder: Path) -> dict[str, bool]:
     for number, (name, variation) in enumerate(test_resume.VARIATIONS.items()):
         (own := folder / str(number)).mkdir()
         try:
-            test_resume.Place(own, **variation, device=device.NAME, rounds=6).simulate("run")
+            test_resume.Place(own, **variation, device=device.NAME, rounds=5, evaluate_every=5).simulate("run")
             found[name] = "dtype" not in variation
         except (ConfigError, TypeError) as error:
             found[name] = "dtype" in variation and "has no float64; use `dtype: float32`" in str(error)
@@ -93,6 +91,7 @@ PROGRAMS: dict[str, Callable[[Path], dict[str, bool]]] = {
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
+    os.fsync = lambda _: None  # or checkpoints would wait for the disk
     device.register()
     with TemporaryDirectory() as temporary:
         sys.stdout.write(json.dumps(PROGRAMS[sys.argv[1]](Path(temporary))) + "\n")

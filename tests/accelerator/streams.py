@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import pytest
@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 from torch.distributed import Store
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import tree_leaves
 
 from decentral.compression.compressor import Compressor
 from decentral.interface.peer import LossAndGradient
@@ -69,7 +68,8 @@ class WatchedGPU:
     stream: str = COMPUTE
     pinned: set[int] = field(default_factory=set)  # storages of host memory
     _clocks: dict[str, Clock] = field(default_factory=lambda: {HOST: {}, COMPUTE: {}, SIDE: {}})
-    _accesses: dict[int, list[Access]] = field(default_factory=dict)  # by storage
+    # By storage, the last access of each kind, stream and span: what races with an earlier one races with it too.
+    _accesses: dict[int, dict[tuple[bool, str, Span], Access]] = field(default_factory=dict)
     _count: int = 0
 
     def __post_init__(self) -> None:
@@ -81,7 +81,7 @@ class WatchedGPU:
     def wait(self, stream: str, clock: Clock) -> None:
         """Let the later work of a stream wait for what a clock has seen."""
         own = self.clock(stream)
-        own.update({other: max(number, own.get(other, 0)) for other, number in clock.items()})
+        own.update({other: number for other, number in clock.items() if number > own.get(other, 0)})
 
     def access(self, operation: str, reads: Iterable[Span], writes: Iterable[Span], stream: str | None = None) -> None:
         """Record one operation, and its races with earlier ones."""
@@ -94,17 +94,17 @@ class WatchedGPU:
                 self._add(Access(kind, stream, self._count, span, operation))
 
     def _add(self, access: Access) -> None:
-        seen, clock = self._accesses.setdefault(access.span.storage, []), self.clock(access.stream)
-        for other in seen:
+        seen, clock = self._accesses.setdefault(access.span.storage, {}), self.clock(access.stream)
+        for other in seen.values():
             overlaps = other.span.start < access.span.end and access.span.start < other.span.end
             if overlaps and (access.writes or other.writes) and other.number > clock.get(other.stream, 0):
                 self.races.append(f"{access.operation} on {access.stream}, {other.operation} on {other.stream}")
-        seen.append(access)
+        seen[access.writes, access.stream, access.span] = access
 
     def reuse(self, storage: int, operation: str) -> None:
         """Forget a storage that torch's allocator gives away again: to the same stream, without waiting for others."""
         clock = self.clock(self.stream)
-        for other in self._accesses.pop(storage, ()):
+        for other in self._accesses.pop(storage, {}).values():
             is_known_to_torch = storage in self.pinned or other.stream.startswith("nccl")  # it waits for these
             if not is_known_to_torch and other.number > clock.get(other.stream, 0):
                 self.races.append(f"memory reused by {operation} on {self.stream}, {other.operation} on {other.stream}")
@@ -119,14 +119,22 @@ def gpu() -> WatchedGPU:
 
 def spans_of(values: object) -> list[Span]:
     """The bytes of all tensors in some values."""
-    found = []
-    for tensor in tree_leaves(values):
-        if isinstance(tensor, Tensor) and not tensor.is_meta and tensor.numel():
-            start = tensor.storage_offset() * tensor.element_size()
-            steps = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-            end = start + (1 + steps) * tensor.element_size()
-            found.append(Span(tensor.untyped_storage().data_ptr(), start, end))
-    return found
+    if isinstance(values, list | tuple):
+        return [span for value in values for span in spans_of(value)]
+    if not isinstance(values, Tensor) or values.is_meta or not values.numel():
+        return []
+    start, size = values.storage_offset(), values.element_size()
+    steps = sum((length - 1) * stride for length, stride in zip(values.shape, values.stride(), strict=True))
+    return [Span(values.untyped_storage().data_ptr(), start * size, (start + 1 + steps) * size)]
+
+
+@cache
+def read_schema(operation: Any) -> tuple[list[str], set[str], bool]:
+    """Return the names of an operation's arguments, those that it writes, and whether it returns a view."""
+    arguments, results = operation._schema.arguments, operation._schema.returns
+    written = {argument.name for argument in arguments if argument.alias_info and argument.alias_info.is_write}
+    is_view = any(result.alias_info and not result.alias_info.is_write for result in results)
+    return [argument.name for argument in arguments], written, is_view
 
 
 class WatchOperations(TorchDispatchMode):
@@ -136,13 +144,12 @@ class WatchOperations(TorchDispatchMode):
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         own, keywords = gpu(), kwargs or {}
-        arguments = func._schema.arguments
-        given = [*zip(arguments, args, strict=False), *((a, keywords[a.name]) for a in arguments if a.name in keywords)]
-        written = [value for argument, value in given if argument.alias_info and argument.alias_info.is_write]
-        is_view = any(result.alias_info and not result.alias_info.is_write for result in func._schema.returns)
-        writes = spans_of(written)
-        reads = [] if is_view else [span for span in spans_of([v for _, v in given]) if span not in writes]
-        known = {span.storage for span in spans_of([v for _, v in given])}
+        names, written, is_view = read_schema(func)
+        given = {name: spans_of(value) for name, value in (*zip(names, args, strict=False), *keywords.items())}
+        writes = [span for name in written for span in given.get(name, ())]
+        used = [span for spans in given.values() for span in spans]
+        reads = [] if is_view else [span for span in used if span not in writes]
+        known = {span.storage for span in used}
         result = func(*args, **keywords)
         name = func.__name__
         own.host_reads += func.overloadpacket in (torch.ops.aten._local_scalar_dense, torch.ops.aten.equal)

@@ -12,7 +12,7 @@ import pytest
 from tests.accelerator.device import can_build
 from tests.accelerator.programs import PROGRAMS
 
-pytestmark = [pytest.mark.long]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 @pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")

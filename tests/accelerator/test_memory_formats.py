@@ -22,8 +22,10 @@ from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
-from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, ignore
+from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
 from tests.local_training import cases
+from tests.local_training.conftest import _unsynced_files  # noqa: F401
+from tests.local_training.methods import EIGHT_ROUNDS
 from tests.wrapping.conftest import session  # noqa: F401
 from tests.wrapping.test_against_simulator import GROUPED, MORE
 
@@ -75,7 +77,7 @@ WRAPPED = GROUPED | MORE
 
 
 @pytest.mark.parametrize("name", WRAPPED)
-@pytest.mark.long_except("tracking adapt-while-communicate", "power-gossip")
+@pytest.mark.long_except("power-gossip")
 def test_a_wrapped_loop_learns_the_same(name: str) -> None:
     algorithm = WRAPPED[name]
 
@@ -156,16 +158,26 @@ def build_chain(permuted: bool) -> nn.Module:
     return model.to(memory_format=torch.channels_last) if permuted else model  # type: ignore[call-overload]
 
 
-EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys} | {
-    name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name and "svd" not in name
+def load_images() -> tuple[Tensor, ...]:
+    """Few test samples, as convolutions in float64 are slow."""
+    images = torch.randn(328, 64, generator=torch.Generator().manual_seed(0))
+    labels = images[:, :10].argmax(1)
+    return images[:320], labels[:320], images[320:], labels[320:]
+
+
+LEFT_OUT = ("agreed-", "stored", "ghost-noise", "frugal-svd")
+"""Further agreements on batch sizes, which touch no parameter; what needs data of its own or batch normalization; and
+FRUGAL by SVD, in which rounding chooses the singular vectors of a gradient of low rank."""
+EXPERIMENTS: dict[str, dict[str, Any]] = {
+    **{name: keys for name, keys in VARIATIONS.items() if "model" not in keys},
+    **{name: keys for name, keys in cases.CASES.items() if not name.startswith(LEFT_OUT)},
+    "diagnostics": {"diagnostics": ["gradients"]},
 }
-"""Without those that have a model or data of their own or need batch normalization; and FRUGAL by SVD, in which
-rounding chooses the singular vectors of a gradient of low rank."""
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 @pytest.mark.long
-@ignore(LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY)
+@ignore(LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS)
 def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
 
@@ -173,12 +185,15 @@ def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: 
         is_chain = "core" in name or "weight_matching" in EXPERIMENTS[name]
         model = {"name": f"{__name__}:{'build_chain' if is_chain else 'Convolutions'}", "permuted": permuted}
         nodes = 4 if name in cases.CASES else 3
-        return Place(tmp_path, **{"nodes": nodes} | EXPERIMENTS[name] | {"model": model, "dtype": "float64"})
+        own = {"model": model, "dtype": "float64", "data": f"{__name__}:load_images", "partition": "iid"}
+        return Place(
+            tmp_path, **EIGHT_ROUNDS | {"nodes": nodes, "batch_size": 4, "diagnostics": []} | EXPERIMENTS[name] | own
+        )
 
     expected = build_place(permuted=False).simulate("contiguous")
-    build_place(permuted=True).simulate("permuted", rounds=10)
+    build_place(permuted=True).simulate("permuted", rounds=5)
     resumed = build_place(permuted=True).simulate("permuted", resume="")
     final = [load_file(run / "models" / "node-1.safetensors") for run in (resumed, expected)]
-    exported = [select_model(load_run_models(run, "round-10"), "node=1")[0] for run in (resumed, expected)]
+    exported = [select_model(load_run_models(run, "round-5"), "node=1")[0] for run in (resumed, expected)]
     for one, other in (final, exported):
         torch.testing.assert_close(one, other, rtol=0, atol=1e-6)

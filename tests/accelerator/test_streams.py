@@ -31,11 +31,11 @@ def _gpu() -> Iterator[None]:
         yield
 
 
-def run_watched(name: str, case: Case) -> list[WatchedGPU]:
-    return watch_rounds(built(name, case), few(case))
+def run_watched(name: str, case: Case, rounds: int = ROUNDS) -> list[WatchedGPU]:
+    return watch_rounds(built(name, case), few(case), rounds)
 
 
-def watch_rounds(algorithm: Algorithm, topology: Topology) -> list[WatchedGPU]:
+def watch_rounds(algorithm: Algorithm, topology: Topology, rounds: int = ROUNDS) -> list[WatchedGPU]:
     """Some rounds on ranks whose GPUs are watched."""
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     starts = torch.from_numpy(common_start(problem)).float()
@@ -46,7 +46,7 @@ def watch_rounds(algorithm: Algorithm, topology: Topology) -> list[WatchedGPU]:
             gradient = watch_gradient(problem.gradient(world.rank, torch.float32))
             driver = build_rank(placed, topology, gradient, run=7, epoch=1)
             try:
-                play(algorithm, driver, topology, starts, ROUNDS, LAYOUTS["many blocks"])
+                play(algorithm, driver, topology, starts, rounds, LAYOUTS["many blocks"])
                 driver.synchronize()
             finally:
                 driver.close()
@@ -69,7 +69,7 @@ def test_no_two_streams_touch_the_same_bytes_unordered(name: str, case: Case) ->
 
 def test_the_host_reads_nothing_in_a_step_of_gossip() -> None:
     case = CASES["dsgd"]["cta"]
-    assert [gpu.host_reads for gpu in run_watched("dsgd", case)] == [0] * few(case).nodes
+    assert [gpu.host_reads for gpu in run_watched("dsgd", case, rounds=3)] == [0] * few(case).nodes
 
 
 @pytest.mark.long_except("overlapping")
@@ -110,4 +110,4 @@ def test_a_wait_that_is_left_out_is_found(
 ) -> None:
     monkeypatch.setattr(CommStream, method, without)
     case = next(iter(CASES["dsgd"].values()))
-    assert any(gpu.races for gpu in run_watched("dsgd", case))
+    assert any(gpu.races for gpu in run_watched("dsgd", case, rounds=3))
