@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 import decentral
+from decentral.integrations.loop.arguments.settings import resolve_topology
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 ROOT = Path(__file__).parents[2]
@@ -33,32 +34,44 @@ METHODS_WITH_MEMORY = (
 
 def start(module: str, folder: Path, *cases: str) -> str:
     """Run cases, by default all, and return what the ranks have written to stderr."""
-    command = [sys.executable, "-m", f"tests.integrations.{module}", *cases]
+    return run_python(folder, "-m", f"tests.integrations.{module}", *cases)
+
+
+def run_python(folder: Path, *words: str) -> str:
+    """Run a program that may import the tests, assert that it succeeds, and return its stderr."""
+    command = [sys.executable, *words]
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stderr[-6000:]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=800)
+    assert done.returncode == 0, done.stderr[-8000:]
     return done.stderr
 
 
-def run_cases(cases: Iterable[Callable[[], None]], ranks_per_node: int = 1) -> None:
-    """Have torchrun's launcher fork the ranks of two nodes, which run the cases that the command line names."""
+def fork_ranks(count: int, work: Callable[..., None], *arguments: object) -> None:
+    """Have torchrun's launcher fork ranks from this process, which then need not repeat its imports."""
+    resolve_topology("complete", 2, None)  # the first call builds the schema of settings, and imports more
     gc.freeze()  # accelerate collects the garbage whenever a training begins
     meeting = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
-    config = LaunchConfig(1, 1, nproc_per_node=2 * ranks_per_node, max_restarts=0, start_method="fork", **meeting)
-    elastic_launch(config, run_as_rank)(cases, ranks_per_node)
+    config = LaunchConfig(1, 1, nproc_per_node=count, max_restarts=0, start_method="fork", **meeting)
+    elastic_launch(config, work)(*arguments)
+
+
+def run_cases(cases: Iterable[Callable[[], None]], ranks_per_node: int = 1) -> None:
+    """Let the ranks of two nodes run the cases that the command line names, by default all."""
+    named = {case.__name__: case for case in cases}
+    fork_ranks(2 * ranks_per_node, run_as_rank, [named[name] for name in sys.argv[1:] or named], ranks_per_node)
 
 
 def run_as_rank(cases: Iterable[Callable[[], None]], ranks_per_node: int) -> None:
     """Run each case in a folder of its own; our warnings are errors."""
     decentral.init(timeout_s=60, ranks_per_node=ranks_per_node)
     warnings.filterwarnings("error", ".*decentral")
-    named, root = {case.__name__: case for case in cases}, Path.cwd()
-    for name in sys.argv[1:] or named:
-        folder = [mkdtemp(prefix=name, dir=root)]
+    root = Path.cwd()
+    for case in cases:
+        folder = [mkdtemp(prefix=case.__name__, dir=root)]
         dist.broadcast_object_list(folder)
         os.chdir(folder[0])
-        named[name]()
+        case()
     decentral.shutdown()
 
 

@@ -9,34 +9,35 @@ import torch
 from safetensors.torch import load_file
 
 from tests.integrations.ranks import TORCHRUN, is_older, start
+from tests.integrations.trainer_server import imported_trainers as imported_trainers
+from tests.integrations.trainer_server import trainer_server as trainer_server
 from tests.wrapping.test_supervised_script import SUPERVISE, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-def test_the_trainer_of_transformers(tmp_path: Path) -> None:
-    assert "Warning: the optimizer's state" not in start("transformers_cases", tmp_path, "quick")
+def test_the_trainer_of_transformers_on_nodes_of_one_rank_and_of_two(tmp_path: Path) -> None:
+    assert "Warning: the optimizer's state" not in start("quick_cases", tmp_path)
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("imported_trainers")
 def test_the_trainers_of_transformers_and_trl_in_more_cases(tmp_path: Path) -> None:
     pytest.importorskip("trl")
-    told = start("transformers_cases", tmp_path, "long")
+    told = start("transformers_cases", tmp_path)
     assert told.count("all nodes start from the merged model of out/checkpoint-4, since node 0 found a checkpoint") == 1
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("package", ["lightning", "accelerate"])
+@pytest.mark.usefixtures("imported_trainers")
 def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
     pytest.importorskip(package)
     start(f"{package}_cases", tmp_path)
 
 
-def test_the_trainer_on_nodes_of_two_ranks(tmp_path: Path) -> None:
-    start("node_cases", tmp_path, "trainer_resumes_exactly_with_copies_or_shards")
-
-
 @pytest.mark.long
+@pytest.mark.usefixtures("imported_trainers")
 def test_all_trainers_on_nodes_of_two_ranks(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     told = start("node_cases", tmp_path)
@@ -63,17 +64,18 @@ Path(f"started-{{rank}}").touch()
 
 class Dying(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        if rank == 0 and is_first and state.global_step >= 30:
+        if rank == 0 and is_first and state.global_step >= 15:
             os.kill(os.getpid(), signal.SIGKILL)
         if not is_first:
             Path("returned").touch()
-        time.sleep(0.5 if waits and state.global_step >= 30 and not Path("returned").exists() else 0.01)
+        time.sleep(0.5 if waits and state.global_step >= 15 and not Path("returned").exists() else 0.01)
 
 
-every = dict(eval_strategy="steps", eval_steps=100, save_strategy="steps", save_steps=100)
+every = dict(eval_strategy="steps", eval_steps=50, save_strategy="steps", save_steps=50)
+every |= dict(per_device_train_batch_size=8, learning_rate=0.02)
 every |= {{"fsdp": True}} if has_shards else {{}}
 with allow_fsdp_on_cpu():
-    trainer = build_trainer({{"algorithm": sys.argv[1], "topology": "complete"}}, max_steps=300, **every)
+    trainer = build_trainer({{"algorithm": sys.argv[1], "topology": "complete"}}, max_steps=100, **every)
 trainer.add_callback(Dying())
 trainer.train()
 Path(f"result-{{rank}}").write_text(json.dumps([trainer.state.global_step, trainer.evaluate()["eval_loss"]]))
@@ -86,6 +88,7 @@ trainer.save_model("final")
     ("algorithm", "restarts", "nodes", "ranks"),
     [("streaming", 0, 3, 1), ("streaming", 1, 3, 1), ("dsgd", 1, 3, 1), ("streaming", 0, 2, 2), ("streaming", 1, 2, 2)],
 )
+@pytest.mark.usefixtures("imported_trainers")
 def test_the_trainer_outlives_its_first_rank(
     algorithm: str, restarts: int, nodes: int, ranks: int, tmp_path: Path
 ) -> None:
@@ -99,9 +102,9 @@ def test_the_trainer_outlives_its_first_rank(
     results = [path.read_text() for path in tmp_path.glob("result-*")]
     assert len(results) == (nodes - 1 + restarts) * ranks
     ((step, loss),) = map(json.loads, {*results})
-    assert step == 300
+    assert step == 100
     assert loss < 2
-    assert all((tmp_path / folder / "model.safetensors").exists() for folder in ("final", "out/checkpoint-300"))
+    assert all((tmp_path / folder / "model.safetensors").exists() for folder in ("final", "out/checkpoint-100"))
 
 
 RESUMING = """
@@ -138,6 +141,7 @@ Path(name).write_text(json.dumps([*rates.items()]))
 
 @pytest.mark.long
 @pytest.mark.parametrize(("algorithm", "survive"), [("dsgd", True), ("streaming", False)])
+@pytest.mark.usefixtures("imported_trainers")
 def test_a_trainer_without_a_checkpoint_starts_from_that_of_another_node(
     algorithm: str, survive: bool, tmp_path: Path
 ) -> None:

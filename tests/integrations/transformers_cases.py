@@ -1,6 +1,5 @@
 """The Trainer of transformers on two ranks; `test_trainers` starts them."""
 
-import sys
 import warnings
 from collections.abc import Iterator
 from copy import deepcopy
@@ -139,14 +138,15 @@ def has_own_pace(name: str) -> bool:
 
 def trains_with_every_method_that_has_its_own_pace() -> None:
     names = [name for name in METHODS if has_own_pace(name)]
-    options = {"eval_strategy": "steps", "eval_steps": 110, "save_strategy": "steps", "save_steps": 60}
-    options |= {"max_steps": 120}  # FedBuff's first update takes 100
     for name in names:
+        steps = 120 if name == "fedbuff" else 30  # its first update takes 100
+        options = {"max_steps": steps, "eval_strategy": "steps", "eval_steps": steps - 10}
+        options |= {"save_strategy": "steps", "save_steps": steps // 2}
         trainer = build_trainer(build_wrap_arguments(name, nodes=2), optim="sgd", learning_rate=0.3, **options)
         first = flatten(trainer.model)
-        assert trainer.train().global_step == 120, name
+        assert trainer.train().global_step == steps, name
         evaluated = [each["step"] for each in trainer.state.log_history if "eval_loss" in each]
-        assert evaluated == ([110] if IS_BEFORE_5 else [110, 120]), name  # as in the plain Trainer
+        assert evaluated == ([steps - 10] if IS_BEFORE_5 else [steps - 10, steps]), name  # as in the plain Trainer
         assert is_same_on_ranks(flatten(trainer.model)), name
         assert not torch.equal(flatten(trainer.model), first), name
     assert len(names) > 5
@@ -260,5 +260,4 @@ LONG += (shuffles_without_meeting, refuses_the_trainers_of_trl_that_gather, keep
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore", decentral.errors.Notice)
-    sys.argv[1:] = [case.__name__ for case in {"quick": QUICK, "long": LONG}.get(sys.argv[-1], ())] or sys.argv[1:]
-    run_cases((*QUICK, *LONG))
+    run_cases(LONG)

@@ -1,7 +1,5 @@
 """Two nodes of two ranks on real processes, which run the functions of a module as cases."""
 
-import os
-import subprocess
 import sys
 import warnings
 from collections.abc import Callable, Iterable
@@ -14,29 +12,28 @@ from torch.nn.functional import mse_loss
 
 import decentral
 from decentral.errors import Notice
+from tests.integrations.ranks import fork_ranks, run_python
 
 NODES = RANKS = 2
-ROOT = Path(__file__).parents[2]
 
 
 def start(module: str, folder: Path, *cases: str, ranks: int = NODES * RANKS) -> str:
-    """Run some cases of a module on all ranks, and return what these have written to stderr."""
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
-    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path}
-    command = [*launcher, "-m", module, *cases]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=800)
-    assert done.returncode == 0, done.stderr[-8000:]
-    return done.stderr
+    """Let torchrun start a module on all ranks, and return what these have written to stderr."""
+    torchrun = "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
+    return run_python(folder, *torchrun, "-m", module, *cases)
 
 
-def run_cases(cases: Iterable[Callable[[], None]], ranks_per_node: int = RANKS) -> None:
-    """Run those of the cases that the command line names, as one rank."""
-    warnings.simplefilter("ignore", Notice)
-    decentral.init(timeout_s=60, ranks_per_node=ranks_per_node)
+def run_cases(cases: Iterable[Callable[[], None]]) -> None:
+    """Fork all ranks, which run those of the cases that the command line names."""
     named = {case.__name__: case for case in cases}
-    for name in sys.argv[1:]:
-        named[name]()
+    fork_ranks(NODES * RANKS, run_as_rank, [named[name] for name in sys.argv[1:]])
+
+
+def run_as_rank(cases: Iterable[Callable[[], None]]) -> None:
+    warnings.simplefilter("ignore", Notice)
+    decentral.init(timeout_s=60, ranks_per_node=RANKS)
+    for case in cases:
+        case()
     decentral.shutdown()
 
 

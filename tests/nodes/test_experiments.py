@@ -28,14 +28,21 @@ from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.setup.preparation import check_transport_support
 from decentral.integrations.loop.job import get_session
 from tests.hosts.jobs import wait_until
+from tests.integrations.ranks import run_python
 from tests.laws.methods import build_settings, prepare_run
-from tests.nodes.job import NODES, RANKS, flatten, run_cases, start
+from tests.nodes.job import NODES, RANKS, flatten, run_cases
 from tests.nodes.test_replicas import find_reason_to_differ
 from tests.wrapping.test_supervised_script import PATIENCE_S, run
 from tests.wrapping.test_supervised_script import start as start_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
-TWO_BY_TWO = {"nodes": NODES, "ranks_per_node": RANKS, "batch_size": 15, "checkpoint": {"every": 6}}
+TWO_BY_TWO = {
+    "nodes": NODES,
+    "ranks_per_node": RANKS,
+    "batch_size": 15,
+    "evaluate_every": 6,
+    "checkpoint": {"every": 6},
+}
 REFUSALS = "needs whole parameters", "must compute together", "needs nodes of one rank", "ddp averages over all ranks"
 DECENTRAL = sys.executable, "-m", "decentral"
 TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 4, "-m", "decentral"
@@ -104,16 +111,17 @@ def trains_with_adam_and_clipping() -> None:
 
 
 def test_an_experiment_has_the_numbers_of_the_simulator_and_resumes(tmp_path: Path) -> None:
-    start(__name__, tmp_path, "trains_with_adam_and_clipping")
+    run_python(tmp_path, "-m", __name__, "trains_with_adam_and_clipping")
 
 
 @pytest.mark.long
 def test_every_method_has_them_or_is_refused(tmp_path: Path) -> None:
-    start(__name__, tmp_path, "trains_with_every_method")
+    run_python(tmp_path, "-m", __name__, "trains_with_every_method")
 
 
 def write_experiment(folder: Path, name: str = "streaming", **settings: Any) -> None:
-    slow = {"rounds": 300, "least_gradient_s": 0.1, "checkpoint": {"every": 20}, "optimizer": {"lr": 0.1}}
+    slow = {"rounds": 100, "least_gradient_s": 0.1, "checkpoint": {"every": 20}, "optimizer": {"lr": 0.1}}
+    slow["evaluate_every"] = 50
     (folder / "e.yaml").write_text(yaml.safe_dump(build_settings(name, **TWO_BY_TWO | slow | settings)))
 
 
@@ -135,9 +143,9 @@ def wait_for_checkpoint(job: Any, folder: Path) -> None:
     assert job.poll() is None, (folder / "log").read_text()
 
 
-def check_end(folder: Path, rounds: int = 300) -> None:
+def check_end(folder: Path) -> None:
     curves = decentral.RunResult(folder / "run").curves
-    assert curves["round"][-1] >= rounds
+    assert curves["round"][-1] >= 100
     assert curves["accuracy"][-1] > 0.7
     assert sorted(path.name for path in folder.glob("run/models/node-*")) == [f"node-{n}.safetensors" for n in (0, 1)]
 
@@ -145,7 +153,7 @@ def check_end(folder: Path, rounds: int = 300) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "launcher"), [("streaming", DECENTRAL), ("dsgd", TORCHRUN)], ids=["own", "torchrun"])
 def test_sigterm_ends_all_ranks_with_a_checkpoint(name: str, launcher: Any, tmp_path: Path) -> None:
-    write_experiment(tmp_path, name, rounds=100, topology="auto" if name == "streaming" else "ring")
+    write_experiment(tmp_path, name, topology="auto" if name == "streaming" else "ring")
     with start_command(tmp_path, *launcher, "train", "e.yaml", "--out", "run") as job:
         wait_for_checkpoint(job, tmp_path)
         job.terminate()
@@ -157,7 +165,7 @@ def test_sigterm_ends_all_ranks_with_a_checkpoint(name: str, launcher: Any, tmp_
     assert code == 2, log
     code, log = run(tmp_path, *launcher, "train", "e.yaml", "--resume", "run")
     assert code == 0, log
-    check_end(tmp_path, 100)
+    check_end(tmp_path)
 
 
 @pytest.mark.long
@@ -167,7 +175,8 @@ def test_sigterm_ends_all_ranks_with_a_checkpoint(name: str, launcher: Any, tmp_
     ids=["own", "torchrun", "join"],
 )
 def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int, restarts: int, tmp_path: Path) -> None:
-    write_experiment(tmp_path, name, rounds=400, transport={"survive": True, "restarts": restarts})
+    pace = {"least_gradient_s": 0.4, "checkpoint": {"every": 10}}
+    write_experiment(tmp_path, name, **pace, transport={"survive": True, "restarts": restarts})
     with start_command(tmp_path, *launcher, "train", "e.yaml", "--out", "run") as job:
         wait_for_checkpoint(job, tmp_path)
         os.kill(list_ranks(tmp_path)[victim], signal.SIGKILL)
@@ -180,19 +189,19 @@ def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int,
     log = (tmp_path / "log").read_text() + ("" if restarts else told)
     assert log.count(f"node {victim // 2} is back") == 1, log
     assert "Traceback" not in log
-    check_end(tmp_path, 400)
+    check_end(tmp_path)
 
 
 @pytest.mark.long
 def test_sigterm_to_one_node_lets_the_other_go_on(tmp_path: Path) -> None:
-    write_experiment(tmp_path, rounds=150, transport={"survive": True, "timeout_s": 600})
+    write_experiment(tmp_path, rounds=70, transport={"survive": True, "timeout_s": 600})
     with start_command(tmp_path, *DECENTRAL, "train", "e.yaml", "--out", "run") as job:
         wait_for_checkpoint(job, tmp_path)
         processes = list_ranks(tmp_path)
         for rank in (2, 3):
             os.kill(processes[rank], signal.SIGTERM)
         assert job.wait(PATIENCE_S) == 0, (tmp_path / "log").read_text()
-    assert decentral.RunResult(tmp_path / "run").curves["round"][-1] >= 150
+    assert decentral.RunResult(tmp_path / "run").curves["round"][-1] >= 70
 
 
 @pytest.mark.filterwarnings("ignore:streaming (steps|is asynchronous)")

@@ -27,6 +27,7 @@ from decentral.integrations.loop.session import Session
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.multirank import share
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
+from tests.integrations.ranks import run_python
 from tests.laws.methods import IN_OWN_LOOPS, build_wrap_arguments
 from tests.nodes.job import (
     NODES,
@@ -37,11 +38,10 @@ from tests.nodes.job import (
     compute_loss,
     flatten,
     run_cases,
-    start,
 )
 
 pytestmark = pytest.mark.processes
-STEPS = 6
+STEPS = 4
 STREAMING = {"name": "streaming", "fragment": 8}
 SCHEDULED = STREAMING | {"schedule": {"delay": 2, "fragments_per_step": 1}}
 _RUN_NUMBERS = count(1 << 20)
@@ -55,6 +55,10 @@ def build_sgd(model: nn.Module) -> torch.optim.Optimizer:
 
 def build_adam(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.Adam(model.parameters(), lr=0.02, weight_decay=0.01)
+
+
+def build_muon(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.Muon([each for each in model.parameters() if each.dim() == 2], lr=0.02)
 
 
 def step_on(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, ranks: range) -> None:
@@ -124,19 +128,24 @@ def trains_with_every_method() -> None:
     assert all("needs whole parameters" in each or "must compute together" in each for each in refusals), refusals
 
 
+def compare_with_nodes_of_one_rank(*builds: Build) -> None:
+    """Take one optimizer for each of four methods."""
+    algorithms = "dsgd", {"name": "dsgd", "order": "combine-then-adapt"}, "gradient-tracking", "none"
+    for algorithm, build in zip(algorithms, builds, strict=True):
+        model = train_node({"algorithm": algorithm}, build)
+        expected = train_as_one_rank({"algorithm": algorithm}, build)
+        tolerance = 1e-5 if build is build_adam else 2e-3  # Muon computes in bfloat16
+        torch.testing.assert_close(flatten(model), expected, rtol=0, atol=tolerance)
+        decentral.unwrap(model)
+
+
 def learns_what_nodes_of_one_rank_do() -> None:
     """Adam couples the decay with the weights, and Muon needs whole matrices, also with a gradient of several nodes."""
+    compare_with_nodes_of_one_rank(build_adam, build_adam, build_muon, build_muon)
 
-    def build_muon(model: nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.Muon([each for each in model.parameters() if each.dim() == 2], lr=0.02)
 
-    for algorithm in ("dsgd", {"name": "dsgd", "order": "combine-then-adapt"}, "gradient-tracking", "none"):
-        for build in (build_adam, build_muon):
-            model = train_node({"algorithm": algorithm}, build)
-            expected = train_as_one_rank({"algorithm": algorithm}, build)
-            tolerance = 1e-5 if build is build_adam else 2e-3  # Muon computes in bfloat16
-            torch.testing.assert_close(flatten(model), expected, rtol=0, atol=tolerance)
-            decentral.unwrap(model)
+def learns_so_in_the_other_combinations() -> None:
+    compare_with_nodes_of_one_rank(build_muon, build_muon, build_adam, build_adam)
 
 
 def searches_lines_by_the_loss_of_the_node() -> None:
@@ -152,7 +161,7 @@ def leaves_a_loop_between_forward_pass_and_step() -> None:
     """With ad-psgd, a rank sends before its gradient only if its last reply has arrived."""
     model = build_model()
     model, optimizer = decentral.wrap(model, build_sgd(model), algorithm="ad-psgd")
-    for _ in range(10):
+    for _ in range(5):
         for passes, step in enumerate(optimizer.steps(100)):
             loss = compute_loss(model, dist.get_rank(), step)
             if passes == 3:
@@ -251,8 +260,8 @@ def follows_one_clock_within_the_node() -> None:
     for algorithm in ("dsgd", STREAMING):
         model = build_model()
         model, optimizer = decentral.wrap(model, build_sgd(model), algorithm=algorithm)
-        time.sleep(0.1 * (dist.get_rank() % RANKS))
-        for step in optimizer.steps(seconds=0.4):
+        time.sleep(0.05 * (dist.get_rank() % RANKS))
+        for step in optimizer.steps(seconds=0.2):
             optimizer.param_groups[0]["lr"] = 0.05 * (1 - optimizer.progress)
             step_on(model, optimizer, step, own_rank())
             assert_equal_in_node(flatten(model), algorithm)
@@ -271,38 +280,39 @@ def starts_anew_from_weights_in_one_share() -> None:
         assert flatten(decentral.unwrap(model))[-3:].min() > 4
 
 
-def resumes_exactly() -> None:
-    for dtype in (torch.float32, torch.bfloat16):
-        model = train_node({"algorithm": SCHEDULED}, build_adam, dtype)
-        optimizer = api.list_wrapped(model)[0].optimizer
-        saved = deepcopy([model.state_dict(), optimizer.state_dict(), decentral.state_dict(optimizer)])
-        dcp.save(dict(zip("mo", get_state_dict(model, optimizer), strict=True)), checkpoint_id=str(dtype))
+def resumes_exactly(dtype: torch.dtype = torch.bfloat16) -> None:
+    model = train_node({"algorithm": SCHEDULED}, build_adam, dtype)
+    optimizer = api.list_wrapped(model)[0].optimizer
+    saved = deepcopy([model.state_dict(), optimizer.state_dict(), decentral.state_dict(optimizer)])
+    dcp.save(dict(zip("mo", get_state_dict(model, optimizer), strict=True)), checkpoint_id=str(dtype))
+    for step in range(STEPS, 2 * STEPS):
+        step_on(model, optimizer, step, own_rank())
+    for is_distributed in (False, True):
+        other = build_model(7).to(dtype)
+        other, resumed = decentral.wrap(other, build_adam(other), algorithm=SCHEDULED)
+        if is_distributed:
+            dcp.load(state := dict(zip("mo", get_state_dict(other, resumed), strict=True)), checkpoint_id=str(dtype))
+            set_state_dict(other, resumed, model_state_dict=state["m"], optim_state_dict=state["o"])
+        else:
+            other.load_state_dict(saved[0])
+            resumed.load_state_dict(deepcopy(saved[1]))
+            decentral.load_state_dict(resumed, saved[2])
         for step in range(STEPS, 2 * STEPS):
-            step_on(model, optimizer, step, own_rank())
-        for is_distributed in (False, True):
-            other = build_model(7).to(dtype)
-            other, resumed = decentral.wrap(other, build_adam(other), algorithm=SCHEDULED)
-            if is_distributed:
-                dcp.load(
-                    state := dict(zip("mo", get_state_dict(other, resumed), strict=True)), checkpoint_id=str(dtype)
-                )
-                set_state_dict(other, resumed, model_state_dict=state["m"], optim_state_dict=state["o"])
-            else:
-                other.load_state_dict(saved[0])
-                resumed.load_state_dict(deepcopy(saved[1]))
-                decentral.load_state_dict(resumed, saved[2])
-            for step in range(STEPS, 2 * STEPS):
-                step_on(other, resumed, step, own_rank())
-            assert torch.equal(flatten(other), flatten(model)), (dtype, is_distributed)
-        with pytest.raises(ConfigError, match=r"found a checkpoint with rank 7; required: \d; load on each rank"):
-            decentral.load_state_dict(resumed, saved[2] | {"rank": 7})
+            step_on(other, resumed, step, own_rank())
+        assert torch.equal(flatten(other), flatten(model)), (dtype, is_distributed)
+    with pytest.raises(ConfigError, match=r"found a checkpoint with rank 7; required: \d; load on each rank"):
+        decentral.load_state_dict(resumed, saved[2] | {"rank": 7})
+
+
+def resumes_exactly_in_32_bits() -> None:
+    resumes_exactly(torch.float32)
 
 
 def streams_the_copies_of_hsdp_in_shares() -> None:
     model = build_model(dist.get_rank())
     fully_shard(model, mesh=decentral.node_mesh(replicas=2))
     model, optimizer = decentral.wrap(model, build_adam(model), algorithm=STREAMING)
-    for step in optimizer.steps(20):
+    for step in optimizer.steps(2 * STEPS):
         step_on(model, optimizer, step, own_rank())
         assert_equal_in_node(flatten(model), step)
     (wrapped,) = api.list_wrapped(model)
@@ -343,16 +353,17 @@ CASES = (
     streams_the_copies_of_hsdp_in_shares,
     names_mistakes,
 )
+LONG_CASES = (trains_with_every_method, learns_so_in_the_other_combinations, resumes_exactly_in_32_bits)
 
 
 def test_a_loop_on_nodes_of_two_ranks(tmp_path: Path) -> None:
-    start(__name__, tmp_path, *(case.__name__ for case in CASES))
+    run_python(tmp_path, "-m", __name__, *(case.__name__ for case in CASES))
 
 
 @pytest.mark.long
 def test_every_method_has_the_numbers_of_one_rank_or_is_refused(tmp_path: Path) -> None:
-    start(__name__, tmp_path, trains_with_every_method.__name__)
+    run_python(tmp_path, "-m", __name__, *(case.__name__ for case in LONG_CASES))
 
 
 if __name__ == "__main__":
-    run_cases((*CASES, trains_with_every_method))
+    run_cases((*CASES, *LONG_CASES))

@@ -24,7 +24,8 @@ TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 4
 def run_job(folder: Path, launcher: Sequence[object] = (*SUPERVISE, "--nproc", 4), **settings: Any) -> Iterator[Any]:
     """Yield a job once all its ranks train; afterwards let it hurry to its end."""
     (folder / "train.py").write_text(SCRIPT)
-    settings = {"ranks_per_node": 2, "steps": 150, "topology": "complete"} | settings
+    pace = {"steps": 30, "batch": 256, "later_s": 1.5}  # a slow second epoch leaves time for a return
+    settings = {"ranks_per_node": 2, "topology": "complete"} | pace | settings
     with start(folder, sys.executable, *launcher, "train.py", json.dumps(settings)) as job:
         wait_until(lambda: job.poll() is not None or all(len(read_steps(folder, rank)) > 3 for rank in range(4)))
         assert job.poll() is None, (folder / "log").read_text()
@@ -52,8 +53,8 @@ def wait_for_steps(job: Any, folder: Path, rank: int, holds: Any) -> None:
 @pytest.mark.parametrize(
     ("victim", "settings"),
     [
-        (3, {"replicas": 1, "steps": 50, "later_s": 1}),  # a slow second epoch leaves time for the return
-        pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75}, marks=long),
+        (3, {"replicas": 1}),
+        pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75, "batch": 32}, marks=long),
         pytest.param(1, {"replicas": 2}, marks=long),
         pytest.param(2, {"algorithm": "dsgd"}, marks=long),
         pytest.param(1, {"algorithm": {"name": "streaming", "schedule": {}}, "replicas": 2}, marks=long),
@@ -79,7 +80,7 @@ def test_a_node_that_loses_a_rank_returns_as_a_whole(victim: int, settings: dict
 @pytest.mark.parametrize("algorithm", ["streaming", "dsgd"])
 def test_a_node_with_a_frozen_rank_is_left_out_and_comes_back(algorithm: str, tmp_path: Path) -> None:
     """Only the frozen rank's links fall silent, and its node's other rank has to leave with it."""
-    with run_job(tmp_path, algorithm=algorithm, patience_s=2) as job:
+    with run_job(tmp_path, algorithm=algorithm, patience_s=2, steps=50, later_s=0.5) as job:
         process = read_steps(tmp_path, 3)[-1].process
         os.kill(process, signal.SIGSTOP)
         wait_for_steps(job, tmp_path, 1, lambda step: not step.living)
