@@ -1,4 +1,7 @@
-"""The manual's loop with `survive`, as a script on hosts. Variables change it; a file `accident` makes one happen."""
+"""The manual's loop with `survive`, as a script on hosts.
+
+Variables change it. A file `accident` makes one happen, and a file `hurry` ends the sleep between steps.
+"""
 
 import json
 import os
@@ -12,8 +15,8 @@ from torch.nn.functional import cross_entropy
 
 import decentral
 
-EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", "100"))
-STEP_S = float(os.environ.get("STEP_S", "0.05"))
+EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", "40"))
+STEP_S, RATE = float(os.environ.get("STEP_S", "0.125")), float(os.environ.get("RATE", "0.08"))
 SHIFT = int(os.environ.get("SHIFT", "0"))
 
 decentral.init({"survive": True})
@@ -21,7 +24,7 @@ torch.manual_seed(0)
 teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
 model = nn.Sequential(nn.Linear(32, 64), nn.Tanh() if "TANH" in os.environ else nn.ReLU(), nn.Linear(64, 10))
 torch.manual_seed(os.getpid())
-inner = torch.optim.SGD(model.parameters(), 0.02, momentum=0.9)
+inner = torch.optim.SGD(model.parameters(), RATE, momentum=0.9)
 _, optimizer = decentral.wrap(model, inner, algorithm="streaming", topology="auto")
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * STEPS)
 
@@ -67,7 +70,7 @@ for epoch in range(EPOCHS):
         optimizer.step()
         largest = max(parameter.abs().max().item() for parameter in model.parameters())
         log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
-        time.sleep(STEP_S)
+        time.sleep(0.005 if Path("hurry").exists() else STEP_S)
     if step is not None:
         states = [model.state_dict(), optimizer.state_dict(), scheduler.state_dict(), decentral.state_dict(optimizer)]
         torch.save(states, "checkpoint.new")

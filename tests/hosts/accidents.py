@@ -40,7 +40,7 @@ class Job:
         """Start all nodes, and wait until each has made some steps."""
         for node in range(self.size):
             self.start(node)
-        self.train_on(range(self.size), 20)
+        self.train_on(range(self.size), 8)
         return self
 
     def read(self, host: int, name: str) -> list[dict[str, Any]]:
@@ -48,14 +48,18 @@ class Job:
         file = self.hosts.get_disk(host) / f"{name}.jsonl"
         return [*map(json.loads, file.read_text().split("\n")[:-1])] if file.exists() else []
 
+    def count_steps(self, host: int) -> int:
+        file = self.hosts.get_disk(host) / "steps.jsonl"
+        return file.read_bytes().count(b"\n") if file.exists() else 0
+
     def train_on(self, hosts: Iterable[int], steps: int) -> None:
         """Wait until some hosts have made further steps."""
-        targets = {host: len(self.read(host, "steps")) + steps for host in hosts}
+        targets = {host: self.count_steps(host) + steps for host in hosts}
 
         def have_all() -> bool:
             for host in targets.keys() & self.commands.keys():
                 assert self.commands[host].process.poll() is None, self.commands[host].output
-            return all(len(self.read(host, "steps")) >= target for host, target in targets.items())
+            return all(self.count_steps(host) >= target for host, target in targets.items())
 
         wait_until(have_all)
 

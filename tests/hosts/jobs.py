@@ -12,6 +12,8 @@ from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 
 CreateHosts = Callable[..., Hosts]
 PATIENCE_S = 240
+ROUNDS = 200
+"""They take 40 s if the job does not hurry, which is the time that a test has for its harm."""
 TRAIN = (*DECENTRAL, "train", "job.yaml", "--out", "run")
 VARIABLES = {FOLDER_VARIABLE: ".", "DECENTRAL_SECRET": "common"}
 PACED = '''\
@@ -39,10 +41,10 @@ DSGD, Streaming, Walk = map(pace, (algorithms.DSGD, algorithms.Streaming, algori
 '''
 
 
-def write_job(hosts: Hosts, edges: Iterable[tuple[int, int]], rounds: int = 1000, **settings: Any) -> None:
+def write_job(hosts: Hosts, edges: Iterable[tuple[int, int]], rounds: int = ROUNDS, **settings: Any) -> None:
     hosts.write("paced.py", PACED)
     hosts.write("graph.py", f"import networkx\n\ndef build(nodes):\n    return networkx.Graph({[*edges]})\n")
-    job = {"nodes": hosts.count, "rounds": rounds, "evaluate_every": 20, "diagnostics": [], "topology": "graph.py"}
+    job = {"nodes": hosts.count, "rounds": rounds, "evaluate_every": 50, "diagnostics": [], "topology": "graph.py"}
     job |= {"data": "digits", "model": "linear", "optimizer": {"lr": 0.1}, "algorithm": "paced:DSGD"}
     hosts.write("job.yaml", json.dumps(job | {"transport": {"survive": True}} | settings))
 

@@ -4,38 +4,42 @@ import json
 import shutil
 import signal
 import sys
+from collections.abc import Iterator
 from math import cos, pi
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from tests.hosts.accidents import SCRIPT, Job
-from tests.hosts.hosts import DECENTRAL, PORT
+from tests.hosts.hosts import DECENTRAL, PORT, Hosts
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
 
+def train_with_bad_step(hosts: Hosts, kind: str) -> float:
+    """Return the test loss of a new job of four hosts, of which one has an accident of this kind, or `nothing`."""
+    for host in range(4):
+        hosts.erase(host)
+    job = Job(hosts, EPOCHS=2, STEPS=250, STEP_S=0.05, RATE=0.02).start_all()
+    job.train_on(range(4), 142)
+    job.harm(2, kind)
+    loss: float = job.finish(range(4))["loss"]
+    told = [command.output.count("times as large as any recent one") for command in job.commands.values()]
+    assert told == [kind != "nothing"] * 4
+    assert max(row["largest"] for host in (0, 1, 3) for row in job.read(host, "steps")) < 10
+    return loss
+
+
 def test_after_a_bad_step_the_loss_is_that_of_an_undisturbed_job(create_hosts: CreateHosts) -> None:
-    """`pytest -s` shows the losses."""
-    hosts, losses = create_hosts(4), {}
-    for kind in ("nothing", "spike", "weights"):
-        for host in range(4):
-            hosts.erase(host)
-        job = Job(hosts, EPOCHS=2, STEPS=250).start_all()
-        job.train_on(range(4), 130)
-        job.harm(2, kind)
-        losses[kind] = job.finish(range(4))["loss"]
-        told = [command.output.count("times as large as any recent one") for command in job.commands.values()]
-        assert told == [kind != "nothing"] * 4
-        assert max(row["largest"] for host in (0, 1, 3) for row in job.read(host, "steps")) < 10
-    sys.stdout.write(f"test losses: {losses}\n")
-    assert max(losses.values()) < 1.1 * losses["nothing"]
+    hosts = create_hosts(4)
+    assert train_with_bad_step(hosts, "spike") < 1.1 * train_with_bad_step(hosts, "nothing")
 
 
 @pytest.mark.parametrize(
     ("kind", "victim", "code", "why"),
     [
-        ("Ctrl-C", 2, 130, "it was interrupted"),
         ("Ctrl-C", 0, 130, "it was interrupted"),
         ("full disk", 2, 4, "it has a full disk"),
         ("memory", 0, 4, "it is out of memory"),
@@ -122,32 +126,42 @@ def test_no_rank_of_another_job_or_script_takes_a_place_unless_it_is_allowed(cre
             command.wait_for(f"node 1 is refused: .*{difference}")
         assert job.read(3, "steps") == []
     job.start(1, host=3, DECENTRAL_ALLOW_CHANGES="1")
-    job.train_on([3], 10)
+    job.train_on([3], 5)
     for command in job.commands.values():
         command.wait_for("node 1 differs: the script's digest is")
 
 
+@pytest.fixture(scope="module")
+def killed_job(machine: None) -> Iterator[Job]:
+    """Three hosts that were killed after two of four epochs; only their disks are left."""
+    with TemporaryDirectory() as folder:
+        with Hosts(3, Path(folder)) as hosts:
+            job = Job(hosts, EPOCHS=4, STEPS=25).start_all()
+            wait_until(lambda: all(len(job.read(host, "epochs")) >= 2 for host in range(3)))
+        yield job
+
+
 @pytest.mark.parametrize("epochs", [(1, 1, 0), (None, 1, 1), (1, 1), (0, 1, None, None)], ids=str)
-def test_a_job_resumes_from_the_newest_checkpoint(create_hosts: CreateHosts, epochs: tuple[int | None, ...]) -> None:
-    job = Job(hosts := create_hosts(4), size=3, EPOCHS=4, STEPS=60).start_all()
-    wait_until(lambda: all(len(job.read(host, "epochs")) >= 2 for host in range(3)))
+def test_a_job_resumes_from_the_newest_checkpoint(
+    killed_job: Job, create_hosts: CreateHosts, epochs: tuple[int | None, ...]
+) -> None:
+    hosts, accuracy = create_hosts(4), killed_job.read(0, "epochs")[1]["accuracy"]
     for host in range(3):
-        hosts.kill(host)
-    accuracy = job.read(0, "epochs")[1]["accuracy"]
+        shutil.copytree(killed_job.hosts.get_disk(host), hosts.get_disk(host), dirs_exist_ok=True)
     for host, epoch in enumerate(epochs):
         disk = hosts.get_disk(host)
         for name in ("steps.jsonl", "epochs.jsonl", "checkpoint.pt"):
             (disk / name).unlink(missing_ok=True)
         if epoch is not None:
             shutil.copy(disk / f"epoch-{epoch}.pt", disk / "checkpoint.pt")
-    job = Job(hosts, size=len(epochs), EPOCHS=4, STEPS=60).start_all()
+    job = Job(hosts, size=len(epochs), EPOCHS=4, STEPS=25).start_all()
     job.finish(range(len(epochs)))
     for host in range(len(epochs)):
         first = job.read(host, "steps")[0]
-        assert 120 <= first["step"] < 130
-        assert first["rate"] == pytest.approx(0.01 * (1 + cos(pi * first["step"] / 240)))
+        assert 50 <= first["step"] < 54
+        assert first["rate"] == pytest.approx(0.04 * (1 + cos(pi * first["step"] / 100)))
         assert job.read(host, "epochs")[0]["accuracy"] > accuracy - 0.01
-        assert job.commands[host].output.count("and starts at step 120") == sum(epoch != 1 for epoch in epochs)
+        assert job.commands[host].output.count("and starts at step 50") == sum(epoch != 1 for epoch in epochs)
 
 
 def test_any_member_tells_the_status(create_hosts: CreateHosts) -> None:

@@ -35,7 +35,7 @@ class Prone(algorithms.DSGD):
     async def compute_gradient(self, x, peer):
         answer = await super().compute_gradient(x, peer)
         if not x.is_meta:
-            time.sleep(0.001 if Path("hurry").exists() else 0.1)
+            time.sleep(0.001 if Path("hurry").exists() else 0.25)
             kinds = [file.suffix for file in Path().glob("accident.*") if not file.unlink()]
             answer.gradient.mul_(1e5 if ".spike" in kinds else 1)
             if ".disk" in kinds:
@@ -47,10 +47,10 @@ class Prone(algorithms.DSGD):
 
 
 def start_job(hosts: Hosts) -> list[Command]:
-    write_job(hosts, ring(hosts.count), rounds=2000, algorithm="prone:Prone")
+    write_job(hosts, ring(hosts.count), rounds=300, algorithm="prone:Prone")
     hosts.write("prone.py", PRONE)
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
-    train_on(hosts, range(hosts.count), 20)
+    train_on(hosts, range(hosts.count), 8)
     return commands
 
 

@@ -88,7 +88,7 @@ def test_one_default_group_has_both_names_of_gloo(create_hosts: CreateHosts) -> 
 def test_a_host_comes_back(create_hosts: CreateHosts, network: str, interface: str) -> None:
     hosts = create_hosts(3)
     variables = rewire(hosts, network, interface)
-    write_job(hosts, ring(3))
+    write_job(hosts, ring(3), 250)
     commands = hosts.start_ranks(TRAIN, **variables)
     for host, through in ((2, 0), (0, 1)):
         train_on(hosts, range(3), 5)

@@ -20,8 +20,8 @@ from tests.hosts.streaming_script import SCRIPT, SUPERVISE, count_living, read_r
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
-LAST_RATE = 0.002
-JOB = VARIABLES | {"STEPS": "1500", "EPOCHS": "1", "PATIENCE_S": "3"}
+LAST_RATE = 0.006
+JOB = VARIABLES | {"STEPS": "250", "EPOCHS": "1", "STEP_S": "0.25", "RATE": "0.06", "PATIENCE_S": "3"}
 
 
 def join(hosts: Hosts, host: int, address: str, **variables: str) -> Command:
@@ -42,16 +42,16 @@ def test_a_job_of_two_hosts_grows_to_five_and_loses_its_first_two(create_hosts: 
     hosts.write("train.py", SCRIPT)
     hosts.start_ranks(SUPERVISE, range(2), **JOB, **most)
     wait_until(lambda: count_living(hosts, [0, 1]) == {1})
-    paces = [take_steps(hosts, [0, 1], 40)]
+    paces = [take_steps(hosts, [0, 1], 20)]
     newcomers = [join(hosts, host, hosts.get_address(host - 2), **most) for host in (2, 3)]
     wait_until(lambda: count_living(hosts, range(4)) == {3})
     newcomers.append(join(hosts, 4, hosts.get_address(3), **most))
     wait_until(lambda: count_living(hosts, range(5)) == {4})
-    paces.append(take_steps(hosts, [*range(5)], 40))
+    paces.append(take_steps(hosts, [*range(5)], 20))
     hosts.power_off(0)
     hosts.kill(1)
     wait_until(lambda: count_living(hosts, range(2, 5)) == {2})
-    paces.append(take_steps(hosts, [2, 3, 4], 40))
+    paces.append(take_steps(hosts, [2, 3, 4], 20))
     assert [each.wait(PATIENCE_S) for each in newcomers] == [0, 0, 0]
     loss, rate = read_result(hosts, range(2, 5))
     assert sorted(each.wait_for(r"node (\d) of at most 6 joins")[1] for each in newcomers) == ["2", "3", "4"]
@@ -96,7 +96,7 @@ def test_two_newcomers_that_cannot_reach_each_other_train_through_the_others(cre
     wait_until(lambda: count_living(hosts, [0, 1]) == {1})
     commands += [join(hosts, host, hosts.get_address(host - 2), **most) for host in (2, 3)]
     wait_until(lambda: count_living(hosts, [0, 1]) == {3} and count_living(hosts, [2, 3]) == {2})
-    assert take_steps(hosts, [2, 3, 0, 1], 100) == pytest.approx(1, abs=0.2)
+    assert take_steps(hosts, [2, 3, 0, 1], 25) == pytest.approx(1, abs=0.2)
     finish(hosts, commands)
     assert read_result(hosts, range(4))[0] < 0.5
 
@@ -117,16 +117,16 @@ def test_after_the_first_host_was_away_all_have_one_count_of_steps_again(create_
     """The others had given up its store for good. They then stood still for two thirds of each later epoch."""
     hosts = create_hosts(3)
     hosts.write("train.py", SCRIPT)
-    commands = hosts.start_ranks(SUPERVISE, **VARIABLES, STEPS="100", EPOCHS="12")
+    commands = hosts.start_ranks(SUPERVISE, **VARIABLES, STEPS="25", EPOCHS="12", STEP_S="0.2", RATE="0.06")
     wait_until(lambda: count_living(hosts, range(3)) == {2})
     hosts.unplug(0)
     wait_until(lambda: count_living(hosts, [0]) == {0})
-    take_steps(hosts, [0, 1, 2], 250)
+    take_steps(hosts, [0, 1, 2], 65)
     hosts.plug(0)
     wait_until(lambda: count_living(hosts, range(3)) == {2})
-    take_steps(hosts, [0, 1, 2], 20)
+    take_steps(hosts, [0, 1, 2], 5)
     reunited = [len(read_steps(hosts, host)) for host in range(3)]
-    assert take_steps(hosts, [1, 2, 0], 250) == pytest.approx(1, abs=0.2)
+    assert take_steps(hosts, [1, 2, 0], 65) == pytest.approx(1, abs=0.2)
     counts = [len(read_steps(hosts, host)) - reunited[host] for host in range(3)]
     assert max(counts) < 1.25 * min(counts)
     finish(hosts, commands)

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: CreateHosts, method: str) -> None:
     """Nodes 2 and 3 get far ahead meanwhile."""
     hosts, cut = create_hosts(4), [(one, other) for one in (0, 1) for other in (2, 3)]
-    write_job(hosts, ring(4), algorithm=f"paced:{method}", checkpoint={"every": 100})
+    write_job(hosts, ring(4), 400, algorithm=f"paced:{method}", checkpoint={"every": 100})
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, range(4), 5)
     for host in (2, 3):
@@ -33,13 +33,15 @@ def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: 
     train_on(hosts, range(4), 45)
     for pair in cut:
         hosts.unblock(*pair)
+    for host in (2, 3):
+        (hosts.get_disk(host) / "fast").unlink()
     for host in (0, 1):
         commands[host].wait_for(f"node {host} is back, with its own model", PATIENCE_S)
-    train_on(hosts, range(4), 20)
+    train_on(hosts, range(4), 10)
     finish(hosts, commands)
     assert not any("with the model of" in command.output for command in commands)
     last = read_rows(hosts, 0)[-1]
-    assert (last["round"], None in last["node_accuracy"]) == (1000, False)
+    assert (last["round"], None in last["node_accuracy"]) == (400, False)
     print(f"longest pause {find_pause(hosts, range(4)):.1f} s")  # noqa: T201
 
 
@@ -47,7 +49,7 @@ def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: 
 def test_a_ring_heals_without_two_opposite_hosts(create_hosts: CreateHosts, method: str) -> None:
     """One of them comes back, and makes the link around it needless."""
     hosts = create_hosts(4)
-    write_job(hosts, ring(4), algorithm=f"paced:{method}", transport={"survive": True, "heal": True})
+    write_job(hosts, ring(4), 250, algorithm=f"paced:{method}", transport={"survive": True, "heal": True})
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, range(4), 5)
     for host in (0, 2):
@@ -65,7 +67,7 @@ def test_a_ring_heals_without_two_opposite_hosts(create_hosts: CreateHosts, meth
 
 def test_nodes_of_a_token_method_come_back_and_resume(create_hosts: CreateHosts) -> None:
     hosts, settings = create_hosts(4), {"algorithm": {"name": "paced:Walk", "tokens": 2}, "checkpoint": {"every": 50}}
-    write_job(hosts, ring(4), 600, **settings)
+    write_job(hosts, ring(4), 300, **settings)
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, range(4), 5)
     hosts.power_off(0)
@@ -79,7 +81,7 @@ def test_nodes_of_a_token_method_come_back_and_resume(create_hosts: CreateHosts)
     hosts.plug(2)
     commands[2].wait_for("node 2 is back", PATIENCE_S)
     finish(hosts, commands)
-    finish(hosts, hosts.start_ranks([*TRAIN, "--continue", "-s", "rounds=650"], **VARIABLES))
+    finish(hosts, hosts.start_ranks([*TRAIN, "--continue", "-s", "rounds=320"], **VARIABLES))
     last = read_rows(hosts, 1)[-1]
     assert None not in last["node_accuracy"]
-    assert [(token["number"], token["visit"]) for token in last["tokens"]] == [(0, 650), (1, 650)]
+    assert [(token["number"], token["visit"]) for token in last["tokens"]] == [(0, 320), (1, 320)]

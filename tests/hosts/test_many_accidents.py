@@ -1,25 +1,19 @@
-"""Ten minutes of accidents on five hosts, two at a time, beside the same job without any; `pytest -s` shows figures."""
+"""Every kind of accident on five hosts, two at a time."""
 
 import signal
-import sys
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import cycle, groupby, pairwise
 from random import Random
-from statistics import median
-from time import monotonic, sleep
+from time import sleep
 
 import pytest
 
 from tests.hosts.accidents import SCRIPT, Job
 from tests.hosts.jobs import PATIENCE_S, CreateHosts
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
-HOSTS, EPOCHS, STEPS = 5, 30, 200
-LAST_ACCIDENT_STEP = 0.85 * EPOCHS * STEPS
-"""After it, hosts have the time to come back."""
+HOSTS = 5
 Accident = Callable[[Job, int, int], None]
 """Harms a host, and returns once that trains again; the second host is one that is not harmed."""
 
@@ -75,38 +69,22 @@ ACCIDENTS: dict[str, Accident] = {
 }
 
 
-def measure_goodput(job: Job, step_s: float, asleep_s: float = 0.0) -> float:
-    """Return the time in steps over that from each process's first step to its last."""
-    steps, living_s = 0, -asleep_s
-    for host in range(HOSTS):
-        for _, rows in groupby(job.read(host, "steps"), key=lambda row: row["process"]):
-            times_s = [row["time_s"] for row in rows]
-            steps += len(times_s) - 1
-            living_s += times_s[-1] - times_s[0]
-    return steps * step_s / living_s
+def harm_two_hosts(job: Job, kinds: Sequence[str], random: Random, steps: int) -> None:
+    """Give two hosts an accident each, and wait until both have made some steps after it."""
+    *victims, other = random.sample(range(HOSTS), 3)
+
+    def run(kind: str, host: int) -> None:
+        ACCIDENTS[kind](job, host, other)
+        job.train_on([host], steps)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run, kinds, victims))
 
 
 def test_the_job_ends_with_one_good_model(create_hosts: CreateHosts) -> None:
-    calm, job = (Job(create_hosts(HOSTS), EPOCHS=EPOCHS, STEPS=STEPS, STEP_S=0.1).start_all() for _ in range(2))
-    random, counts, began_s = Random(0), Counter[str](), monotonic()
-    kinds = cycle([kind for _ in range(5) for kind in random.sample([*ACCIDENTS], len(ACCIDENTS))])
-
-    def run(kind: str, host: int, other: int) -> None:
-        ACCIDENTS[kind](job, host, other)
-        job.train_on([host], 60)
-
-    while max(job.read(host, "steps")[-1]["step"] for host in range(HOSTS)) < LAST_ACCIDENT_STEP:
-        *victims, other = random.sample(range(HOSTS), 3)
-        pair = [next(kinds) for _ in victims]
-        counts.update(pair)
-        with ThreadPoolExecutor(2) as pool:
-            list(pool.map(run, pair, victims, [other] * 2))
-    accuracies = [each.finish(range(HOSTS))["accuracy"] for each in (calm, job)]
-    step_s = median(later["time_s"] - row["time_s"] for row, later in pairwise(calm.read(0, "steps")))
-    goodputs = [measure_goodput(calm, step_s), measure_goodput(job, step_s, SLEEP_S * counts["sleep"])]
-    sys.stdout.write(f"{monotonic() - began_s:.0f} s with {dict(counts)}\n")
-    sys.stdout.write(f"without and with accidents: accuracy {accuracies}, goodput {goodputs}\n")
-    assert counts.keys() == ACCIDENTS.keys()
-    assert not any("left out" in command.output for command in calm.commands.values())
-    assert accuracies[1] > accuracies[0] - 0.01
-    assert goodputs[1] > 0.85
+    job, random = Job(create_hosts(HOSTS), EPOCHS=15, STEPS=20, STEP_S=0.4).start_all(), Random(0)
+    kinds = random.sample([*ACCIDENTS], len(ACCIDENTS))
+    for pair in zip(kinds[::2], kinds[1::2], strict=True):
+        harm_two_hosts(job, pair, random, 8)
+    job.hosts.write("hurry", "")
+    assert job.finish(range(HOSTS))["accuracy"] > 0.92

@@ -25,7 +25,7 @@ def require(*programs: str) -> None:
 def test_all_end_and_both_ends_name_the_addresses_and_the_cause(create_hosts: CreateHosts) -> None:
     require("nft")
     hosts = create_hosts(4)
-    write_job(hosts, ring(3), nodes=3, transport={"connect_timeout_s": 40})
+    write_job(hosts, ring(3), nodes=3, transport={"connect_timeout_s": 15})
     address = hosts.hide_behind_nat(HIDDEN, ROUTER)
     commands = hosts.start_ranks(TRAIN, range(3), **VARIABLES)
     assert [command.wait(PATIENCE_S) for command in commands] == [4, 4, 4]

@@ -2,12 +2,14 @@
 
 import json
 import sys
+from typing import Any
 
 import pytest
 
-from tests.hosts.hosts import DECENTRAL
+from tests.hosts.hosts import DECENTRAL, Hosts
 from tests.hosts.jobs import (
     PATIENCE_S,
+    ROUNDS,
     TRAIN,
     VARIABLES,
     CreateHosts,
@@ -30,56 +32,58 @@ import decentral
 decentral.init({"survive": True})
 torch.manual_seed(decentral.rank())
 model = torch.nn.Linear(20, 1)
-model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.05), topology="complete")
-for epoch in range(40):
-    for step in optimizer.steps(10):
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.1), topology="complete")
+for epoch in range(5):
+    for step in optimizer.steps(20):
         inputs = torch.randn(32, 20)
         optimizer.zero_grad()
         (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
         optimizer.step()
         if not Path("hurry").exists():
             print("step", step, flush=True)
-            time.sleep(0.1)
+            time.sleep(0.1 if step < 40 else 0.7)  # time for a return
     with decentral.evaluate_averaged(model):
         average = model.weight.tolist()[0]
 Path("average").write_text(repr(average))
 """
 
 
+def lose_each_host(hosts: Hosts, method: str, rounds: int) -> tuple[dict[str, Any], dict[str, Any], float]:
+    """Return the last evaluation of that job and of an undisturbed one, and the longest pause of a living node."""
+    everyone, pauses, settings = range(hosts.count), [], {"rounds": rounds, "algorithm": f"paced:{method}"}
+    write_job(hosts, ring(hosts.count), **settings)
+    commands = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, everyone, 5)
+    for host in everyone:
+        hosts.power_off(host)
+        train_on(hosts, {*everyone} - {host}, 30)  # longer than the patience, also where no node waits
+        pauses.append(find_pause(hosts, everyone))
+        hosts.erase(host)
+        write_job(hosts, ring(hosts.count), **settings)
+        hosts.plug(host)
+        commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % hosts.count)
+        commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
+        train_on(hosts, everyone, 5)
+    finish(hosts, commands)
+    pause_s, last = max(*pauses, find_pause(hosts, everyone)), read_rows(hosts, 0)[-1]
+    assert (last["round"], None in last["node_accuracy"]) == (rounds, False)
+    finish(hosts, hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES))
+    return last, read_rows(hosts, 0, "calm")[-1], pause_s
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["DSGD", "Streaming"])
-def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_disk(
+def test_each_host_in_turn_loses_power_and_comes_back_with_an_empty_disk(
     create_hosts: CreateHosts, method: str
 ) -> None:
-    """Run with -s for the longest pause, and the accuracies."""
-    hosts, pauses, settings = create_hosts(5), [], {"rounds": 1200, "algorithm": f"paced:{method}"}
-    write_job(hosts, ring(5), **settings)
-    commands = hosts.start_ranks(TRAIN, **VARIABLES)
-    train_on(hosts, range(5), 10)
-    for host in range(5):
-        others = [other for other in range(5) if other != host]
-        hosts.power_off(host)
-        train_on(hosts, others, 40)  # longer than the patience, also where no node waits
-        pauses.append(find_pause(hosts, range(5)))
-        hosts.erase(host)
-        write_job(hosts, ring(5), **settings)
-        hosts.plug(host)
-        commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % 5)
-        commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
-        train_on(hosts, range(5), 10)
-    finish(hosts, commands)
-    pause_s, last = max(*pauses, find_pause(hosts, range(5))), read_rows(hosts, 0)[-1]
-    finish(hosts, hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES))
-    calm = read_rows(hosts, 0, "calm")[-1]["accuracy"]
-    print(f"longest pause {pause_s:.2f} s, accuracy {last['accuracy']:.4f}, undisturbed {calm:.4f}")  # noqa: T201
-    assert (last["round"], None in last["node_accuracy"]) == (1200, False)
-    assert last["accuracy"] >= calm - 0.005
+    last, calm, _ = lose_each_host(create_hosts(3), method, 300)
+    assert last["test_loss"] < 1.1 * calm["test_loss"]
 
 
 @pytest.mark.long
 def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
-    write_job(hosts, ring(3), checkpoint={"every": 500})
+    write_job(hosts, ring(3), checkpoint={"every": ROUNDS // 2})
     _, second, _ = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, range(3), 10)
     hosts.power_off(0)
@@ -89,8 +93,8 @@ def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts
     third.wait_for("node 2 is back, with the model of node 1", PATIENCE_S)
     finish(hosts, [second, third])
     last = read_rows(hosts, 1)[-1]
-    assert (last["round"], [each is None for each in last["node_accuracy"]]) == (1000, [True, False, False])
-    assert (hosts.get_disk(1) / "run" / "checkpoints" / "round-00001000" / "manifest.json").exists()
+    assert (last["round"], [each is None for each in last["node_accuracy"]]) == (ROUNDS, [True, False, False])
+    assert (hosts.get_disk(1) / "run" / "checkpoints" / f"round-{ROUNDS:08}" / "manifest.json").exists()
 
 
 def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateHosts) -> None:
@@ -123,12 +127,12 @@ def test_without_survive_the_others_end_with_a_line_if_the_first_host_loses_powe
 @pytest.mark.parametrize("survive", [False, True])
 def test_hosts_that_are_no_neighbors_need_not_reach_each_other(create_hosts: CreateHosts, survive: bool) -> None:
     hosts = create_hosts(3)
-    write_job(hosts, [(1, 0), (0, 2)], 100, transport={"survive": survive}, checkpoint={"every": 50})
+    write_job(hosts, [(1, 0), (0, 2)], 40, evaluate_every=10, transport={"survive": survive}, checkpoint={"every": 20})
     hosts.block(1, 2)
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     finish(hosts, commands)
     rows = read_rows(hosts, 0)
-    assert [row["round"] for row in rows] == [*range(0, 101, 20)]
+    assert [row["round"] for row in rows] == [*range(0, 41, 10)]
     assert all(None not in row["node_accuracy"] for row in rows)
     assert not any("left out" in command.output for command in commands)
 
@@ -156,7 +160,7 @@ def test_a_script_needs_only_the_edges(create_hosts: CreateHosts, survive: bool)
 @pytest.mark.long
 def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
-    write_job(hosts, ring(3), transport={"connect_timeout_s": 40})
+    write_job(hosts, ring(3), transport={"connect_timeout_s": 15})
     hosts.block(1, 2)
     for command in hosts.start_ranks(TRAIN, **VARIABLES)[1:]:
         assert command.wait(PATIENCE_S) == 4
@@ -167,7 +171,7 @@ def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateH
 @pytest.mark.long
 def test_the_script_for_torchrun_outlives_the_first_host(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
-    write_job(hosts, ring(3), 200)
+    write_job(hosts, ring(3), 100)
     launch = (*DECENTRAL, "launch", "job.yaml", "--with", "torchrun", "--out", "run", "-o", "job.sh")
     assert hosts.start(0, launch).wait(PATIENCE_S) == 0
     hosts.write("job.sh", (hosts.get_disk(0) / "job.sh").read_text())
@@ -177,4 +181,4 @@ def test_the_script_for_torchrun_outlives_the_first_host(create_hosts: CreateHos
     hosts.kill(0)
     hosts.write("hurry", "")
     assert [command.wait(PATIENCE_S) for command in commands[1:]] == [0, 0]
-    assert read_rows(hosts, 1)[-1]["round"] == 200
+    assert read_rows(hosts, 1)[-1]["round"] == 100

@@ -1,4 +1,4 @@
-"""Hosts of the lab that are nodes of two ranks each. With `-s -n0`, the tests print the figures of the manual."""
+"""Hosts of the lab that are nodes of two ranks each. With `-s -n0`, a test prints the times of a return."""
 
 # ruff: noqa: T201
 
@@ -17,13 +17,14 @@ import pytest
 from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
+from tests.hosts.small_gpt2 import save_small_gpt2
 from tests.nodes.surviving_script import SCRIPT, read_steps
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1500)]
 VARIABLES = {"DECENTRAL_SECRET": "common", "DECENTRAL_PORT": str(OWN_PORT := 29417)}
+LOOPS = "the guide's, with FSDP2", "the Trainer's, with DDP"
 SUPERVISED = ("-m", "decentral", "supervise")
-SEEDS = 4
-COMPARED = f"""\
+COMPARED = """\
 import json, sys, time
 from pathlib import Path
 import torch
@@ -34,14 +35,13 @@ import decentral
 
 decentral.init(ranks_per_node="host")
 mesh, results = decentral.node_mesh(), []
-algorithm = {{"name": "streaming", "budget": 1.0}}  # all hosts share two cores, and the line is to be the limit
 
 
 def read_sent_bytes():
     return int(next(line for line in open("/proc/self/net/dev") if "eth0" in line).split()[9])
 
 
-for seed in range({SEEDS}):
+for seed, (method, steps) in enumerate(json.loads(sys.argv[2])):
     torch.manual_seed(0)
     teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
     torch.manual_seed(seed + 1)
@@ -50,24 +50,26 @@ for seed in range({SEEDS}):
         fully_shard(model, mesh=mesh)
     torch.manual_seed(1000 * seed + dist.get_rank())
     optimizer = torch.optim.AdamW(model.parameters(), 0.001)
-    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 150)
+    model, optimizer = decentral.wrap(model, optimizer, **method)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, steps)
     before, due = read_sent_bytes(), time.monotonic()
-    for step in optimizer.steps(150, scheduler=scheduler):
+    for step in optimizer.steps(steps, scheduler=scheduler):
         inputs = torch.randn(32 // mesh.size(), 32)
         optimizer.zero_grad()
         cross_entropy(model(inputs), (inputs @ teacher).argmax(1)).backward()
         optimizer.step()
         time.sleep(max((due := due + 0.1) - time.monotonic(), 0))
     sent, statistics = read_sent_bytes() - before, decentral.stats(optimizer)
-    state = sum(each.nbytes for each in decentral.state_dict(optimizer)["algorithm"].values())
+    state = sum(getattr(each, "nbytes", 0) for each in decentral.state_dict(optimizer)["algorithm"].values())
     decentral.unwrap(model)
     loss = cross_entropy(model(test), (test @ teacher).argmax(1)).item()
-    results.append({{"loss": loss, "sent": sent, "state": state, **statistics}})
+    results.append({"loss": loss, "sent": sent, "state": state, **statistics})
 if decentral.local_rank() == 0:
     Path(sys.argv[1]).write_text(json.dumps(results))
 decentral.shutdown()
 """
+STREAMING = {"algorithm": {"name": "streaming", "budget": 1.0}, "topology": "auto"}
+"""All hosts share two cores, and the line is to be the limit."""
 TRAINER = """\
 import sys
 from pydoc_data.topics import topics
@@ -114,25 +116,32 @@ def finish(hosts: Hosts, commands: Sequence[Command]) -> None:
         assert command.wait(PATIENCE_S) == 0, command.output
 
 
-@pytest.mark.parametrize("nodes", [2, 3])
-def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: CreateHosts) -> None:
-    hosts = create_hosts(nodes, "--rate", "2mbit")
+def train_each_kind_of_node(
+    hosts: Hosts, runs: Sequence[tuple[dict[str, Any], int]]
+) -> dict[str, dict[str, list[float]]]:
+    """Return the figures of some runs, by the kind of node and the figure's name.
+
+    Args:
+        runs: arguments of `wrap` and the number of steps; each run has another seed.
+    """
     hosts.write("train.py", COMPARED)
-    found: dict[str, dict[str, list[float]]] = {}
+    found = {}
     for kind, ranks in (("alone", 1), ("replicated", 2), ("sharded", 2)):
-        finish(hosts, start_torchrun(hosts, [ranks] * nodes, "train.py", kind))
-        runs = json.loads((hosts.get_disk(1) / kind).read_text())
-        found[kind] = {key: [run[key] for run in runs] for key in runs[0]}
-        shown = ("loss", "sent", "bytes_sent", "state", "bits", "pass_steps")
-        print(nodes, kind, {key: [float(f"{each:.4g}") for each in found[kind][key]] for key in shown})
+        finish(hosts, start_torchrun(hosts, [ranks] * hosts.count, "train.py", kind, json.dumps(runs)))
+        results = json.loads((hosts.get_disk(1) / kind).read_text())
+        found[kind] = {key: [result.get(key) for result in results] for key in results[0]}
+    return found
+
+
+def test_two_ranks_are_one_with_twice_the_batch(create_hosts: CreateHosts) -> None:
+    """Bytes are compared in rounds, since the pace of streams depends on the processor."""
+    found = train_each_kind_of_node(create_hosts(2), [({"algorithm": "dsgd"}, 15), *[(STREAMING, 8)] * 3])
     alone = found.pop("alone")
     for divided in found.values():
-        # `sent` is what the host's line carried. `bytes_sent` leaves out the headers of TCP and the heartbeats, of
-        # which two ranks have more than one, so less of a full line is left for it.
-        for key, share in (("loss", 0.0), ("sent", 0.05), ("bytes_sent", 0.1)):
-            spread = max(max(runs) - min(runs) for runs in (alone[key], divided[key]))
-            assert mean(divided[key]) == pytest.approx(mean(alone[key]), abs=spread, rel=share), key
-        assert median(divided["state"]) == pytest.approx(median(alone["state"]) / 2, rel=0.01)
+        for key in ("loss", "sent", "bytes_sent"):
+            assert divided[key][0] == pytest.approx(alone[key][0], rel=0.05), key
+        assert mean(divided["loss"][1:]) == pytest.approx(mean(alone["loss"][1:]), rel=0.05)
+        assert median(divided["state"][1:]) == pytest.approx(median(alone["state"][1:]) / 2, rel=0.01)
 
 
 def start_training(hosts: Hosts, nodes: int, **settings: Any) -> tuple[list[Command], list[str]]:
@@ -190,7 +199,15 @@ def test_hosts_with_unequal_numbers_of_ranks_are_refused(create_hosts: CreateHos
 
 def test_an_experiment_trains_and_resumes_on_hosts_with_disks_of_their_own(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(2)
-    job = {"nodes": 2, "ranks_per_node": "host", "rounds": 100, "data": "digits", "model": "mlp", "topology": "auto"}
+    job = {
+        "nodes": 2,
+        "ranks_per_node": "host",
+        "rounds": 100,
+        "evaluate_every": 50,
+        "data": "digits",
+        "model": "mlp",
+        "topology": "auto",
+    }
     hosts.write("job.yaml", json.dumps(job | {"algorithm": "streaming", "checkpoint": {"every": 50}}))
     train = "-m", "decentral", "train", "job.yaml"
     finish(hosts, start_torchrun(hosts, [2, 2], *train, "--out", "run"))
@@ -199,15 +216,6 @@ def test_an_experiment_trains_and_resumes_on_hosts_with_disks_of_their_own(creat
         last = json.loads((hosts.get_disk(host) / "run" / "metrics.jsonl").read_text().splitlines()[-1])
         assert (last["round"], len(last["bytes_sent"])) == (200, 2)
         assert last["accuracy"] > 0.9
-
-
-@pytest.fixture
-def distilgpt2() -> str:
-    transformers = pytest.importorskip("transformers")
-    try:
-        return str(Path(transformers.utils.cached_file("distilbert/distilgpt2", "model.safetensors")).parent)
-    except OSError:
-        pytest.skip("distilgpt2 cannot be fetched")
 
 
 def compute_held_out_loss(folder: object, name: str) -> float:
@@ -225,15 +233,14 @@ def compute_held_out_loss(folder: object, name: str) -> float:
         return float(AutoModelForCausalLM.from_pretrained(folder)(held_out, labels=held_out).loss)
 
 
-@pytest.mark.parametrize("loop", ["the guide's, with FSDP2", "the Trainer's, with DDP"])
-def test_distilgpt2_learns_resumes_and_loads(loop: str, distilgpt2: str, create_hosts: CreateHosts) -> None:
-    losses = [compute_held_out_loss(distilgpt2, "distilbert/distilgpt2")]  # which also fetches the other files
-    hosts, is_own = create_hosts(2, "--rate", "1gbit"), "guide" in loop
+def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
+    """Assert that the model in a folder learns; return its held-out loss at first, after 8 steps, and after 8 more."""
+    losses, is_own = [compute_held_out_loss(model, model)], "guide" in loop
     guide = next(text for text in blocks(ROOT / "docs" / "guides" / "clusters.md", "python") if "# large.py" in text)
     guide = guide.replace("    optimizer.step()\n", '    optimizer.step()\n    print(f"took step {step}")\n')
     hosts.write("large.py", guide if is_own else TRAINER)
     for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):
-        commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", distilgpt2, steps, *resumes)
+        commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", model, steps, *resumes)
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
             assert "all nodes start from the merged model" not in command.output
@@ -243,8 +250,15 @@ def test_distilgpt2_learns_resumes_and_loads(loop: str, distilgpt2: str, create_
                 continue
             loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
             assert abs(int(own_steps) - steps) <= 2
-            saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", distilgpt2)
+            saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", model)
             assert saved == pytest.approx(float(loss), abs=2e-3)
         losses.append(saved)
-    print(loop, losses)
     assert losses[0] - 0.05 > losses[1] > losses[2]
+    return losses
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.usefixtures("imported_trainers")
+def test_a_language_model_learns_resumes_and_loads(loop: str, create_hosts: CreateHosts, tmp_path: Path) -> None:
+    save_small_gpt2(tmp_path)
+    fine_tune_and_resume(create_hosts(2, "--rate", "1gbit"), loop, str(tmp_path))

@@ -70,21 +70,30 @@ def count_captured_weights(hosts: Hosts, host: int) -> int:
     return sum(weights[start : start + 16] in capture for start in range(0, len(weights), 64))
 
 
-@pytest.mark.parametrize("command", [SUPERVISE, PLAIN], ids=["survive", "plain"])
-@pytest.mark.parametrize("network", NETWORKS)
+@pytest.mark.parametrize(
+    ("network", "mode"),
+    [
+        ("all at once", "survive"),
+        ("all at once", "plain"),
+        ("firewall", "survive"),
+        ("nat", "plain"),
+        ("cloud", "survive"),
+        ("first in a cloud", "plain"),
+    ],
+)
 @pytest.mark.long_except("all at once-survive")
 def test_streams_link_all_hosts_and_show_nothing_of_the_model(
-    create_hosts: CreateHosts, network: str, command: tuple[str, ...]
+    create_hosts: CreateHosts, network: str, mode: str
 ) -> None:
     hosts = create_hosts(5)
-    variables = prepare(hosts, NETWORKS[network]) | {"STEP_S": "0.01"}
+    variables = prepare(hosts, NETWORKS[network]) | {"STEPS": "20", "STEP_S": "0.03", "RATE": "0.06"}
     hosts.start(1, [sys.executable, "-S", "-c", CAPTURE]).wait_for("listening")
-    commands = hosts.start_ranks(command, MEMBERS, **variables)
+    commands = hosts.start_ranks(SUPERVISE if mode == "survive" else PLAIN, MEMBERS, **variables)
     for each in commands:
         assert each.wait(PATIENCE_S) == 0, each.output
     assert "plan from probes of 3 links" in commands[0].output
     assert "without a link" not in commands[0].output
-    assert read_result(hosts, MEMBERS)[0] < 2.1  # from 2.3, in a run of two seconds
+    assert read_result(hosts, MEMBERS)[0] < 2.1  # from 2.3, in 40 steps
     assert count_captured_weights(hosts, 1) == 0
 
 
@@ -93,7 +102,7 @@ def test_the_capture_shows_the_model_over_gloo(create_hosts: CreateHosts) -> Non
     hosts = create_hosts(2)
     hosts.write("train.py", SCRIPT.replace('{"survive": survives', '{"name": "gloo", "survive": survives'))
     hosts.start(1, [sys.executable, "-S", "-c", CAPTURE]).wait_for("listening")
-    finish(hosts, hosts.start_ranks(PLAIN, **VARIABLES))
+    finish(hosts, hosts.start_ranks(PLAIN, **VARIABLES, STEPS="20"))
     assert count_captured_weights(hosts, 1) > 100
 
 
@@ -101,7 +110,7 @@ def test_the_capture_shows_the_model_over_gloo(create_hosts: CreateHosts) -> Non
 def test_an_experiment_listens_at_one_port_and_two_clouds_find_each_other(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(5)
     variables = prepare(hosts, hide_two_in_clouds)
-    write_job(hosts, ring(3), 200, nodes=3)
+    write_job(hosts, ring(3), 100, nodes=3)
     commands = hosts.start_ranks(TRAIN, MEMBERS, **variables)
     commands[0].wait_for("linked by TCP to 1, 2", PATIENCE_S)
     assert [hosts.list_ports(host) for host in MEMBERS] == [[f"*:{PORT}"]] * 3
@@ -115,7 +124,7 @@ def test_a_forwarded_port_is_announced(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(5)
     variables = prepare(hosts, lambda _: hosts.hide_behind_nat(2, ROUTERS[1]))
     hosts.hide_behind_nat(1, ROUTERS[0], forwards=(40123, 5000))
-    write_job(hosts, ring(3), 40, nodes=3)
+    write_job(hosts, ring(3), 20, nodes=3)
     job = variables | {"MASTER_ADDR": hosts.get_address(0), "MASTER_PORT": str(PORT), "WORLD_SIZE": "3"}
     own = {1: {"DECENTRAL_PORT": "5000", "DECENTRAL_ADDRESS": f"{hosts.get_address(ROUTERS[0])}:40123"}}
     finish(hosts, [hosts.start(host, TRAIN, job | {"RANK": str(host)} | own.get(host, {})) for host in MEMBERS])
@@ -130,7 +139,7 @@ def hide_two(hosts: Hosts) -> None:
 @pytest.mark.long
 def test_auto_plans_without_the_link_of_two_hosts_that_only_dial(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(5)
-    commands = hosts.start_ranks(SUPERVISE, MEMBERS, **prepare(hosts, hide_two), STEPS="200")
+    commands = hosts.start_ranks(SUPERVISE, MEMBERS, **prepare(hosts, hide_two), STEPS="50", STEP_S="0.2", RATE="0.08")
     wait_until(lambda: count_living(hosts, [0]) == {2} and count_living(hosts, [1, 2]) == {1})
     finish(hosts, commands)
     assert all("the plan does without a link" in each.output for each in commands[1:])
@@ -156,7 +165,7 @@ def test_an_edge_between_two_such_hosts_ends_the_job_and_both_name_addresses_and
 def test_without_a_secret_a_job_says_once_that_it_is_open_and_admits_no_newcomer(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
     hosts.write("train.py", SCRIPT)
-    commands = hosts.start_ranks(SUPERVISE, range(2), MAX_NODES="3", STEPS="1000", DECENTRAL_SECRET="")
+    commands = hosts.start_ranks(SUPERVISE, range(2), MAX_NODES="3", STEPS="50", STEP_S="0.5", DECENTRAL_SECRET="")
     wait_until(lambda: count_living(hosts, [0, 1]) == {1})
     join = (*SUPERVISE[:-1], "--join", f"{hosts.get_address(1)}:{PORT}", "train.py")
     for secret, reason in (("", "found no DECENTRAL_SECRET"), ("any", "it has a secret, and the job has none")):

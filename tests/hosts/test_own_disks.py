@@ -14,8 +14,9 @@ import pytest
 from tests.cli.conftest import Command as RunCommand
 from tests.cli.conftest import decentral as decentral
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
+from tests.report.conftest import blank_curves as blank_curves
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("blank_curves")]
 
 FILE = """\
 nodes: 3
@@ -142,14 +143,14 @@ def test_the_others_have_the_whole_record_if_rank_0_is_killed(
     hosts: Hosts, decentral: RunCommand, restarts: int
 ) -> None:
     """The next checkpoint ended the job; without one, host 0 gave an early accuracy as the final one."""
-    settings = options("rounds=900", "evaluate_every=100", "checkpoint.every=30", "least_gradient_s=0.04")
+    settings = options("rounds=150", "evaluate_every=50", "checkpoint.every=15", "least_gradient_s=0.2")
     commands = hosts.start_ranks([*TRAIN, *settings, "-s", f"transport.restarts={restarts}", "--out", "run"])
     wait_until(commands, lambda: list_checkpoints(hosts, 0))
     os.kill(find_rank(hosts, 0), signal.SIGKILL)
     finish(commands)
     whole = range(1 - restarts, 3)
-    assert_whole(hosts, whole, range(0, 901, 100), decentral)
-    assert {list_checkpoints(hosts, host)[-1] for host in whole} == {900}
+    assert_whole(hosts, whole, range(0, 151, 50), decentral)
+    assert {list_checkpoints(hosts, host)[-1] for host in whole} == {150}
     if not restarts:
         line = r"this record is partial: its evaluations end with round \d+; a node on host[12] has trained to the end"
         commands[0].wait_for(line)
@@ -162,7 +163,7 @@ def test_the_others_have_the_whole_record_if_rank_0_is_killed(
 @pytest.mark.parametrize("algorithm", ["gradient-tracking", "ad-psgd"])
 def test_signals_make_checkpoints_and_sigterm_ends_only_the_hosts_that_get_it(hosts: Hosts, algorithm: str) -> None:
     """SIGUSR1 killed all ranks, since Slurm sends it to every process; and SIGTERM left no checkpoint."""
-    command = [*TRAIN, *ENDLESS, *options(f"algorithm={algorithm}", "least_gradient_s=0.01"), "--out", "run"]
+    command = [*TRAIN, *ENDLESS, *options(f"algorithm={algorithm}", "least_gradient_s=0.05"), "--out", "run"]
     commands = hosts.start_ranks(command)
     wait_until(commands, lambda: all(read_rows(hosts, host) for host in range(3)))
     for pid in hosts.list_processes(1):
@@ -185,7 +186,7 @@ def test_signals_make_checkpoints_and_sigterm_ends_only_the_hosts_that_get_it(ho
 
 
 def test_checkpoints_by_time_go_on_without_rank_0(hosts: Hosts) -> None:
-    settings = options("checkpoint.interval_s=0.5", "least_gradient_s=0.01")
+    settings = options("checkpoint.interval_s=0.5", "least_gradient_s=0.05")
     commands = hosts.start_ranks([*TRAIN, *ENDLESS, *settings, "--out", "run"])
     wait_until(commands, lambda: list_checkpoints(hosts, 0))
     os.kill(find_rank(hosts, 0), signal.SIGKILL)
@@ -203,7 +204,7 @@ def test_torchrun_does_not_succeed_if_no_node_has_finished(create_hosts: Callabl
         f"--master-port={PORT}",
         *TRAIN[1:],
         *ENDLESS,
-        *options("nodes=2", "least_gradient_s=0.01"),
+        *options("nodes=2", "least_gradient_s=0.05"),
         "--out",
         "run",
     )

@@ -29,11 +29,13 @@ def wait_for_half_a_message(hosts: Hosts, rounds: int) -> None:
     sleep(0.6)  # a round begins with a pause of 0.2 s
 
 
-@pytest.mark.parametrize("method", ["DSGD", "Streaming"])
-def test_the_others_go_on_if_a_host_fails_in_the_middle_of_a_message(create_hosts: CreateHosts, method: str) -> None:
+@pytest.mark.parametrize(("method", "rounds"), [("DSGD", 60), ("Streaming", 200)])
+def test_the_others_go_on_if_a_host_fails_in_the_middle_of_a_message(
+    create_hosts: CreateHosts, method: str, rounds: int
+) -> None:
     """First its connections are closed, and then it falls silent."""
     hosts = create_hosts(3, "--rate", "20mbit")
-    write_job(hosts, ring(3), 400, algorithm=f"paced:{method}", model=MODEL, evaluate_every=400)
+    write_job(hosts, ring(3), rounds, algorithm=f"paced:{method}", model=MODEL, evaluate_every=rounds)
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     wait_for_half_a_message(hosts, 3)
     hosts.kill(2)

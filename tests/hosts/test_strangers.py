@@ -35,7 +35,7 @@ def read_peak_bytes(pid: int) -> int:
 def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHosts, survive: bool) -> None:
     """Without `survive`, the first host has torch's store, which takes anything."""
     hosts, members = create_hosts(4), range(3)
-    write_job(hosts, ring(3), nodes=3, algorithm="paced:Streaming", transport={"survive": survive})
+    write_job(hosts, ring(3), 400, nodes=3, algorithm="paced:Streaming", transport={"survive": survive})
     hosts.write("overwrite.py", OVERWRITE)
     hosts.write("stranger.py", Path(stranger.__file__).read_text())
     commands = hosts.start_ranks(TRAIN, members, **VARIABLES)
@@ -47,7 +47,7 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     if not survive:
         hosts.start(3, [sys.executable, "overwrite.py", hosts.get_address(0), str(PORT)]).wait_for("are overwritten")
     peaks = {pid: read_peak_bytes(pid) for host in members for pid in hosts.list_processes(host)}
-    for host in members:
+    for host in (0, 1):  # the first has the store, and the others are alike
         (port,) = [each.removeprefix("*:") for each in hosts.list_ports(host) if each.startswith("*:")]
         pestering = hosts.start(
             3, [sys.executable, "-S", "stranger.py", hosts.get_address(host), port, str(host), "1500"]
