@@ -92,9 +92,10 @@ def test_hosts_have_names_addresses_ranks_and_shared_memory_of_their_own() -> No
     assert sorted(done.stdout.splitlines()) == sorted(told)
 
 
-def test_the_exit_code_is_that_of_the_host_that_failed_first(tmp_path: Path) -> None:
+def test_the_exit_code_is_that_of_the_host_that_failed_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # which the hosts inherit, although they have a /dev/shm of their own
     outlive = "until [ -s pid ] && ! kill -0 $(cat pid); do sleep 0.02; done"
-    late = f"cd '{tmp_path}'; case $NETLAB_HOST in 0) {outlive}; exit 7;; 1) echo $$ > pid; exit 5;; 2) exit 0;; esac"
+    late = f"case $NETLAB_HOST in 0) {outlive}; exit 7;; 1) echo $$ > pid; exit 5;; 2) exit 0;; esac"
     assert netlab("run", "--hosts", "3", "--", "sh", "-c", late).returncode == 5
     forever = "case $NETLAB_HOST in 1) kill -KILL $$;; *) sleep 600;; esac"
     report = tmp_path / "report.json"
