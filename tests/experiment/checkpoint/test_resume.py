@@ -366,10 +366,10 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
 @ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
-    place = Place(tmp_path, **VARIATIONS[name], rounds=6, evaluate_every=6, diagnostics=[])
+    place = Place(tmp_path, **VARIATIONS[name], evaluate_every=14, diagnostics=[])
     whole = models(place.simulate("whole"))
-    place.on_ranks("moved", rounds=2)
-    place.simulate("moved", resume="", rounds=4)
+    place.on_ranks("moved", rounds=5)
+    place.simulate("moved", resume="", rounds=10)
     assert models(place.on_ranks("moved", resume="")) == whole
     clocks = [json.loads((tmp_path / run / "comparison.json").read_text())["clock"] for run in ("whole", "moved")]
     assert clocks == ["none", "none"]  # a third of its seconds is of a simulator
