@@ -33,9 +33,9 @@ def read_header(path: Path) -> dict[str, str]:
     return {"title": text.splitlines()[0].rstrip(".")} | {key: " ".join(value.split()) for key, value in fields}
 
 
-def run_example(path: Path, folder: Path) -> str:
-    """Type the command of an example's header in a folder; return the last line that it prints."""
-    shutil.copy(path, folder)
+def run_example(path: Path) -> str:
+    """Type the command of an example's header in its folder; return the last line that it prints."""
+    folder = path.parent
     done = type_commands(read_header(path)["Run"].replace("torchrun", "torchrun --standalone") + " 2> log", folder)
     if done.returncode:
         raise subprocess.SubprocessError((folder / "log").read_text()[-3000:])
@@ -74,7 +74,7 @@ def main() -> None:
     results = read_results()
     for name in sys.argv[1:] or EXAMPLES:
         with TemporaryDirectory() as folder:
-            start, results[name] = monotonic(), run_example(EXAMPLES[name], Path(folder))
+            start, results[name] = monotonic(), run_example(Path(shutil.copy(EXAMPLES[name], folder)))
             print(f"{name}, {monotonic() - start:.0f} s: {results[name]}", flush=True)
             for picture in Path(folder).glob("*.png"):
                 shutil.copy(picture, EXAMPLES[name].parent)

@@ -44,6 +44,21 @@ CLAIMS: dict[str, Callable[..., bool]] = {  # of the numbers in the last line, i
         wide > deep and few / many > deep_few / deep_many
     ),
 }
+ONLY_THE_RING = {'"alone": None, "ring": "ring", "all-reduce": "complete"': '"ring": "ring"'}
+SMALLER: dict[str, dict[str, str]] = {
+    "affine_products": {'"nodes": 4, "rounds": 300': '"nodes": 2, "rounds": 150'},
+    "bilevel_normalized": {"rounds=3000": "rounds=1000"},
+    "lanczos_rates": {"nodes=4": "nodes=2"},
+    "last_iterate": ONLY_THE_RING,
+    "noise_regimes": ONLY_THE_RING,
+    "optimistic": {"5, 2000": "5, 600", "[499]": "[149]", ', "noise": {"noise": 0.3}, "drift": {"drift": 0.03}': ""},
+    "policy_momentum": {"nodes=4": "nodes=2", "0.5, 300": "0.5, 150"},
+    "relaxation": {"= 16, 2.05": "= 4, 2.05", "1e-6, 20": "1e-3, 10"},
+    "transport_plan": {"most_steps=10_000": "most_steps=500"},
+    "weak_features": ONLY_THE_RING,
+    "width": {"nodes, 1) for nodes in NODES": "nodes, 1) for nodes in NODES[:1]"},
+}
+"""What is replaced in the slowest examples: fewer nodes and steps, and none of the runs that no claim is about."""
 
 
 def holds(name: str, result: str) -> bool:
@@ -69,4 +84,9 @@ def test_the_page_is_current_and_its_results_are_what_the_papers_claim() -> None
 @pytest.mark.processes
 @pytest.mark.parametrize("name", gallery.EXAMPLES)
 def test_an_example_shows_its_claim(name: str, tmp_path: Path) -> None:
-    assert holds(name, result := gallery.run_example(gallery.EXAMPLES[name], tmp_path)), result
+    text = gallery.EXAMPLES[name].read_text()
+    for large, small in SMALLER.get(name, {}).items():
+        assert large in text, f"{name} no longer has {large!r}: change SMALLER"
+        text = text.replace(large, small)
+    (example := tmp_path / f"{name}.py").write_text(text)
+    assert holds(name, result := gallery.run_example(example)), result

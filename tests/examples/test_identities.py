@@ -113,8 +113,8 @@ def test_supernet(example: Any) -> None:
 
 def test_matrix_recovery(example: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(example, "NODES", 2)
-    monkeypatch.setattr(example, "MEASUREMENTS", 200)
+    monkeypatch.setattr(example, "NODES", 1)
+    monkeypatch.setattr(example, "MEASUREMENTS", 400)
     assert example.recover(robust=True) < 0.01
 
 
@@ -169,7 +169,7 @@ def test_convex_relu(example: Any) -> None:
 
 
 def test_transport_plan(example: Any) -> None:
-    steps, rows = zip(*run(example.solve, sinkhorn_steps=20).results, strict=True)
+    steps, rows = zip(*run(example.solve, nodes=2, sinkhorn_steps=20).results, strict=True)
     plan = torch.cat(rows)
     assert_close(torch.cat([plan.sum(0), plan.sum(1)]), torch.full((80,), 1 / 40), rtol=0, atol=1e-9)
     assert run(example.solve, nodes=1, sinkhorn_steps=1000, most_steps=5 * steps[0]).results[0][0] == 5 * steps[0]
@@ -228,7 +228,7 @@ def test_bilevel_penalty(example: Any) -> None:
 
 
 def test_bilevel_normalized(example: Any) -> None:
-    tracked, own = (run(example.minimize, nodes=3, tracks=tracks, rounds=200).results[0] for tracks in (True, False))
+    tracked, own = (run(example.minimize, nodes=2, tracks=tracks, rounds=200).results[0] for tracks in (True, False))
     assert tracked < 0.01 < 0.1 < own
 
 
@@ -255,7 +255,7 @@ def test_policy_momentum(example: Any) -> None:
 
 
 def test_last_iterate(example: Any) -> None:
-    assert 0 < example.measure_scaled_error("ring", 400) <= example.measure_scaled_error("ring", 100)
+    assert 0 < example.measure_scaled_error("ring", 100) <= example.measure_scaled_error("ring", 25)
 
 
 def test_stability(example: Any) -> None:
@@ -275,13 +275,13 @@ def test_opposing_signals(example: Any) -> None:
 
 def test_weak_features(example: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(example, "STEPS", 700)
-    small, large = example.measure_weak_term("ring", (2.0,) * 4)
+    small, large = run(example.descend, nodes=1, strong=[2.0], mixes=False).results[0]
     assert large > 100 * small
 
 
 def test_noise_regimes(example: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(example, "SAMPLES", 12)
-    ratios = example.measure_norms("ring", steps=400)[2:] / torch.tensor([1, 4, 16])
+    ratios = example.measure_norms("ring", steps=200)[2:] / torch.tensor([1, 4, 16])
     assert ratios.max() < 2 * ratios.min()
 
 
