@@ -83,6 +83,7 @@ def spanning(topology: Topology) -> tuple[Topology, str]:
     return Topology.static(topology.name, validate_graph(tree, topology.nodes, topology.name), "metropolis"), ""
 
 
+@cache
 def alone(nodes: int) -> Topology:
     """Nodes that do not know each other: W = I."""
     identity = MixingMatrix(csr_array(np.eye(nodes)))
@@ -123,6 +124,10 @@ class Quadratics:
         drawn = cls.draw(nodes)
         return cls(np.broadcast_to(smoothness * np.eye(DIMENSION), drawn.A.shape), drawn.b, drawn.noise)
 
+    def well_conditioned(self) -> "Quadratics":
+        """The same with A_i / 4 + 2.5 I: L is about what it was, and descent needs a quarter of the rounds."""
+        return Quadratics(self.A / 4 + 2.5 * np.eye(DIMENSION), self.b, self.noise)
+
     @property
     def nodes(self) -> int:
         return len(self.A)
@@ -152,8 +157,9 @@ class Quadratics:
 
     def gradient(self, node: int, dtype: torch.dtype = torch.float64) -> GradientFunction:
         """For a driver: each answer overwrites the one before, as an objective's gradients do."""
-        A, b, noise = (torch.from_numpy(part.copy()).to(dtype) for part in (self.A[node], self.b[node], self.noise))
-        answer, upcoming = torch.empty_like(b), iter(noise)
+        A, b = (torch.from_numpy(part[node].copy()).to(dtype) for part in (self.A, self.b))
+        answer, two = torch.empty_like(b), torch.tensor(2, dtype=dtype)  # a division by a plain number is slower
+        upcoming = iter(torch.from_numpy(self.noise[:, node].copy()).to(dtype) if len(self.noise) else ())
 
         extra = None
 
@@ -163,12 +169,12 @@ class Quadratics:
             if computation is not None:  # with the noise of the last minibatch, or of all samples: none
                 assert isinstance(computation, RepeatedGradient | FullGradient)
                 is_noisy = isinstance(computation, RepeatedGradient) and extra is not None
-                return LossAndGradient(apart @ A @ apart / 2, A @ apart + (extra[node] if is_noisy else 0))
+                return LossAndGradient(apart @ A @ apart / 2, A @ apart + (extra if is_noisy else 0))
             torch.mv(A, apart, out=answer)
-            loss = apart @ answer / 2
+            loss = apart.dot(answer).div_(two)
             extra = next(upcoming, None)
             if extra is not None:
-                answer.add_(extra[node])
+                answer.add_(extra)
             return LossAndGradient(loss, answer)
 
         return at

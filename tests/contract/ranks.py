@@ -1,6 +1,6 @@
 """Ranks as threads: each with its own links over loopback gloo, all in the test's process. Seconds, not minutes."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
@@ -27,6 +27,11 @@ _TESTED_APART = ("auto", "tcp", "mpi")
 WIRES = tuple("colored" if name == "nccl" else name for name in TRANSPORTS if name not in _TESTED_APART)
 """The transports over which every method must give the same bits as in lockstep; a new line of `TRANSPORTS` enters by
 itself. `colored` stands in for NCCL: the same links, over gloo groups that block."""
+
+
+def spread_over_wires(cases: Sequence[T]) -> list[tuple[T, str]]:
+    """Return pairs of a case and a wire, as few as have every case and every wire."""
+    return [(cases[turn % len(cases)], WIRES[turn % len(WIRES)]) for turn in range(max(len(cases), len(WIRES)))]
 
 
 def _gloo_group(device: Any, store: Store, rank: int, size: int, connect_s: float) -> Any:
