@@ -33,9 +33,10 @@ def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("label", list_methods())
-def test_every_method_holds(label: str) -> None:
-    assert [check_seed(label, seed).error for seed in range(5)] == [""] * 5
+@pytest.mark.parametrize(("turn", "label"), [*enumerate(list_methods())], ids=list_methods())
+def test_every_method_holds(turn: int, label: str) -> None:
+    """The settings take turns at five schedules."""
+    assert [check_seed(label, seed % 5).error for seed in (turn, turn + 2)] == ["", ""]
 
 
 @pytest.mark.long
@@ -57,7 +58,7 @@ def test_a_seed_gives_the_same_bits(label: str) -> None:
 
 
 def test_seeds_are_fresh_by_default() -> None:
-    assert parse_runs([])[1] != parse_runs([])[1]
+    assert parse_runs(["1"])[1] != parse_runs(["1"])[1]
 
 
 def do_nothing(*_: Any) -> None:

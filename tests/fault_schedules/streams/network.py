@@ -106,9 +106,9 @@ class Network:
             node.flush()
         for to, payload in outgoing:
             head = read_packets(payload)[0][0][0]
-            require(
-                [*map(len, payload)] in [[*map(len, kind)] for kind in node.responder.kinds], "a message of no kind"
-            )
+            shapes = [part.shape for part in payload]
+            is_known = any([part.shape for part in kind] == shapes for kind in node.responder.kinds)
+            require(is_known, "a message of no kind")
             self.counts["messages"] += 1
             self.counts["declines"] += head.act == Act.DECLINE
             if to in self.nodes and to not in node.lost:

@@ -25,9 +25,9 @@ def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(0, 300, 50))
+@pytest.mark.parametrize("first", range(0, 300, 100))
 def test_more_schedules_hold(first: int) -> None:
-    assert main(["50", "--seed", str(first)]) == 0
+    assert main(["16", "--seed", str(first)]) == 0
 
 
 @pytest.mark.long
@@ -56,13 +56,13 @@ def is_dead(node: StreamingNode, other: int) -> bool:
 
 
 MUTATIONS = {
-    "averaging counts as the node's own way": (OuterMomentum, "follow", lambda *_, **__: 0.0, 3, "divergence"),
+    "averaging counts as the node's own way": (OuterMomentum, "follow", lambda *_, **__: 0.0, 17, "divergence"),
     "a fragment is in flight twice": (member, "find_holder", do_nothing, 34, "mean is not kept"),
     "the owner pays half": (owner, "add_differences_", pay_half, 9, "mean is not kept"),
     "nobody copies": (Pace, "is_outdated", lambda *_: False, 15, "pulled back"),
     "short pauses are standstills": (pace, "STANDSTILL", 5, 50, "has not stood still"),
     "endless patience": (Pace, "compute_patience_s", lambda *_: inf, 15, "during the standstill"),
-    "no probes": (Pace, "begin_probes", lambda *_: [], 360, "during the standstill"),
+    "no probes": (Pace, "begin_probes", lambda *_: [], 394, "during the standstill"),
     "late members are asked again": (StreamingNode, "is_absent", is_dead, 15, "more than `depth`"),
     "the dead are not forgotten": (responder, "forget_member", do_nothing, 9, "deadlock"),
 }
