@@ -64,8 +64,8 @@ class Job(Network):
 
 
 def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
-    job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 30 < at_s < 90 else 0.5, 0.01))
-    fast, slow, again = (job.read_at(at_s) for at_s in (29, 89, 130))
+    job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 22 < at_s < 72 else 0.5, 0.01))
+    fast, slow, again = (job.read_at(at_s) for at_s in (21, 71, 102))
     assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
     assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
 
@@ -74,10 +74,10 @@ def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
     ("data", "groups", "model_steps", "bits"),
     [
         ("agree", [[0, 1, 2, 3, 4]], 200.0, (1, 2)),
-        ("independent", [[0, 1, 2, 3, 4]], 200.0, (2, 2)),
+        pytest.param("independent", [[0, 1, 2, 3, 4]], 200.0, (2, 2), marks=pytest.mark.long),
         ("cancel", [[0, 1, 2, 3, 4]], 200.0, (4, 2)),
-        ("agree", [[0, 1, 2, 3, 4], [4, 5]], 200.0, (2, 2)),
-        ("cancel", [[0, 1, 2, 3, 4]], 0.5, (8, 8)),
+        pytest.param("agree", [[0, 1, 2, 3, 4], [4, 5]], 200.0, (2, 2), marks=pytest.mark.long),
+        pytest.param("cancel", [[0, 1, 2, 3, 4]], 0.5, (8, 8), marks=pytest.mark.long),
     ],
 )
 def test_the_data_choose_the_bits_of_offers_on_a_slow_link(
@@ -89,6 +89,14 @@ def test_the_data_choose_the_bits_of_offers_on_a_slow_link(
     found = job.read_at(100 if model_steps > 1 else 30)
     assert (found["offer_bits"], found["bits"]) == bits
     assert found["apart_steps"] < 25, "without averages, independent ways would be 100 steps apart"
+
+
+@pytest.mark.parametrize(("bits", "agreement", "has_one_group"), [(2, 1.0, True), (2, 4.0, False), (8, 0.1, True)])
+def test_other_offers_have_the_bits_of_the_replies(bits: int, agreement: float, has_one_group: bool) -> None:
+    """Those that are independent, those of one among several groups, and those on a fast link."""
+    own = Adaptation(window=1, bits=bits, slowness=2.0, agreement=agreement)
+    own.choose_offer_bits(has_one_group=has_one_group)
+    assert own.offer_bits == bits
 
 
 def test_offers_that_are_zero_or_not_finite_leave_their_bits_alone() -> None:
@@ -156,7 +164,7 @@ def test_a_member_whose_link_stays_slow_gets_a_pair_and_comes_back(slow: set[int
         return 500.0 if slow <= {i, j} and 20 < at_s < 300 else 1.0, 0.01
 
     job = Job("{nodes: 4, groups: [[0, 1, 2, 3]]}", link)
-    *seen, back = (job.read_at(at_s, 1) for at_s in (*range(30, 300, 10), 600))
+    *seen, back = (job.read_at(at_s, 1) for at_s in (*range(30, 300, 10), 480))
     assert {key for each in seen for key in each["partners"]} == {(0, 3)}
     assert max(each["pass_s"] for each in seen) > 20
     assert min(each["pass_s"] for each in seen if each["partners"]) < 3
@@ -169,8 +177,8 @@ def test_a_member_whose_link_stays_slow_gets_a_pair_and_comes_back(slow: set[int
 @pytest.mark.parametrize(("spares", "most_steps"), [([[0, 2]], (0, 5)), ([], (20, inf))])
 def test_a_spare_link_joins_what_a_death_would_part(spares: list[list[int]], most_steps: tuple[float, float]) -> None:
     job = Job(f"{{nodes: 4, groups: [[1, 2, 3], [0, 1]], spares: {spares}}}", lambda *_: (1.0, 0.01))
-    job.call_at(20, job.kill, 1)
-    assert most_steps[0] < job.read_at(100)["apart_steps"] < most_steps[1]
+    job.call_at(5, job.kill, 1)
+    assert most_steps[0] < job.read_at(65)["apart_steps"] < most_steps[1]
 
 
 @pytest.mark.parametrize("bundles", [False, True])

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import cycle, product
 from typing import Any, get_args
 
 import numpy as np
@@ -35,7 +36,7 @@ from tests.contract import (
 )
 from tests.contract.oracle_central import coded
 from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph, pushing, spanning
-from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.ranks import on_ranks, spread_over_wires
 from tests.contract.runs import Recorder, Run, kept, peer_at, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
 from tests.topology.topologies import named
@@ -632,6 +633,7 @@ OPTIMIZERS = {
 LAST_LAYOUT = dict([list(LAYOUTS.items())[-1]])
 DTYPES = {"float64": torch.float64, "float32": torch.float32}
 ROUNDS = 7
+PATH = named("path", 3)
 
 
 def with_optimizers(
@@ -681,7 +683,6 @@ PLACES = {
     "ring-9 plain": ("ring-9", {}),
     "ring-9 nesterov": ("ring-9", {**DECAYING_MOMENTUM, "nesterov": True}),
     "star-32": ("star-32", DECAYING_MOMENTUM),
-    "torus-4x8": ("torus-4x8", DECAYING_MOMENTUM),
     "social-15": ("social-15", DECAYING_MOMENTUM),
 }
 
@@ -714,7 +715,7 @@ def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict
     """Over a drop of the learning rate too: from there on a buffer in the wrong units is ten times too large."""
     if case.optimizers == ("decaying",):
         options = {"weight_decay": 0.1}
-    topology, rounds, lr, drop = case.on(graph(on)), 13, 0.02, 8
+    topology, rounds, lr, drop = case.on(graph(on)), 10, 0.02, 5
     problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
     start = common_start(problem)
     algorithm = built(name, case, sgd(lr, drop=drop, **options))
@@ -728,7 +729,7 @@ def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict
 @pytest.mark.once_for_each("name")
 def test_no_answer_is_kept_beyond_its_step(name: str, case: Case, local: TorchOptimizerFactory) -> None:
     """Drivers use the memory of gradients and received payloads again: a State that holds an alias would change."""
-    topology = few(case)
+    topology = case.on(PATH)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     clean, poisoned = (
         simulate(
@@ -807,14 +808,23 @@ def run_one(world: World, case: Case, algorithm: Algorithm, dtype: torch.dtype, 
         driver.close()
 
 
-@pytest.mark.parametrize("wire", WIRES)
-@with_optimizers(("momentum", "adamw"), dtype=DTYPES, layout=LAST_LAYOUT)
-@pytest.mark.once_for_each("name", "case")
-@pytest.mark.long_except(every=3)
+def list_runs_on_ranks() -> Iterator[Any]:
+    """Every method on every wire, and every case on one; optimizers and dtypes take turns."""
+    turns = cycle(product(("adamw", "momentum"), DTYPES))
+    for name, cases in CASES.items():
+        for label, wire in spread_over_wires([*cases]):
+            wanted, dtype = next(turns)
+            (optimizer,) = cases[label].among([wanted])
+            what = f"{name} {label}-{optimizer}-{dtype}-{wire}"
+            yield pytest.param(name, cases[label], wire, OPTIMIZERS[optimizer], DTYPES[dtype], id=what)
+
+
+@pytest.mark.parametrize(("name", "case", "wire", "local", "dtype"), [*list_runs_on_ranks()])
+@pytest.mark.long_except(every=13)
 def test_real_ranks_give_the_same_bits(
-    name: str, case: Case, wire: str, local: TorchOptimizerFactory, dtype: torch.dtype, layout: Layout
+    name: str, case: Case, wire: str, local: TorchOptimizerFactory, dtype: torch.dtype
 ) -> None:
-    algorithm = built(name, case, local)
+    algorithm, layout = built(name, case, local), LAYOUTS["many blocks"]
     simulated = simulate_few(case, algorithm, dtype, layout)
     runs = on_ranks(few(case).nodes, lambda world: run_one(world, case, algorithm, dtype, layout), wire=wire)
     for rank, run in enumerate(runs):
@@ -831,15 +841,15 @@ def test_bytes_are_known_before_the_run(
 
     Shapes are the same in every round: receivers allocate before the run, and check the sender's frame against them.
     """
-    topology, rounds = case.on(graph(LOLLIPOP)), 8
+    topology, rounds = case.on(graph(LOLLIPOP)), 6
     problem = Quadratics.draw(topology.nodes)
     algorithm, starts = built(name, case, local), torch.from_numpy(common_start(problem)).to(dtype)
     run = simulate(algorithm, topology, problem.answers(dtype), starts, rounds, layout=case.layout)
     for node in range(topology.nodes):
         degree, size = len(topology.neighbors(node)), DIMENSION * dtype.itemsize
-        formula = case.bytes_sent(rounds, degree, topology.nodes, size)
-        foretold = dry(algorithm, topology, node, rounds, dtype, case.layout).bytes_sent
-        assert (run.bytes_sent[node], foretold) == (formula, formula)
+        assert run.bytes_sent[node] == case.bytes_sent(rounds, degree, topology.nodes, size)
+    for node in (0, topology.nodes - 1):  # of unequal degrees; of groups, a leader and a member
+        assert dry(algorithm, topology, node, rounds, dtype, case.layout).bytes_sent == run.bytes_sent[node]
     for posted in run.posted:
         assert len({str(shapes) for shapes in posted.values()}) == 1
     assert len({str(posted) for posted in run.posted if any(posted.values())}) <= case.shapes

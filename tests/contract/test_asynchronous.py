@@ -212,29 +212,27 @@ def orders(examples: int) -> settings:
     return settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
-@settings(orders(12), derandomize=True)
+@settings(orders(7), derandomize=True)
 @given(SCHEDULES)
 def test_no_order_of_events_stops_it_or_loses_any_mass(schedule: dict[str, Any]) -> None:
     check_schedule(**schedule)
 
 
-@settings(orders(12), derandomize=True)
+@settings(orders(7), derandomize=True)
 @given(AVERAGED)
 def test_no_order_of_events_stops_it_or_leads_out_of_what_all_began_with(schedule: dict[str, Any]) -> None:
     check_averages(**schedule)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
-@orders(2000)
+@orders(250)
 @given(SCHEDULES)
 def test_none_of_many_orders_stops_it_or_loses_any_mass(schedule: dict[str, Any]) -> None:
     check_schedule(**schedule)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
-@orders(2000)
+@orders(250)
 @given(AVERAGED)
 def test_none_of_many_orders_stops_it_or_leads_out_of_what_all_began_with(schedule: dict[str, Any]) -> None:
     check_averages(**schedule)

@@ -15,6 +15,7 @@ from tests.contract.problems import Quadratics, dense, shipped
 from tests.contract.runs import sgd
 
 NODES, ROUNDS, LR = 4, 12, 0.05
+RING, STAR = shipped("ring", NODES), shipped("star", NODES)
 METHODS: dict[str, Any] = ASYNCHRONOUS_METHODS | HUB_METHODS
 REQUIRED = {"ringmaster": {"drop_after": 9}, "fedfix": {"every_s": 9.0}, "fedbuff": {"buffer": 2}}
 
@@ -25,7 +26,7 @@ def uneven(nodes: int) -> VirtualTime:
 
 def run_method(name: str, compression: str, lr: float, rounds: int) -> tuple[Steps, int]:
     """Return a run from a model of ones, and its bytes."""
-    problem, graph = Quadratics.draw(NODES), shipped("star" if name in HUB_METHODS else "ring", NODES)
+    problem, graph = Quadratics.draw(NODES), STAR if name in HUB_METHODS else RING
     method = METHODS[name](local=sgd(lr), compression=compression, **REQUIRED.get(name, {}))
     start = np.ones_like(problem.starts())
     run, driver = play_freely(method, graph, problem.answers(), start, uneven(NODES), rounds=rounds)
@@ -35,7 +36,7 @@ def run_method(name: str, compression: str, lr: float, rounds: int) -> tuple[Ste
 @pytest.mark.parametrize("name", METHODS)
 def test_16_bits_send_less_and_lose_no_small_steps(name: str) -> None:
     """Each step is far below the gap of 2^-7 between two numbers of bfloat16, and all together are above it."""
-    rounds = 150 if name == "async-gradient-push" else 80
+    rounds = {"async-gradient-push": 150, "swift": 80}.get(name, 40)
     (exact, exact_bytes), (rounded, rounded_bytes) = (run_method(name, bits, 3e-4, rounds) for bits in ("none", "bf16"))
     trained = slice(1) if name in HUB_METHODS else slice(None)
     expected, moved = (run.final[trained].mean(0) - 1 for run in (exact, rounded))
@@ -55,13 +56,13 @@ def test_pushes_of_16_bits_keep_the_weight_of_those_that_they_replace() -> None:
 
 def run_groups(time: VirtualTime, mixer: Any, **until: Any) -> Steps:
     method: Any = Hierarchical(local=sgd(LR), group=2, mixer=mixer)
-    problem, graph = Quadratics.draw(2 * NODES), method.adapt_topology(shipped("ring", NODES))[0]
+    problem, graph = Quadratics.draw(2 * NODES), method.adapt_topology(RING)[0]
     return play_freely(method, graph, problem.answers(), np.ones_like(problem.starts()), time, **until)[0]
 
 
 def test_groups_in_step_follow_their_equations() -> None:
     problem = Quadratics.draw(2 * NODES)
-    W, gradients, x = dense(shipped("ring", NODES)), problem.gradients(), np.ones_like(problem.starts())
+    W, gradients, x = dense(RING), problem.gradients(), np.ones_like(problem.starts())
     for _ in range(ROUNDS):
         g, leaders = gradients(x).reshape(NODES, 2, -1).mean(1), x[::2]
         x = np.stack([W @ leaders - LR * g, leaders - LR * g], axis=1).reshape(x.shape)

@@ -112,7 +112,7 @@ def test_noise_does_not_get_through_ef21_but_through_its_average() -> None:
 def test_on_that_problem_too_the_method_is_its_equations(
     equations: Equations, name: str, options: dict[str, Any]
 ) -> None:
-    problem, start, rounds = unequal(), np.zeros((NODES, SIZE)), 12
+    problem, start, rounds = unequal(), np.zeros((NODES, SIZE)), 6
     algorithm = ALGORITHMS[name](local=sgd(0.05), compression={"name": "top-k", "k": 1}, **options)
     layout = (Block("weight", (SIZE,), 0),)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start, rounds, layout=layout)
@@ -150,15 +150,15 @@ def made(options: dict[str, Any], local: TorchOptimizerFactory) -> Algorithm:
     return ALGORITHMS[options["name"]](local=local, **{key: options[key] for key in options if key != "name"})
 
 
-@pytest.mark.parametrize("rounds", [2, 15])
+@pytest.mark.parametrize("rounds", [pytest.param(2, marks=pytest.mark.long), 7])
 @pytest.mark.parametrize("options", KEEPING.values(), ids=KEEPING)
 def test_less_what_is_kept_back_the_model_is_that_of_uncompressed_sgd(options: dict[str, Any], rounds: int) -> None:
-    """The virtual iterate x - mean(e), with the very gradients that were taken, over a drop of the rate after round 11:
+    """The virtual iterate x - mean(e), with the very gradients that were taken, over a drop of the rate after round 3:
     what is kept back is of the size at which it is to be applied."""
-    run, recorders = run_of(made(options, sgd(0.05, drop=12)), rounds)
+    run, recorders = run_of(made(options, sgd(0.05, drop=4)), rounds)
     expected = run.models[0, 0].copy()
     for k in range(rounds):
-        rate = 0.05 if k < 12 else 0.005
+        rate = 0.05 if k < 4 else 0.005
         expected -= rate * np.mean([recorder.answers[k].numpy() for recorder in recorders], axis=0)
     virtual = run.final[0] - means(run, "residual").numpy()
     np.testing.assert_allclose(virtual, expected, rtol=0, atol=1e-12)

@@ -21,7 +21,7 @@ from tests.compression.entries import ENTRIES
 from tests.contract.oracle import Matrix
 from tests.contract.oracle_compressed import largest
 from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
-from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.ranks import on_ranks, spread_over_wires
 from tests.contract.runs import Run, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
 
@@ -87,7 +87,7 @@ def assert_mean_stays(run: Run) -> None:
 @pytest.mark.once_for_each("compression")
 def test_the_mean_stays_whatever_is_compressed(on: str, compression: dict[str, Any], gamma: float) -> None:
     topology = changing(on) if on in CHANGING else graph(on)
-    assert_mean_stays(gossip(topology, 6, gamma, compression))
+    assert_mean_stays(gossip(topology, 3, gamma, compression))
 
 
 @pytest.mark.long
@@ -99,13 +99,14 @@ def test_the_mean_stays_however_it_diverges() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", CHANGING)
+@pytest.mark.parametrize("on", ["matchings-6", "random-matchings-5"])
 def test_gossip_on_a_changing_graph_reaches_the_mean(on: str) -> None:
     run = gossip(changing(on), 600, 0.3, TOP_3)
     np.testing.assert_allclose(run.final, np.tile(run.models[0].mean(axis=0), (changing(on).nodes, 1)), atol=1e-6)
 
 
 @pytest.mark.parametrize("on", CHANGING)
+@pytest.mark.long_except("random-matchings-5")
 def test_on_a_changing_graph_it_computes_its_equations(on: str) -> None:
     """With a copy for each end of each edge, H[j, i] of what i knows of j."""
     topology, lr, gamma, C = changing(on), 0.02, 0.2, largest(3)
@@ -128,10 +129,9 @@ def copies(run: Run, node: int) -> Any:
     return state.mixer.copies
 
 
-@pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
-@pytest.mark.parametrize("on", CHANGING)
-@pytest.mark.long_except("random-matchings-5-adapt-while-communicate-shared-memory")
+@pytest.mark.parametrize(("on", "wire"), spread_over_wires([*CHANGING]))
+@pytest.mark.long_except("random-matchings-5-shared-memory-adapt-while-communicate")
 def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: str) -> None:
     topology = changing(on)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=8)

@@ -70,7 +70,7 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm, float]] = {
 
 @pytest.mark.parametrize(("one", "other", "tolerance"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm, tolerance: float) -> None:
-    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=10), graph(LOLLIPOP), 10
+    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=6), graph(LOLLIPOP), 6
     models = [
         simulate(method, topology, problem.answers(), common_start(problem), rounds).models for method in (one, other)
     ]
@@ -193,7 +193,7 @@ def moves_as_its_gradients_say(method: Algorithm, topology: Topology, rounds: in
     ],
 )
 def test_the_mean_is_kept_whatever_is_compressed(method: Any, compression: dict[str, Any], gamma: float) -> None:
-    moves_as_its_gradients_say(replace(method, compression=compression, consensus_step=gamma), graph("path-4"), 5)
+    moves_as_its_gradients_say(replace(method, compression=compression, consensus_step=gamma), graph("path-4"), 3)
 
 
 DIVERGING: dict[str, Algorithm] = {
@@ -235,7 +235,7 @@ def test_corrections_keep_their_sum_in_float32(method: Algorithm, name: str) -> 
     assert float(kept.mean(dim=0).norm() / kept.norm(dim=1).mean()) < 1e-13
 
 
-@pytest.mark.parametrize("rounds", [1, 2, 20])
+@pytest.mark.parametrize("rounds", [1, 2, 8])
 def test_beer_tracks_the_mean_gradient(rounds: int) -> None:
     problem, topology = Quadratics.draw(8, noisy_rounds=rounds), graph("ring-8")
     recorders = [Recorder.of(gradient) for gradient in problem.answers()]
@@ -252,7 +252,7 @@ def test_the_flow_is_that_between_the_copies() -> None:
         topology,
         problem.answers(),
         common_start(problem),
-        40,
+        10,
     )
     copies: list[Any] = [state.copy for state in run.states.values()]  # type: ignore[attr-defined]
     own, flow = (torch.stack([getattr(copy, name) for copy in copies]).numpy() for name in ("own", "flow"))

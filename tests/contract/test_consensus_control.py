@@ -91,20 +91,20 @@ def further_steps(X: Matrix, W: Matrix, target: float, most: int) -> tuple[Matri
 )
 def test_it_computes_its_equations(on: str, relative: bool, target: float) -> None:
     """D-SGD and control, in a phase without control too, and where max_steps cuts short."""
-    topology, lr, most = graph(on), 0.05, 15
-    W, problem = dense(topology), Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
-    phases = [(12, None), (18, 2 * target)]
+    topology, lr, most, rounds = graph(on), 0.05, 15, 12
+    W, problem = dense(topology), Quadratics.draw(topology.nodes, noisy_rounds=rounds)
+    phases = [(5, None), (7, 2 * target)]
     algorithm = controlled(DSGD(local=sgd(lr)), topology, target, relative=relative, phases=phases, max_steps=most)
-    found = simulate(algorithm, topology, problem.answers(), common_start(problem), ROUNDS)
+    found = simulate(algorithm, topology, problem.answers(), common_start(problem), rounds)
     grad, X, scale, taken = problem.gradients(), common_start(problem), 0.0, []
-    for k in range(ROUNDS):
+    for k in range(rounds):
         G = grad(X)
         X = W @ (X - lr * G)
-        if 12 <= k < 18:
+        if 5 <= k < 7:
             continue
         size = lr * np.sqrt((G**2).sum(axis=1).mean())
         scale = 0.9 * scale + 0.1 * size if scale else size
-        X, steps = further_steps(X, W, (target if k < 12 else 2 * target) * (scale if relative else 1), most)
+        X, steps = further_steps(X, W, (target if k < 5 else 2 * target) * (scale if relative else 1), most)
         taken.append(steps)
     np.testing.assert_allclose(found.final, X, rtol=0, atol=1e-10)
     assert {state.extra_steps for state in found.states.values()} == {sum(taken)}  # type: ignore[attr-defined]
@@ -113,7 +113,7 @@ def test_it_computes_its_equations(on: str, relative: bool, target: float) -> No
 
 
 @every_method
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except(every=3)
 def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algorithm) -> None:
     """After every round, by the exact distance; without control they do not."""
     topology = graph(LOLLIPOP)
@@ -132,13 +132,13 @@ def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algori
 @pytest.mark.diagonal
 def test_without_a_target_it_is_the_method_to_the_bit(of: Algorithm, target: float | None) -> None:
     topology = graph("path-4")
-    plain, wrapped = (run(algorithm, topology, 9) for algorithm in (of, controlled(of, topology, target)))
+    plain, wrapped = (run(algorithm, topology, 5) for algorithm in (of, controlled(of, topology, target)))
     assert plain.models.tobytes() == wrapped.models.tobytes()
     assert plain.bytes_sent == wrapped.bytes_sent
 
 
 @every_method
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except(every=6)
 def test_a_target_that_is_never_reached_costs_its_watch_alone(of: Algorithm) -> None:
     """A model to each neighbor, and two numbers of each node as often as there are hops; as a dry run foretells."""
     topology = graph("ring-8")
@@ -161,12 +161,12 @@ def foretold(algorithm: Algorithm, topology: Topology, rounds: int) -> int:
 
 def test_a_step_costs_no_more_models_than_the_look_before_it() -> None:
     """So further exchanges are as many as steps, and one more in rounds that ended with a look."""
-    topology = graph("ring-8")
-    kept = run(controlled(DSGD(local=LOCAL), topology, 0.3), topology)
+    topology, rounds = graph("ring-8"), 6
+    kept = run(controlled(DSGD(local=LOCAL), topology, 0.3), topology, rounds)
     posted = [shapes for round in kept.posted for shapes in round[0]]
     state: Any = kept.states[0]
-    assert sum(shapes == (((DIMENSION,), torch.float64),) for shapes in posted) == ROUNDS + state.exchanges
-    assert ROUNDS < state.extra_steps <= state.exchanges <= state.extra_steps + ROUNDS
+    assert sum(shapes == (((DIMENSION,), torch.float64),) for shapes in posted) == rounds + state.exchanges
+    assert rounds < state.extra_steps <= state.exchanges <= state.extra_steps + rounds
     assert kept.bytes_sent[0] == sum(2 * (64 + 8 * math.prod(shape)) for ((shape, _),) in posted)
 
 

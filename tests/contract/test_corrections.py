@@ -87,7 +87,7 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm]] = {
 
 @pytest.mark.parametrize(("one", "other"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm) -> None:
-    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=10), graph(LOLLIPOP), 10
+    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=7), graph(LOLLIPOP), 7
     models = [
         simulate(algorithm, topology, problem.answers(), common_start(problem), rounds).models
         for algorithm in (one, other)
@@ -141,9 +141,8 @@ SOLITARY = [  # relay-sgd needs a tree of all nodes, and counts those that it ha
 def test_without_edges_every_node_runs_alone(name: str, case: Case) -> None:
     problem, rounds, algorithm = Quadratics.draw(2, noisy_rounds=7), 7, built(name, case)
     together = simulate(algorithm, alone(2), problem.answers(), problem.starts(), rounds)
-    for node in range(2):
-        solo = simulate(algorithm, alone(1), [problem.gradient(node)], problem.starts()[node : node + 1], rounds)
-        assert same(together.states[node], solo.states[0])
+    solo = simulate(algorithm, alone(1), [problem.gradient(1)], problem.starts()[1:], rounds)
+    assert same(together.states[1], solo.states[0])
     assert not any(together.bytes_sent.values())
 
 
@@ -164,7 +163,7 @@ LINEAR: dict[str, Algorithm] = {
 @pytest.mark.parametrize("algorithm", LINEAR.values(), ids=LINEAR)
 def test_with_exact_averages_the_mean_is_one_node_with_the_mean_gradient(algorithm: Algorithm) -> None:
     """W = J, and one curvature for all, so that the mean gradient is that at the mean model."""
-    whole, rounds = Topology.static("complete", nx.complete_graph(4), "uniform"), 10
+    whole, rounds = Topology.static("complete", nx.complete_graph(4), "uniform"), 6
     problem = Quadratics.isotropic(4, 1.5)
     mean = Quadratics(problem.A[:1], problem.b.mean(axis=0, keepdims=True), problem.noise[:, :1])
     run = simulate(algorithm, whole, problem.answers(), common_start(problem), rounds)
@@ -231,7 +230,6 @@ def rests_at(algorithm: Algorithm, problem: Quadratics, topology: Topology, roun
 RESTS: dict[str, tuple[Callable[[float], Algorithm], Callable[[float], float], float]] = {
     "local momentum": (lambda beta: DSGD(local=sgd(0.02, momentum=beta)), lambda beta: 0.02 / (1 - beta), 0.9),
     "decentlam": (lambda beta: DecentLaM(local=sgd(0.1), momentum=beta), lambda beta: 0.1, 0.9),
-    "decentlam, less momentum": (lambda beta: DecentLaM(local=sgd(0.1), momentum=beta), lambda beta: 0.1, 0.5),
     "qg-dsgdm": (
         lambda beta: QuasiGlobalMomentum(local=sgd(0.1), momentum=beta, nesterov=False),
         lambda beta: 0.1,

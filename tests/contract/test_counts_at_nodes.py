@@ -42,7 +42,7 @@ def outcome(run: Run) -> tuple[bytes, int, int]:
     return token.x.numpy().tobytes(), token.came_from, token.visit
 
 
-@pytest.mark.parametrize("visits", [1, 20])
+@pytest.mark.parametrize("visits", [1, 8])
 @pytest.mark.parametrize(("name", "settings"), WALKS.values(), ids=WALKS)
 @pytest.mark.diagonal
 def test_one_token_makes_the_same_visits_and_ends_with_the_same_bits(

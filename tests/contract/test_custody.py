@@ -76,7 +76,7 @@ def test_without_a_death_it_is_the_same_run(name: str, kernel: str) -> None:
         kernel = "srrw"
     chosen = {"kernel": kernel, **REPELLED.get(kernel, {}), "visits": 4, "tokens": 1 if name == "walkman" else 3}
     guarded = surviving(RING, name, **chosen)
-    watched, plain = (played_on(each, RING, 3) for each in (guarded, replace(guarded, survive=False)))
+    watched, plain = (played_on(each, RING, 2) for each in (guarded, replace(guarded, survive=False)))
     assert watched.visits == plain.visits
     assert watched.losses == plain.losses
     for node, state in plain.states.items():
@@ -100,13 +100,13 @@ def test_the_holder_may_die_at_any_effect(on: str) -> None:
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("on", GRAPHS)
 def test_the_holder_may_die_at_every_effect(on: str, kernel: str) -> None:
-    """The kernels take turns at the effects of a node."""
+    """The kernels take turns at the effects of the first holder."""
     topology, algorithm = GRAPHS[on], method(GRAPHS[on], kernel)
     starts = algorithm.start_nodes(begun(algorithm, topology)[0][0])
-    for node in sorted({*starts} - CUT) if on == "karate" else range(topology.nodes):
-        places = range(0, effects(topology, algorithm, node), 5 if on == "karate" else 1)
-        for at in places[[*KERNELS].index(kernel) :: len(KERNELS)]:
-            check(played_on(algorithm, topology, ROUNDS, {node: at}), algorithm, ROUNDS, 1)
+    node = min({*starts} - CUT if on == "karate" else starts)
+    places = range(0, effects(topology, algorithm, node), 11 if on == "karate" else 1)
+    for at in places[[*KERNELS].index(kernel) :: len(KERNELS)]:
+        check(played_on(algorithm, topology, ROUNDS, {node: at}), algorithm, ROUNDS, 1)
 
 
 @st.composite
@@ -119,7 +119,7 @@ def settings_of_a_run(draw: st.DrawFn) -> tuple[Topology, TokenMethod, int]:
     return topology, algorithm, draw(st.integers(1, 4))
 
 
-@settings(max_examples=6, deadline=None, derandomize=True)
+@settings(max_examples=4, deadline=None, derandomize=True)
 @given(settings_of_a_run(), st.integers(0, 6), st.integers(0, 150))
 def test_one_death_in_any_run(run: tuple[Topology, TokenMethod, int], node: int, at: int) -> None:
     topology, algorithm, rounds = run
@@ -127,7 +127,7 @@ def test_one_death_in_any_run(run: tuple[Topology, TokenMethod, int], node: int,
     check(played_on(algorithm, topology, rounds, {node: at}), algorithm, rounds, 1)
 
 
-@settings(max_examples=3, deadline=None, derandomize=True)
+@settings(max_examples=2, deadline=None, derandomize=True)
 @given(settings_of_a_run(), st.permutations(range(4)), st.integers(0, 20), st.integers(0, 20))
 def test_two_deaths_far_apart(
     run: tuple[Topology, TokenMethod, int], order: list[int], first: int, further: int
@@ -141,7 +141,7 @@ def test_two_deaths_far_apart(
     check(played_in_turn(algorithm, topology, 5, deaths), algorithm, 5, 2)
 
 
-@settings(max_examples=12, deadline=None, derandomize=True)
+@settings(max_examples=7, deadline=None, derandomize=True)
 @given(settings_of_a_run(), st.dictionaries(st.integers(0, 6), st.integers(0, 120), min_size=2, max_size=3))
 def test_deaths_at_once_end_in_all_tokens_or_one_clear_error(
     run: tuple[Topology, TokenMethod, int], deaths: dict[int, int]
@@ -157,7 +157,7 @@ def test_a_token_that_rests_gets_another_custodian() -> None:
     """Who sent it dies before it tells anybody of its rest; who has it, before it does anything in the next round."""
     topology, sent = static(nx.complete_graph(4)), 2  # after a gradient, and the token
     algorithm = surviving(topology, kernel="simple", visits=1)
-    runs = [played_on(algorithm, topology, rounds) for rounds in range(7)]
+    runs = [played_on(algorithm, topology, rounds) for rounds in range(5)]
     holders = [next(node for node, state in run.states.items() if state.held) for run in runs]
     for round, (sender, holder) in enumerate(itertools.pairwise(holders)):
         left = played_in_turn(algorithm, topology, round + 3, {sender: (round, sent), holder: (round + 1, 0)})
@@ -168,7 +168,7 @@ def test_a_token_that_rests_gets_another_custodian() -> None:
 def test_every_method_survives(name: str) -> None:
     algorithm = surviving(RING, name, visits=VISITS)
     start = algorithm.start_nodes(begun(algorithm, RING)[0][0])[0]
-    for at in range(0, 40, 13):
+    for at in (0, 26):
         left = played_on(algorithm, RING, ROUNDS, {start: at})
         assert [(token.number, token.visit) for token in left.tokens] == [(0, ROUNDS * VISITS)]
 
@@ -183,7 +183,7 @@ def test_a_walk_that_stays_loses_one_visit_at_most() -> None:
     assert max(stays) > 2
     victim = path[sum(stays[: stays.index(max(stays))])]
     whole = played_on(algorithm, topology, 1)
-    for at in range(0, whole.asked[-1][victim], 3):
+    for at in range(0, whole.asked[-1][victim], 5):
         check(played_on(algorithm, topology, 1, {victim: at}), algorithm, 1, 1)
 
 

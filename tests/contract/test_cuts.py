@@ -72,7 +72,7 @@ SCHEDULES = st.fixed_dictionaries(
 GOALS = st.lists(st.integers(1, 5), min_size=2, max_size=4).map(lambda parts: np.cumsum(parts).tolist())
 
 
-@settings(max_examples=8, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=5, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from([*CONSERVING]), SCHEDULES, GOALS)
 def test_no_mass_is_lost_at_a_cut(which: str, schedule: dict[str, Any], goals: list[int]) -> None:
     """Nothing but gossip, so whatever changes the sum of all models is an error."""

@@ -27,7 +27,7 @@ from tests.contract.directed import (
     starts,
 )
 from tests.contract.problems import LAYOUTS, Quadratics, graph
-from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.ranks import on_ranks, spread_over_wires
 from tests.contract.runs import same, sgd, simulate
 
 pytestmark = pytest.mark.timeout(90)
@@ -52,13 +52,11 @@ def label(value: object) -> str:
     return str(value)
 
 
-@pytest.mark.parametrize("wire", WIRES)
-@pytest.mark.parametrize(
-    ("on", "algorithm"), [*DESCENDING[::2], *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED[::3]], ids=label
-)
-@pytest.mark.long_except(
-    "one-peer-4-adapt-while-communicate bf16-gloo", "one-way-4-SGP 2 late-shared-memory", "cycle-4-Addressed-colored"
-)
+ON_RANKS = spread_over_wires([*DESCENDING[::2], *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED[::3]])
+
+
+@pytest.mark.parametrize(("on", "algorithm", "wire"), [(*case, wire) for case, wire in ON_RANKS], ids=label)
+@pytest.mark.long_except(every=13)
 def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wire: str) -> None:
     topology = directed(on)
     simulated = in_lockstep(algorithm, topology)

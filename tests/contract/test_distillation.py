@@ -16,9 +16,10 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract import oracle_distillation as oracle
+from tests.contract.ranks import spread_over_wires
 from tests.contract.test_experiment import NODES, on_processes, prepared, simulated
 
-ROUNDS, LR, UNLABELED = 10, 0.1, 40
+ROUNDS, LR, UNLABELED = 7, 0.1, 40
 TREE: dict[str, Any] = {
     "nodes": NODES,
     "rounds": ROUNDS,
@@ -89,9 +90,8 @@ def test_models_are_those_of_the_equations(case: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("case", "wire"),
     [
-        pytest.param(case, wire, marks=() if case in SEPARATE_MODELS_METHODS and wire == "gloo" else pytest.mark.long)
-        for case in CASES
-        for wire in ("gloo", "shared-memory", "colored")
+        pytest.param(case, wire, marks=() if case in SEPARATE_MODELS_METHODS else pytest.mark.long)
+        for case, wire in spread_over_wires([*CASES])
     ],
 )
 def test_all_drivers_give_the_same_models_scores_and_bytes(case: str, wire: str, tmp_path: Path) -> None:

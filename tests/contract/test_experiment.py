@@ -17,7 +17,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.interface.fused_loops import CHUNK
 from decentral.runtime.launch.world import World
-from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.ranks import on_ranks, spread_over_wires
 
 NODES = 4
 
@@ -107,10 +107,10 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("wire", WIRES)
-@pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
+@pytest.mark.parametrize(("name", "wire"), spread_over_wires([*VARIATIONS]))
 @pytest.mark.long_except("awc bf16-colored", "groups of two by leaders-gloo")
-def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any], wire: str, tmp_path: Path) -> None:
+def test_simulation_and_real_ranks_leave_the_same_bits(name: str, wire: str, tmp_path: Path) -> None:
+    variation = VARIATIONS[name]
     ready, run = prepared(tmp_path, DIGITS, variation)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run, wire)
     assert ready.task.parameter_count > CHUNK or "cnn" in str(variation)

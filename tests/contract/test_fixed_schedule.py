@@ -26,7 +26,7 @@ from tests.contract.directed import in_lockstep, on_a_rank
 from tests.contract.oracle_streams import Stream, scheduled_streams
 from tests.contract.outages import Outages
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, flat
-from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.ranks import on_ranks, spread_over_wires
 from tests.contract.runs import peer_at, play, same, sgd, simulate
 from tests.contract.test_survival import LAST_FAULT, Faults, draw_graph, parts_of, run_with_faults
 from tests.topology.topologies import named
@@ -64,10 +64,9 @@ SCHEDULES = {
     "at once": Schedule("complete", [([0, 1, 2, 3], 2, 0)], pace(5, 3, 0, overlaps=True)),
     "edges": Schedule("path", [([0, 1], 8, 0), ([1, 2], 1, 1), ([2, 3], 16, 0)], pace(3, 1, 1, overlaps=True)),
 }
-every_schedule = pytest.mark.parametrize("case", SCHEDULES.values(), ids=SCHEDULES)
 
 
-@every_schedule
+@pytest.mark.parametrize("case", SCHEDULES.values(), ids=SCHEDULES)
 def test_it_computes_its_equations(case: Schedule) -> None:
     problem, rounds = Quadratics.draw(4, noisy_rounds=20), 20
     start = np.repeat(problem.starts()[:1], 4, axis=0)
@@ -76,11 +75,10 @@ def test_it_computes_its_equations(case: Schedule) -> None:
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.parametrize("wire", WIRES)
-@every_schedule
+@pytest.mark.parametrize(("name", "wire"), spread_over_wires([*SCHEDULES]))
 @pytest.mark.long_except("all-shared-memory")
-def test_real_ranks_give_the_same_bits(case: Schedule, wire: str) -> None:
-    algorithm, topology = case.build()
+def test_real_ranks_give_the_same_bits(name: str, wire: str) -> None:
+    algorithm, topology = SCHEDULES[name].build()
     simulated = in_lockstep(algorithm, topology)
     for rank, run in enumerate(on_ranks(4, lambda world: on_a_rank(world, algorithm, topology), wire=wire)):
         assert same(run.states[rank], simulated.states[rank])
@@ -157,8 +155,7 @@ def test_messages_travel_behind_the_steps_in_virtual_time(delay: int, seconds: f
 
 
 @pytest.mark.long_except("4-3")
-@pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("bits", [16, 4])
+@pytest.mark.parametrize(("bits", "seed"), [(16, 1), (16, 2), (4, 3), (16, 4), (4, 5), (4, 6)])
 def test_the_living_average_all_fragments(seed: int, bits: int) -> None:
     """After the last fault, each part of the graph keeps its mean, and its models meet there."""
     topology = named("complete", 5) if seed % 2 else draw_graph(seed)

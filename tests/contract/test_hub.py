@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from math import pi, sin
 from typing import Any
 
@@ -38,6 +38,7 @@ def method(name: str, lr: float = LR, **options: Any) -> HubMethod:
     return HUB_METHODS[name](local=sgd(lr, **rate), **options)
 
 
+@cache
 def star(others: int) -> Topology:
     return shipped("star", others + 1)
 
@@ -192,8 +193,9 @@ def test_a_buffer_for_all_of_nodes_that_are_equally_fast_is_fedavg_to_the_bit(ev
     assert driver.read_clock() == rounds
 
 
-@pytest.mark.parametrize("rule", ["constant", "mishchenko", "koloskova"])
-@pytest.mark.parametrize("share", [0.97, 1.03])
+@pytest.mark.parametrize(
+    ("share", "rule"), [(0.97, "constant"), (1.03, "constant"), (1.03, "mishchenko"), (1.03, "koloskova")]
+)
 @pytest.mark.long
 def test_with_equally_fast_nodes_it_converges_just_below_the_exact_limit_and_diverges_just_above(
     share: float, rule: str
@@ -397,7 +399,7 @@ def check_schedule(which: str, rounds: int, down: int | None, **schedule: Any) -
     assert algorithm.max_delay is None or len(delays(run)) <= algorithm.max_delay + 1
 
 
-@settings(orders(8), derandomize=True)
+@settings(orders(3), derandomize=True)
 @given(SCHEDULES, st.integers(1, 7))
 @pytest.mark.long
 def test_no_order_of_events_stops_it(schedule: dict[str, Any], rounds: int) -> None:
@@ -406,8 +408,7 @@ def test_no_order_of_events_stops_it(schedule: dict[str, Any], rounds: int) -> N
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
-@orders(2000)
+@orders(250)
 @given(st.sampled_from([*EVERYONE]), SCHEDULES, st.integers(1, 7))
 def test_none_of_many_orders_stops_it(which: str, schedule: dict[str, Any], rounds: int) -> None:
     check_schedule(which, rounds, **schedule)

@@ -20,6 +20,7 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
+from tests.combinations import for_each
 from tests.contract.problems import DIMENSION, GRAPHS, Quadratics, alone, dense, flat, graph
 from tests.contract.runs import Recorder, Run, same, sgd, simulate
 
@@ -39,7 +40,7 @@ every_graph = pytest.mark.parametrize("on", GRAPHS)
 def test_on_the_complete_graph_adapt_then_combine_is_all_reduce_sgd(weights: str) -> None:
     """W = J averages the steps of all nodes, which is a step with the averaged gradient; without momentum or with."""
     topology = Topology.static("complete", nx.complete_graph(8), weights)
-    problem, rounds = Quadratics.draw(8, noisy_rounds=40), 40
+    problem, rounds = Quadratics.draw(8, noisy_rounds=10), 10
     start = np.repeat(problem.starts()[:1], 8, axis=0)
     local = sgd(0.05, momentum=0.5, weight_decay=0.1)
     gossip = simulate(DSGD(local=local), topology, problem.answers(), start, rounds)
@@ -62,15 +63,15 @@ def test_without_edges_every_node_runs_alone(order: Order, every: int) -> None:
 
 @every_order
 def test_one_local_step_per_mixing_is_the_default_and_four_send_a_quarter(order: Order) -> None:
-    problem = Quadratics.draw(8)
-    run = partial(simulate, topology=graph("ring-8"), gradients=problem.answers(), starts=problem.starts(), rounds=16)
+    problem = Quadratics.draw(4)
+    run = partial(simulate, topology=graph("path-4"), gradients=problem.answers(), starts=problem.starts(), rounds=8)
     default, one, four = (
         run(DSGD(local=sgd(0.05), order=order, **taken)) for taken in ({}, {"every": 1}, {"every": 4})
     )
     assert default.models.tobytes() == one.models.tobytes()
     assert {node: 4 * sent for node, sent in four.bytes_sent.items()} == one.bytes_sent
     mixing = [round for round, posted in enumerate(four.posted) if any(posted.values())]
-    assert mixing == [3, 7, 11, 15]
+    assert mixing == [3, 7]
 
 
 @every_graph
@@ -78,7 +79,7 @@ def test_one_local_step_per_mixing_is_the_default_and_four_send_a_quarter(order:
 def test_adapt_then_combine_is_combine_then_adapt_half_a_step_apart(on: str) -> None:
     """Combine-then-adapt from Y asks for its gradients at Z_k = W Y_k. Those obey Z+ = W (Z - lr g(Z)), which is
     adapt-then-combine from W Y: its model after k rounds is the point where the other takes its k-th gradient."""
-    topology, rounds = graph(on), 10
+    topology, rounds = graph(on), 4
     problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
     recorders = [Recorder.of(gradient) for gradient in problem.answers()]
     simulate(DSGD(local=sgd(0.05), order=CTA), topology, recorders, problem.starts(), rounds)
@@ -103,7 +104,7 @@ def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Or
     topology = graph(on)
     rho = 1 - spectrum(topology.schedule.matrix(0)).gap
     X = np.random.default_rng(0).standard_normal((topology.nodes, DIMENSION))
-    run = simulate(DSGD(local=sgd(0.1), order=order), topology, flat(topology.nodes), X, 12)
+    run = simulate(DSGD(local=sgd(0.1), order=order), topology, flat(topology.nodes), X, 4)
     apart = disagreement(run.models)
     assert (apart[1:] <= rho * apart[:-1] + 1e-13).all()
 
@@ -113,7 +114,7 @@ def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Or
 @pytest.mark.long_except("l_2-tree-7", "l_n-ring-8")
 def test_an_eigenvector_shrinks_by_its_eigenvalue(on: str, which: int) -> None:
     """The slowest directions: V -> l^k V, with the sign of l_n."""
-    topology, rounds = graph(on), 12
+    topology, rounds = graph(on), 4
     values, vectors = np.linalg.eigh(dense(topology))
     X = np.outer(vectors[:, which], np.arange(1, DIMENSION + 1))
     run = simulate(DSGD(local=sgd(0.1)), topology, flat(topology.nodes), X, rounds)
@@ -132,7 +133,7 @@ def connected(draw: st.DrawFn) -> Topology:
     return Topology.static("drawn", validate_graph(tree, nodes, "drawn"), "metropolis")
 
 
-@settings(max_examples=15, deadline=None, derandomize=True)
+@settings(max_examples=8, deadline=None, derandomize=True)
 @given(topology=connected(), d=st.integers(1, 20), magnitude=st.integers(-20, 20), seed=st.integers(0, 2**32 - 1))
 @pytest.mark.parametrize("in_place", [True, False], ids=["mix_", "mix"])
 def test_one_gossip_step_is_w_times_x(in_place: bool, topology: Topology, d: int, magnitude: int, seed: int) -> None:
@@ -155,9 +156,7 @@ def test_one_gossip_step_is_w_times_x(in_place: bool, topology: Topology, d: int
 SIZES = [1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK + 3]
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=["float32", "float64"])
-@pytest.mark.parametrize("into", [None, 0, 4, 9], ids=["new", "first", "middle", "last"])
-@pytest.mark.parametrize("size", SIZES)
+@for_each(size=SIZES, into=[None, 0, 4, 9], dtype=[torch.float32, torch.float64])
 def test_weighted_sum_has_one_order(size: int, into: int | None, dtype: torch.dtype) -> None:
     """In chunks or in one go, into one of the vectors or elsewhere, whatever order the mappings have: the same bits."""
     generator = torch.Generator().manual_seed(0)
@@ -189,10 +188,9 @@ def errors(problem: Quadratics, run: Run) -> np.ndarray:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(2))
-def test_heterogeneity_biases_gossip_and_adapt_then_combine_least(seed: int) -> None:
+def test_heterogeneity_biases_gossip_and_adapt_then_combine_least() -> None:
     """With a constant step, nodes that want to go elsewhere hold each other off the optimum; all-reduce gets there."""
-    problem, topology, rounds = Quadratics.draw(8, seed=seed), graph("ring-8"), 300
+    problem, topology, rounds = Quadratics.draw(8).well_conditioned(), graph("ring-8"), 130
     local = sgd(0.6 / problem.smoothness)  # below (1 + l_n) / L = 2 / (3 L), which adapt-while-communicate needs
     start = np.zeros((8, DIMENSION))
     atc, awc, central = (

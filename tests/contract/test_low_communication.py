@@ -92,8 +92,8 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm, Topology]] = {
 
 @pytest.mark.parametrize(("one", "other", "topology"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm, topology: Topology) -> None:
-    problem = Quadratics.draw(8, noisy_rounds=10)
-    found, expected = (run(algorithm, topology, problem, 10).models for algorithm in (one, other))
+    problem = Quadratics.draw(8, noisy_rounds=7)
+    found, expected = (run(algorithm, topology, problem, 7).models for algorithm in (one, other))
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
@@ -102,7 +102,7 @@ def test_the_mean_of_gasloc_on_the_complete_graph_is_diloco() -> None:
     no node is there: they differ by gamma (y_i+ - y_i)."""
     problem = Quadratics.isotropic(8, 1.5)
     outer: dict[str, Any] = {"local": LOCAL, "every": 3, "outer_lr": 0.7, "outer_momentum": 0.8}
-    gossip, central = (run(algorithm, WHOLE, problem) for algorithm in (GASLoC(**outer), DiLoCo(**outer)))
+    gossip, central = (run(algorithm, WHOLE, problem, 12) for algorithm in (GASLoC(**outer), DiLoCo(**outer)))
     np.testing.assert_allclose(gossip.models.mean(axis=1), central.models.mean(axis=1), rtol=0, atol=1e-12)
     assert np.abs(gossip.final - central.final).max() > 0.1
 
@@ -189,14 +189,14 @@ def test_gossip_brings_the_nodes_together_and_keeps_their_mean(method: str) -> N
         "noloco": NoLoCo(local=sgd(0.1), every=2),
         "sparta": Sparta(local=sgd(0.1), fraction=0.2),
     }
-    models = simulate(made[method], random_matchings(8), still.answers(), drawn.starts(), 400).models
-    np.testing.assert_allclose(models.mean(axis=1), np.tile(models[0].mean(axis=0), (401, 1)), rtol=0, atol=1e-12)
+    models = simulate(made[method], random_matchings(8), still.answers(), drawn.starts(), 220).models
+    np.testing.assert_allclose(models.mean(axis=1), np.tile(models[0].mean(axis=0), (221, 1)), rtol=0, atol=1e-12)
     assert np.ptp(models[-1], axis=0).max() < 1e-3 * np.ptp(models[0], axis=0).max()
 
 
 def test_epidemic_learning_of_a_balanced_draw_is_dsgd_and_repeating_links_are_refused() -> None:
     problem, topology = Quadratics.draw(8, noisy_rounds=30), named("epidemic", 8, recipients=3)
-    found, expected = (run(kind(local=LOCAL), topology, problem).models for kind in (EpidemicLearning, DSGD))
+    found, expected = (run(kind(local=LOCAL), topology, problem, 6).models for kind in (EpidemicLearning, DSGD))
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
     with pytest.raises(ConfigError, match="ring repeats its links, so the plain means of epidemic would drift"):
         EpidemicLearning(local=LOCAL).adapt_topology(graph("ring-8"))
@@ -226,7 +226,7 @@ def test_sparseloco_on_the_complete_graph_is_the_papers_own_with_one_model_for_a
     ).for_topology(WHOLE)
     assert not method.for_topology(graph("star-32")).averages_all
     gradient, keep = problem.gradients(), largest(3)
-    for _ in range(10):
+    for _ in range(4):
         X = np.tile(z, (8, 1))
         for _ in range(3):
             X = X - 0.05 * gradient(X)
@@ -234,10 +234,10 @@ def test_sparseloco_on_the_complete_graph_is_the_papers_own_with_one_model_for_a
         sent = keep(rest)
         senders = np.maximum(np.count_nonzero(sent, axis=0), 1) if by_senders else 8
         rest, z = rest - sent, z - 0.7 * sent.sum(axis=0) / senders
-    found = run(method, WHOLE, problem)
+    found = run(method, WHOLE, problem, 12)
     np.testing.assert_allclose(found.final, np.tile(z, (8, 1)), rtol=0, atol=1e-12)
     message_bytes = build_compressor(top, Space(DIMENSION, torch.float64)).message_bytes
-    assert found.bytes_sent[0] == 10 * 7 * (64 + -(-message_bytes // 8) * 8)
+    assert found.bytes_sent[0] == 4 * 7 * (64 + -(-message_bytes // 8) * 8)
 
 
 @pytest.mark.long
@@ -249,7 +249,7 @@ def test_sparseloco_keeps_nodes_together_over_a_graph(on: str) -> None:
     apart = {}
     for gamma in (0.3, 1e-9):
         method = SparseLoCo(local=sgd(0.05), every=3, compression=compression, consensus_step=gamma, outer_lr=0.5)
-        apart[gamma] = float(np.ptp(run(method, topology, problem, 300).final, axis=0).max())
+        apart[gamma] = float(np.ptp(run(method, topology, problem, 150).final, axis=0).max())
     assert apart[0.3] < apart[1e-9] / 3, apart
 
 

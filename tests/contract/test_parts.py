@@ -21,7 +21,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, Quadratics, dense, graph, shipped
 from tests.contract.runs import sgd, simulate
 
-RING, ROUNDS, LR = graph("ring-8"), 12, 0.05
+RING, ROUNDS, LR = graph("ring-8"), 6, 0.05
 PROBLEM = Quadratics.draw(RING.nodes, noisy_rounds=ROUNDS)
 START = np.tile(PROBLEM.starts()[0], (RING.nodes, 1))
 

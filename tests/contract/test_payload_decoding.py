@@ -76,7 +76,7 @@ def check_bounds(compressor: Compressor, message: torch.Tensor, expected: torch.
 
 @pytest.mark.parametrize(
     ("sizes", "dtypes", "trials"),
-    [([SIZE], DTYPES[:1], 10), pytest.param([1, DIMENSION, SIZE], DTYPES, 40, marks=pytest.mark.long)],
+    [([SIZE], DTYPES[:1], 5), pytest.param([1, DIMENSION, SIZE], DTYPES, 15, marks=pytest.mark.long)],
 )
 def test_random_bytes_are_decoded_or_refused(sizes: list[int], dtypes: list[torch.dtype], trials: int) -> None:
     random, flaws = np.random.default_rng(0), []

@@ -123,19 +123,19 @@ def _once(like: Tensor, at: int) -> Any:
 
 def test_real_ranks_on_a_changing_graph_give_the_same_bits_and_both_ends_hold_the_same() -> None:
     topology, method = changing("random-matchings"), PowerGossip(local=sgd(0.05), rank=2, iterations=2)
-    problem = Quadratics.draw(6, noisy_rounds=12)
+    problem = Quadratics.draw(6, noisy_rounds=6)
     starts = torch.from_numpy(problem.starts()).float()
     layout = LAYOUTS["many blocks"]
 
     def work(world: Any) -> Run:
         driver = build_rank(world, topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
         try:
-            return play(method, driver, topology, starts, 12, layout)
+            return play(method, driver, topology, starts, 6, layout)
         finally:
             driver.close()
 
     runs = on_ranks(6, work, wire="shared-memory")
-    simulated = simulate(method, topology, problem.answers(torch.float32), starts, 12, layout=layout)
+    simulated = simulate(method, topology, problem.answers(torch.float32), starts, 6, layout=layout)
     for rank, run in enumerate(runs):
         assert same(run.states[rank], simulated.states[rank])
     states = simulated.states

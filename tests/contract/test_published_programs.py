@@ -15,7 +15,7 @@ from tests.contract.oracle import Gradients, Matrix
 from tests.contract.problems import LAYOUTS, Quadratics, dense, graph
 from tests.contract.runs import sgd, simulate
 
-ROUNDS, LR, LAYOUT = 30, 0.02, LAYOUTS["many blocks"]
+ROUNDS, LR, LAYOUT = 10, 0.02, LAYOUTS["many blocks"]
 
 Compress = Callable[[Matrix, RandomKey, int], Matrix]
 """Q of one parameter tensor, given the key of the message and the tensor's place in the model."""

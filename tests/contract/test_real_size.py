@@ -114,7 +114,7 @@ def test_a_death_between_two_segments_is_told_before_the_shadow_exists() -> None
     assert {to for to, _ in responder.settle(1.0)} == {1}
 
 
-def simulate_passes(monkeypatch: pytest.MonkeyPatch, **clock: Any) -> dict[str, int | float]:
+def simulate_passes(monkeypatch: pytest.MonkeyPatch, rounds: int, **clock: Any) -> dict[str, int | float]:
     """Return the statistics of a node's streams at its last step."""
     found: dict[str, int | float] = {}
     serve = Streams.serve
@@ -124,7 +124,8 @@ def simulate_passes(monkeypatch: pytest.MonkeyPatch, **clock: Any) -> dict[str, 
         return serve(mixer, state, x, peer)
 
     monkeypatch.setattr(Streams, "serve", read_and_serve)
-    settings = {"nodes": 2, "rounds": 60, "evaluate_every": 60, "diagnostics": [], "data": "digits", "model": "linear"}
+    length = {"rounds": rounds, "evaluate_every": rounds}
+    settings = {"nodes": 2, "diagnostics": [], "data": "digits", "model": "linear"} | length
     algorithm = {"name": "streaming", "bits": 8, "fragment": 26}
     clock = {"gradient_s": 0.01, "latency_s": 0, "rate_bit_s": None} | clock
     simulate(prepare_run(settings | {"topology": "complete", "algorithm": algorithm, "clock": clock}), lambda _: None)
@@ -145,6 +146,6 @@ LIMITED = {
 @pytest.mark.parametrize("limit", LIMITED)
 def test_virtual_time_has_each_limit_and_the_statistics_name_it(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, steps = LIMITED[limit]
-    found = simulate_passes(monkeypatch, **clock)
+    found = simulate_passes(monkeypatch, min(60, round(12 * steps)), **clock)
     assert found.pop("pass_steps") == pytest.approx(steps, rel=0.2)
     assert found == {f"limited_by_{each}": each == limit for each in ("link", "latency", "processor")}

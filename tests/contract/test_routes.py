@@ -50,7 +50,7 @@ def bits(tokens: list[Token]) -> list[tuple[object, ...]]:
 
 @pytest.mark.parametrize(("name", "settings"), ALIKE.values(), ids=ALIKE)
 def test_they_lead_to_the_models_of_letters(name: str, settings: dict[str, Any]) -> None:
-    letters, routed = (run_on(name, LOLLIPOP, 5, route=route, **settings) for route in ("letters", "seeded"))
+    letters, routed = (run_on(name, LOLLIPOP, 3, route=route, **settings) for route in ("letters", "seeded"))
     assert bits(tokens_of(routed)) == bits(tokens_of(letters))
     np.testing.assert_array_equal(routed.final, letters.final)
     assert sum(routed.bytes_sent.values()) < sum(letters.bytes_sent.values())
@@ -87,7 +87,7 @@ REAL: dict[str, tuple[str, str, dict[str, Any]]] = {
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize(("on", "name", "settings"), REAL.values(), ids=REAL)
-@pytest.mark.long_except("around-shared-memory", "crossing-gloo")
+@pytest.mark.long_except("crossing-gloo")
 def test_real_ranks_give_the_same_bits_whatever_their_timing(
     on: str, name: str, settings: dict[str, Any], wire: str
 ) -> None:

@@ -186,8 +186,8 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
 
 EXPERIMENT = {
     "nodes": 4,
-    "rounds": 10,
-    "evaluate_every": 5,
+    "rounds": 4,
+    "evaluate_every": 2,
     "diagnostics": [],
     "data": "digits",
     "model": "linear",

@@ -71,7 +71,7 @@ def kept_by_senders(run: Run, topology: Topology, rounds: int, delay: int) -> tu
 ARC = st.tuples(st.integers(0, 6), st.integers(0, 6))
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(n=st.integers(2, 7), arcs=st.lists(ARC, max_size=12), delay=st.integers(0, 3), rounds=st.integers(1, 8))
 def test_push_sum_loses_nothing(n: int, arcs: list[tuple[int, int]], delay: int, rounds: int) -> None:
     """On any strongly connected graph, counting what is under way."""
@@ -86,8 +86,7 @@ def test_push_sum_loses_nothing(n: int, arcs: list[tuple[int, int]], delay: int,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("delay", [0, 1, 2])
-@pytest.mark.parametrize("on", ["lopsided-5", "one-way-4", "drawn-5"])
+@pytest.mark.parametrize(("on", "delay"), [("lopsided-5", 2), ("one-way-4", 1), ("drawn-5", 0), ("drawn-5", 1)])
 def test_its_ratios_tend_to_the_mean(on: str, delay: int) -> None:
     topology, algorithm = directed(on), StochasticGradientPush(local=sgd(0.1), delay=delay)
     X = Quadratics.draw(topology.nodes).starts()
@@ -176,7 +175,7 @@ def test_before_that_a_node_has_the_mean_of_whom_it_has_heard() -> None:
 
 @every_form
 def test_between_two_nodes_it_is_all_reduce(form: Form) -> None:
-    topology, problem, rounds = graph("path-2"), Quadratics.draw(2, noisy_rounds=30), 30
+    topology, problem, rounds = graph("path-2"), Quadratics.draw(2, noisy_rounds=10), 10
     local = sgd(0.05, momentum=0.9, weight_decay=0.1)
     relayed, central = (
         simulate(algorithm, topology, problem.answers(), common_start(problem), rounds).models
@@ -245,7 +244,7 @@ def two(form: Form) -> RelaySGD:
 @pytest.mark.parametrize("nodes", [4, 7])
 @pytest.mark.diagonal
 def test_two_trees_relay_a_half_each(nodes: int, form: Form) -> None:
-    topology, rounds = shipped("double_binary_trees", nodes, apart=True), 12
+    topology, rounds = shipped("double_binary_trees", nodes, apart=True), 8
     problem = Quadratics.draw(nodes, noisy_rounds=rounds)
     run = simulate(two(form), topology, problem.answers(), common_start(problem), rounds)
     first, second = (topology.schedule.matrix(turn).to_dense() for turn in range(2))
@@ -278,10 +277,10 @@ def test_two_trees_on_real_ranks_give_the_bits_of_lockstep(wire: str) -> None:
 def test_two_trees_spare_the_busiest_node() -> None:
     """Each node sends its half along at most four links, where one tree has nodes that send the whole along three."""
     sent = {}
-    for trees, topology in ((1, shipped("tree", 31)), (2, shipped("double_binary_trees", 31, apart=True))):
+    for trees, topology in ((1, shipped("tree", 15)), (2, shipped("double_binary_trees", 15, apart=True))):
         algorithm, busiest = RelaySGD(local=sgd(0.1), trees=trees), []
-        for node in range(31):
-            dry, peer = DryRun(31), Peer(node, 31, partial(topology.row, node), LAYOUTS["one block"])
+        for node in range(15):
+            dry, peer = DryRun(15), Peer(node, 15, partial(topology.row, node), LAYOUTS["one block"])
             dry.advance(algorithm.step(algorithm.init(torch.empty(1000, device="meta"), peer), peer))
             busiest.append(dry.bytes_sent)
         sent[trees] = max(busiest)

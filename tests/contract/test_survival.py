@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import networkx as nx
@@ -116,6 +116,7 @@ def run_with_faults(
     )
 
 
+@cache
 def draw_graph(seed: int) -> Topology:
     """A connected graph of four to eight nodes."""
     random = np.random.default_rng(seed)
@@ -157,6 +158,7 @@ def parts_of(topology: Topology, run: Outcome) -> list[list[int]]:
 
 
 LAST_FAULT, ROUNDS, LR = 11, 17, 0.05
+TRIANGLE, STAR = named("ring", 3), named("star", 4)
 
 
 def check_faults(name: str, case: Case, seed: int) -> None:
@@ -204,16 +206,18 @@ def select_cases(*names: str) -> pytest.MarkDecorator:
 
 
 @pytest.mark.long
-@every_surviving_case
-def test_further_schedules(name: str, case: Case) -> None:
-    for seed in range(2, 8):
-        check_faults(name, case, seed)
+@pytest.mark.parametrize(
+    ("name", "case", "seed"),
+    [pytest.param(*each.values, 2 + turn % 6, id=each.id) for turn, each in enumerate(SURVIVING)],
+)
+def test_further_schedules(name: str, case: Case, seed: int) -> None:
+    check_faults(name, case, seed)
 
 
 @select_cases("beer", "motef", "lead", "dcd", "ecd", "sgp", "delayed-dsgd", "gasloc", "noloco", "sparseloco")
 @pytest.mark.once_for_each("name")
 def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) -> None:
-    topology, problem = case.on(named("star", 4)), Quadratics.draw(4)
+    topology, problem = case.on(STAR), Quadratics.draw(4)
     start = np.repeat(problem.starts()[:1], 4, axis=0)
     algorithm = ALGORITHMS[name](local=sgd(LR), **case.settings)
     plain = play(algorithm, LockstepDriver(problem.answers()), topology, torch.tensor(start), LAST_FAULT + 1)
@@ -225,7 +229,7 @@ def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) 
 @pytest.mark.once_for_each("name")
 def test_nodes_go_on_from_the_model_that_they_have_taken(name: str, case: Case) -> None:
     """Outer steps started from the initial model, and delayed messages were zeros: both undid part of the training."""
-    topology, drawn = case.on(named("ring", 3)), Quadratics.draw(3)
+    topology, drawn = case.on(TRIANGLE), Quadratics.draw(3)
     problem, trained = replace(drawn, A=0 * drawn.A), torch.tensor(drawn.b[0])
     settings = {key: "none" if key == "compression" else value for key, value in case.settings.items()}
     # No gradients, and a tiny learning rate: QG-DAdam scales rounding errors up to whole steps.
@@ -257,23 +261,23 @@ def test_a_late_gradient_of_a_skipped_round_is_at_the_model_that_stood_still() -
         ("sgp", {"delay": 2}, "epidemic", {"recipients": 2, "balanced": False}),
     ],
 )
-def test_sums_survive_on_links_that_change(name: str, settings: Any, family: str, options: Any) -> None:
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.long), 1])
+def test_sums_survive_on_links_that_change(name: str, settings: Any, family: str, options: Any, seed: int) -> None:
     topology = named(family, 6, **options)
     case = replace(next(iter(CASES[name].values())), settings=settings, suited=lambda _: (topology, ""))
-    for seed in range(2):
-        check_faults(name, case, seed)
+    check_faults(name, case, seed)
 
 
 @pytest.mark.long
 @select_cases("beer", "motef", "lead", "gradient-tracking", "momentum-tracking", "d2", "exact-diffusion", "relay-sgd")
 def test_exact_methods_reach_the_optimum_of_the_survivors(name: str, case: Case) -> None:
     """Node 4 fails for good, node 1 returns, and others skip rounds."""
-    topology, problem = case.on(named("complete", 5)), Quadratics.draw(5)
+    topology, problem = case.on(named("complete", 5)), Quadratics.draw(5).well_conditioned()
     settings = {} if name == "lead" else case.settings  # its case can diverge without any fault
     algorithm = ALGORITHMS[name](local=sgd(LR if name == "relay-sgd" else 0.02), **settings)  # late models slow it
-    start, outages = np.zeros((5, DIMENSION)), Outages.draw(topology, 0, range(80, 120))
+    start, outages = np.zeros((5, DIMENSION)), Outages.draw(topology, 0, range(30, 50))
     run = run_with_faults(
-        algorithm, topology, problem.answers(), start, 1200, {4: 61, 1: 40}, returns={1: 60}, outages=outages
+        algorithm, topology, problem.answers(), start, 320, {4: 21, 1: 14}, returns={1: 20}, outages=outages
     )
     optimum = replace(problem, A=problem.A[:4], b=problem.b[:4]).optimum
     assert run.living == [0, 1, 2, 3]

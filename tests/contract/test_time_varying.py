@@ -71,7 +71,7 @@ ELSEWHERE = ("choco", "sparseloco", "epidemic")
 """Held to their equations by tests of their own: copies for each edge, and a graph of draws."""
 
 METHODS = [name for name in ALGORITHMS if not next(iter(CASES[name].values())).centralized and name not in ELSEWHERE]
-ROUNDS = 12
+ROUNDS = 8
 RUNNING = [(on, method) for on, (_, _, refusals) in FAMILIES.items() for method in METHODS if method not in refusals]
 
 

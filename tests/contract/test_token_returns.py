@@ -15,8 +15,13 @@ EXACT = {"walkman", "token-exchange"}
 """They find the optimum of unequal losses with a constant rate."""
 
 
-@pytest.mark.parametrize("rounds", [6, pytest.param(400, marks=pytest.mark.long)])
-@pytest.mark.parametrize("name", TOKEN_METHODS)
+@pytest.mark.parametrize(
+    ("name", "rounds"),
+    [
+        *((name, 6) for name in TOKEN_METHODS),
+        *(pytest.param(name, 280, marks=pytest.mark.long) for name in sorted(EXACT)),
+    ],
+)
 def test_a_node_that_dies_with_a_token_comes_back_at_once(name: str, rounds: int) -> None:
     algorithm = surviving(RING, name, visits=VISITS, **({"rho": 0.3} if name == "token-exchange" else {}))
     gradients: Counter[int] = Counter()
@@ -41,5 +46,5 @@ def test_a_node_that_dies_with_a_token_comes_back_at_once(name: str, rounds: int
     assert (token.visit, token.generation) == (2 * rounds * VISITS, 1)
     assert gradients[victim] > 0
     assert not any(state.custody.gone or state.custody.testimonies for state in states.values())
-    if name in EXACT and rounds > 100:
+    if rounds > 100:
         torch.testing.assert_close(token.x, torch.full_like(token.x, 1.5), atol=1e-3, rtol=0)

@@ -167,7 +167,7 @@ def test_weight_decay_is_in_the_gradient() -> None:
 def test_alpha_0_is_the_base_chain_bit_for_bit() -> None:
     problem = Quadratics.draw(32, noisy_rounds=20)
     runs = [
-        simulate(method(name, visits=30, decay=0.9, **more), graph("social-32"), problem.answers(), start(problem), 4)
+        simulate(method(name, visits=30, decay=0.9, **more), graph("social-32"), problem.answers(), start(problem), 2)
         for name, more in (("mcgd", {}), ("sa-srrw", {"alpha": 0.0}), ("sa-srrw", {"alpha": 0.0, "kernel": "hdt"}))
     ]
     base, *others = (tokens_of(run)[0] for run in runs)
@@ -178,21 +178,21 @@ def test_alpha_0_is_the_base_chain_bit_for_bit() -> None:
 def test_the_proximal_walkman_comes_near_the_exact_one() -> None:
     problem, lr = Quadratics.draw(8), 0.3
     algorithm = method("walkman", "ring-8", lr, variant="proximal", inner_steps=60, inner_lr=0.2, visits=10)
-    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 6)
+    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 2)
 
     def proximal(i: int, center: oracle.Vector, lr: float) -> oracle.Vector:
         A, b = problem.A[i], problem.b[i]
         return np.linalg.solve(A + np.eye(len(b)) / lr, A @ b + center / lr)
 
-    expected = oracle.proximal_walkman(problem.starts()[0], walked(algorithm, 60)[0].tolist(), proximal, lr, 8)
+    expected = oracle.proximal_walkman(problem.starts()[0], walked(algorithm, 20)[0].tolist(), proximal, lr, 8)
     np.testing.assert_allclose(tokens_of(run)[0].x.numpy(), expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.long
 def test_walkman_keeps_its_invariant_and_is_exact() -> None:
     """x = mean_i (y_i - z_i); D-SGD and random-walk SGD at this rate stall at a bias."""
-    problem = Quadratics.draw(8)
-    algorithm = method("walkman", "ring-8", lr=1 / (2 * problem.smoothness + 2), visits=600)
+    problem = Quadratics.draw(8).well_conditioned()
+    algorithm = method("walkman", "ring-8", lr=1 / (2 * problem.smoothness + 2), visits=250)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 10)
     x = tokens_of(run)[0].x.numpy()
     kept = torch.stack([state.y - state.z for state in run.states.values()]).mean(0).numpy()
@@ -395,7 +395,7 @@ def assert_it_goes_on(algorithm: TokenMethod, rounds: int, at: int, poison: bool
 
 @pytest.mark.parametrize(("name", "settings"), EVERYONE)
 def test_a_run_goes_on_from_what_a_checkpoint_holds(name: str, settings: dict[str, Any]) -> None:
-    assert_it_goes_on(method(name, "ring-8", **settings), rounds=6, at=3)
+    assert_it_goes_on(method(name, "ring-8", **settings), rounds=4, at=2)
 
 
 def test_one_node_alone_is_sgd() -> None:

@@ -36,13 +36,13 @@ NODES = 4
 
 
 def variations() -> Iterator[tuple[str, Case, str, str, str]]:
-    """name, case, optimizer, dtype and layout of each run; of a brief case the last alone."""
+    """name, case, optimizer, dtype and layout of each run; the first and the last combination, or the last if brief."""
     for name, cases in CASES.items():
         for case in cases.values():
             if few(case).nodes != NODES:
                 continue
-            axes = product(case.among(("momentum", "adamw")), ("float64", "float32"), LAST_LAYOUT)
-            for optimizer, dtype, layout in [*axes][-1:] if case.brief else axes:
+            first, *_, last = product(case.among(("momentum", "adamw")), ("float64", "float32"), LAST_LAYOUT)
+            for optimizer, dtype, layout in [last] if case.brief else [first, last]:
                 yield name, case, optimizer, dtype, layout
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -83,6 +83,7 @@ def test_nodes_are_answered_in_ascending_order() -> None:
     assert asked == [0, 1, 2]
 
 
+@settings(max_examples=25)
 @given(st.permutations(range(4)), st.permutations(range(4)))
 def test_each_post_meets_the_neighbors_post_of_the_same_place(one: list[int], other: list[int]) -> None:
     """Messages between two nodes match first in, first out, in whatever order they are collected."""

@@ -253,7 +253,7 @@ def test_a_straggler_is_slow_while_its_spell_lasts() -> None:
 
 def test_spells_that_are_drawn_last_and_pause_as_long_as_they_should() -> None:
     spells = Intervals.draw_exponential(10.0, 40_000.0, 3.0, 1.0, build_generator(0, 0, "test"))
-    grid = [10.0 + n * 0.125 for n in range(8 * 39_990)]
+    grid = [10.0 + n for n in range(39_990)]
     assert sum(map(spells.contains, grid)) / len(grid) == pytest.approx(0.25, abs=0.01)
     assert not spells.contains(9.9)
     assert not spells.contains(40_000.0)

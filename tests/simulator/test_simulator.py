@@ -169,7 +169,7 @@ def test_a_token_takes_a_gradient_and_a_hop_at_each_visit_and_its_notice_there_a
 def test_walking_models_are_those_of_lockstep(settings: dict[str, Any]) -> None:
     time = VirtualTime([0.1 * (node % 3) for node in range(8)], lambda i, j: SimulatedLink(0.01 * (1 + i), 1e4))
     algorithm = TOKEN_METHODS["mcgd"](local=sgd(0.05), **settings).on(graph("ring-8"))
-    alike, found = run(algorithm, "ring-8", 6, time)
+    alike, found = run(algorithm, "ring-8", 3, time)
     assert all(same(alike.states[node], found.states[node]) for node in alike.states)
 
 

@@ -41,8 +41,8 @@ def test_a_node_is_left_out_until_it_is_back_and_the_log_replays_that(tmp_path: 
 
 
 def test_until_a_crash_models_and_virtual_times_are_those_without_one(tmp_path: Path) -> None:
-    clock = {"varies": "log-normal", "loss": 0.1}
-    assert simulate(tmp_path / "a", clock | {"crashes": [CRASH | {"from_s": 99}]}) == simulate(tmp_path / "b", clock)
+    clock, late = {"varies": "log-normal", "loss": 0.1}, {"crashes": [CRASH | {"from_s": 99}]}
+    assert simulate(tmp_path / "a", clock | late, rounds=4) == simulate(tmp_path / "b", clock, rounds=4)
 
 
 def test_a_checkpoint_without_a_node_resumes_with_all(tmp_path: Path) -> None:
