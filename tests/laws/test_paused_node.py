@@ -46,7 +46,7 @@ FURTHER: dict[str, dict[str, Any]] = {
 """Not `max_delay`, `wait_for` or an `assign` other than ready: by these the user asks to wait for slow nodes."""
 
 NODES, DURATION_S, TOLERANCE = 5, 160, 0.06
-"""A step takes a second; the tolerance is a share of the way from the start to the optimum."""
+"""The tolerance is a share of the way from the start to the optimum."""
 
 
 @dataclass(frozen=True)
@@ -72,18 +72,32 @@ PAUSES = {
 }
 
 
+def takes_graph(name: str, graph: str) -> bool:
+    """Return whether a method runs on a graph of PAUSES; a hub has its star in place of the ring."""
+    if issubclass(class_of(name), HubMethod):
+        return graph == "ring"
+    return graph != "one-way" or class_of(name).mixing != "symmetric"
+
+
 def build_topology(name: str, graph: str) -> Topology:
     if issubclass(class_of(name), HubMethod):
         return shipped("star", NODES)
-    if graph == "one-way":
-        return one_way_ring(NODES) if class_of(name).mixing != "symmetric" else shipped("ring", NODES)
-    return shipped(graph, NODES)
+    return one_way_ring(NODES) if graph == "one-way" else shipped(graph, NODES)
+
+
+def choose_step_s(name: str) -> int:
+    """Return the seconds of a step, to which the rate is proportional.
+
+    `max_slowdown` counts steps, so a pause must last many of them for the methods that have it.
+    """
+    return 1 if name in ASYNCHRONOUS and name not in STREAMING_METHODS else 2
 
 
 def measure_errors(case: str, pauses: Pauses, **options: Any) -> tuple[Matrix, Matrix]:
     """Return the share of the way that the worst of the others has left at each second, and the averaged model."""
     name = case.split()[0]
-    algorithm = class_of(name)(local=sgd(0.03), **OPTIONS.get(name, {}) | FURTHER.get(case, {}) | options)
+    step_s = choose_step_s(name)
+    algorithm = class_of(name)(local=sgd(0.03 * step_s), **OPTIONS.get(name, {}) | FURTHER.get(case, {}) | options)
     has_hub = isinstance(algorithm, HubMethod)
     problem = Quadratics.isotropic(NODES, 1.0)
     # Nodes that do not mix end far apart; the optimum is 0 with and without any of the nodes that pause.
@@ -93,7 +107,7 @@ def measure_errors(case: str, pauses: Pauses, **options: Any) -> tuple[Matrix, M
     intervals = Intervals(pauses.bounds_s)
     slowdowns = {node: [Slowdowns(intervals, pauses.slowdown)] for node in pauses.nodes if not pauses.is_down}
     outages = {node: [Outages(intervals)] for node in pauses.nodes if pauses.is_down}
-    seconds = [1 + 0.01 * node for node in range(NODES)]
+    seconds = [step_s * (1 + 0.01 * node) for node in range(NODES)]
     time = VirtualTime(seconds, lambda i, j: SimulatedLink(0.01), slowdowns=slowdowns, outages=outages)
     topology, starts = build_topology(name, pauses.graph), np.ones((NODES, DIMENSION))
     run, _ = play_freely(algorithm, topology, problem.answers(), starts, time, duration_s=DURATION_S)
@@ -124,12 +138,13 @@ def list_harm(case: str, pauses: Pauses, **options: Any) -> list[str]:
     return [f"{case}: {kind} of {share:.2f}" for kind, share in harm.items() if not share <= TOLERANCE]
 
 
-@pytest.mark.parametrize(
-    "pauses", [pytest.param(name, marks=[pytest.mark.long] * bool(number)) for number, name in enumerate(PAUSES)]
-)
 @pytest.mark.long
+@pytest.mark.parametrize("pauses", PAUSES)
 def test_the_others_go_on_and_keep_their_progress(pauses: str) -> None:
-    assert [harm for case in [*ASYNCHRONOUS, *FURTHER] for harm in list_harm(case, PAUSES[pauses])] == []
+    cases = [case for case in [*ASYNCHRONOUS, *FURTHER] if takes_graph(case.split()[0], PAUSES[pauses].graph)]
+    if pauses not in ("one pause", "complete graph", "several pauses", "down"):
+        cases = [case for case in cases if case != "streaming-diloco"]  # whose streams are those of `streaming`
+    assert [harm for case in cases for harm in list_harm(case, PAUSES[pauses])] == []
 
 
 @pytest.mark.long_except("fedfix")
