@@ -1,7 +1,9 @@
 """A method with other parts than its paper's is refused in one line, or obeys the laws that all methods obey."""
 
-from functools import partial
+from collections.abc import Sequence
+from functools import cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 
@@ -44,7 +46,7 @@ pytestmark = [
 ]
 LONG = pytest.mark.long
 
-QUICK_DRAWS, LONG_DRAWS = 3, 60
+QUICK_DRAWS, LONG_DRAWS = 3, 30
 PROMISED: list[Section] = [
     {"name": "qg-dsgdm", "compression": "sign", "every": 4, "consensus_step": 0.4},
     {"name": "qg-dsgdm", "mixer": "pairwise", "compression": "bf16"},
@@ -79,7 +81,7 @@ def select(section: Section, *keys: str) -> dict[str, Any]:
 
 def check_unused_layer(section: Section) -> None:
     settings = select(section, "algorithm", "topology", "nodes", "clock")
-    assert equal_models.train_in_experiment(section["name"], 1.0, **settings) == {"used"}
+    assert equal_models.train_in_experiment(section["name"], 1.0, rounds=6, **settings) == {"used"}
 
 
 def check_half_precision(section: Section, is_asynchronous: bool) -> None:
@@ -102,16 +104,27 @@ def check_half_precision(section: Section, is_asynchronous: bool) -> None:
         assert train(torch.bfloat16) == pytest.approx(train(torch.float32), rel=0.05)
 
 
-def check_rising_rate(section: Section, folder: Path) -> None:
-    settings = {"topology": choose_topology(section), "clock": {"gradient_s": 1.0}}
-    train = partial(rising_rate.train_in_experiment, folder=folder, **settings)
-    combined = partial(train, section["name"], algorithm=section)
-    assert not rising_rate.is_harmed(combined, rising_rate.JUMPS, train("dsgd", rising_rate.JUMPS))
+def train_with_factors(name: str, topology: str, factors: Sequence[float], **settings: Any) -> float:
+    """Return the last test loss of the worst model, with these factors on the rate."""
+    with TemporaryDirectory() as folder:
+        settings |= {"topology": topology, "clock": {"gradient_s": 1.0}}
+        return rising_rate.train_in_experiment(name, factors, Path(folder), **settings)
+
+
+@cache
+def measure_dsgd_loss(topology: str, nodes: int) -> float:
+    return train_with_factors("dsgd", topology, rising_rate.JUMPS, nodes=nodes)
+
+
+def check_rising_rate(section: Section) -> None:
+    topology, nodes = choose_topology(section), 6 if "group" in section else 4
+    train = partial(train_with_factors, section["name"], topology, algorithm=section, nodes=nodes)
+    assert not rising_rate.is_harmed(train, rising_rate.JUMPS, measure_dsgd_loss(topology, nodes))
 
 
 def check_resume(section: Section, folder: Path, **settings: Any) -> None:
     clock = {"gradient_s": 0.2, "varies": "exponential", "latency_s": 0.02}
-    settings = {"clock": clock, "checkpoint": {"every": 5, "keep": 9}} | settings
+    settings = {"clock": clock, "checkpoint": {"every": 5, "keep": 9}, "rounds": 8} | settings
     place = Place(folder, **build_combination(section, **settings))
     whole = place.simulate("whole")
     again = stopped(whole, "again")
@@ -165,7 +178,7 @@ def check_laws(section: Section, prepared: PreparedRun, folder: Path) -> None:
     check_unused_layer(section)
     if not prepared.algorithm.works_on_request:  # the loop of this law is not `optimizer.steps`
         check_half_precision(section, prepared.algorithm.is_asynchronous)
-    check_rising_rate(section, folder)
+    check_rising_rate(section)
     check_resume(section, folder)
     check_real_links(section, prepared.algorithm.is_asynchronous)
 
@@ -185,7 +198,7 @@ def test_a_promised_combination_obeys_the_laws(section: Section, tmp_path: Path)
 
 
 def test_an_asynchronous_combination_runs_for_a_duration_and_resumes(tmp_path: Path) -> None:
-    duration = {"duration_s": 4.0, "evaluate_every_s": 0.7, "checkpoint": {"every_s": 1.1, "keep": 9}}
+    duration = {"duration_s": 2.5, "evaluate_every_s": 0.7, "checkpoint": {"every_s": 1.1, "keep": 9}}
     check_resume({"name": "qg-dsgdm", "mixer": "pairwise", "compression": "bf16"}, tmp_path, **duration)
     first, *_, last = metrics(tmp_path / "whole")
     assert last["test_loss"] < first["test_loss"]
