@@ -57,7 +57,9 @@ def build_wrap_arguments(name: str, **settings: Any) -> dict[str, Any]:
     return {key: chosen[key] for key in ("algorithm", "topology")}
 
 
-def run_in_sessions(cases: Iterable[str], train: Callable[[Session, str], T], wire: str = "gloo") -> dict[str, list[T]]:
+def run_in_sessions(
+    cases: Iterable[str], train: Callable[[Session, str], T], wire: str = "shared-memory"
+) -> dict[str, list[T]]:
     """Call `train` for each case on all ranks, which are threads; return its results by case and rank."""
     names = list(cases)
 

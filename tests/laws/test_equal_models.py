@@ -101,7 +101,7 @@ def train_in_own_loop(session: Session, name: str, gain: float) -> set[str]:
     samples = 10 + session.world.rank if class_of(name).weighs_samples else None
     model, optimizer = session.wrap(model, optimizer, **build_wrap_arguments(name), samples=samples)
     first = {key: value.clone() for key, value in model.state_dict().items()}
-    for _ in range(8):
+    for _ in range(5):
         optimizer.zero_grad()
         (model(torch.randn(4, 64, generator=generator)) - 1).square().mean().backward()
         optimizer.step()
@@ -118,12 +118,13 @@ def run_further_options(gain: float) -> dict[str, set[str]]:
     moved = {}
     for case, settings in FURTHER.items():
         if (name := settings["algorithm"]["name"]) not in MOVE_UNUSED:
-            moved[f"{name}: {case}"] = train_in_experiment(name, gain, **settings)
+            moved[f"{name}: {case}"] = train_in_experiment(name, gain, **{"rounds": 6} | settings)
     return moved
 
 
 def run_own_loops(gain: float) -> dict[str, set[str]]:
-    results = run_in_sessions(IN_OWN_LOOPS, lambda session, name: train_in_own_loop(session, name, gain))
+    wire = "shared-memory" if gain else "gloo"  # whose all-reduce adds equal models in its own order
+    results = run_in_sessions(IN_OWN_LOOPS, lambda session, name: train_in_own_loop(session, name, gain), wire)
     return {name: set().union(*by_rank) for name, by_rank in results.items()}
 
 

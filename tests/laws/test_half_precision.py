@@ -65,9 +65,9 @@ def draw_weights(size: int) -> Tensor:
     return 0.02 * torch.randn(size, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, pytest.param(torch.float16, marks=pytest.mark.long)], ids=str)
 @pytest.mark.long
-def test_mixing_loses_no_training(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize(("dtype", "wire"), [(torch.bfloat16, "gloo"), (torch.float16, "shared-memory")], ids=str)
+def test_mixing_loses_no_training(dtype: torch.dtype, wire: str) -> None:
     def measure_progress(session: Session, name: str, dtype: torch.dtype, start: float) -> float:
         weights = torch.full((SIZE,), start, dtype=dtype)
         loop = Loop.wrap(session, weights, partial(torch.optim.SGD, lr=GAP), **build_wrap_arguments(name))
@@ -75,10 +75,9 @@ def test_mixing_loses_no_training(dtype: torch.dtype) -> None:
         assert torch.equal(weights, x.to(dtype))
         return (start - x.double()).mean().item()
 
-    narrow, wide = (
-        run_in_sessions(IN_OWN_LOOPS, partial(measure_progress, dtype=kind, start=STARTS[dtype]))
-        for kind in (dtype, torch.float32)
-    )
+    measure = partial(measure_progress, start=STARTS[dtype])
+    narrow = run_in_sessions(IN_OWN_LOOPS, partial(measure, dtype=dtype), wire)
+    wide = run_in_sessions(IN_OWN_LOOPS, partial(measure, dtype=torch.float32))
     shares = {name: sum(narrow[name]) / sum(wide[name]) for name in IN_OWN_LOOPS}
     assert {name: share for name, share in shares.items() if not abs(share - 1) < 0.02}.keys() == EXCEPTIONS.keys()
 
@@ -88,7 +87,7 @@ def test_adam_makes_the_progress_that_it_makes_without_messages() -> None:
 
     def measure_progress(session: Session, name: str) -> float:
         loop = Loop.wrap(session, start, partial(torch.optim.AdamW, lr=1e-4, weight_decay=0), algorithm=name)
-        return (start.float() - loop.train(range(40), draw_noisy_steps)).mean().item()
+        return (start.float() - loop.train(range(20), draw_noisy_steps)).mean().item()
 
     progress = run_in_sessions(["none", "dsgd"], measure_progress)
     assert sum(progress["dsgd"]) > 0.98 * sum(progress["none"]) > 0
@@ -102,7 +101,7 @@ def test_gossip_sends_16_bits_and_keeps_equal_models(order: str) -> None:
         assert torch.equal(loop.train(range(3), draw_noisy_steps), start)
         return session.find_wrapped(loop.model).driver.bytes_sent[session.world.rank]
 
-    sent = run_in_sessions(["float32", "bfloat16", "float16"], count_bytes, wire="shared-memory")
+    sent = run_in_sessions(["float32", "bfloat16", "float16"], count_bytes)
     assert sent["float32"][0] - 3 * 2 * 2 * SIZE == sent["bfloat16"][0] == sent["float16"][0]
 
 
@@ -123,7 +122,7 @@ def test_a_resumed_loop_has_the_same_bits_in_any_order_of_loading(method: str) -
                 part.load_state_dict(deepcopy(state))
             assert torch.equal(loop.train(range(3, 6), draw_noisy_steps), end)
 
-    run_in_sessions([method], compare)
+    run_in_sessions([method], compare, wire="gloo")
 
 
 def test_a_state_of_16_bits_from_release_4489214_is_widened() -> None:

@@ -26,7 +26,7 @@ from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
 def test_a_method_needs_no_row_of_another_node(name: str, tmp_path: Path) -> None:
     write_sites(tmp_path)
-    settings = build_settings(name, data=str(tmp_path / "site-{node}.csv"), partition=None, batch_size=4)
+    settings = build_settings(name, data=str(tmp_path / "site-{node}.csv"), partition=None, batch_size=4, rounds=6)
     try:
         whole = prepare_main_method(experiment := load(settings).experiment)
     except ConfigError as error:

@@ -54,13 +54,15 @@ FURTHER: list[dict[str, Any]] = [
 
 SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), Rescaling)}
 SAFEGUARDS["econtrol"] = "by_peak_rate"
+WITHOUT_OWN_LOOP = [name for name in METHODS if name not in IN_OWN_LOOPS]
+"""The other methods meet JUMPS in their own loops."""
 
 
 def train_in_experiment(name: str, factors: Sequence[float], folder: Path, **settings: Any) -> float:
     """Return the last test loss of the worst model."""
     Schedule(tuple(factors)).save(file := folder / "factors.txt")
     optimizer = {"lr": 0.01 if name == "qg-dadam" else 0.1, "schedule": str(file)}
-    settings |= {"nodes": 6, "model": "linear", "rounds": len(factors), "evaluate_every": len(factors)}
+    settings = {"nodes": 6, "model": "linear", "rounds": len(factors), "evaluate_every": len(factors)} | settings
     evaluations: list[Evaluation] = []
     try:
         simulate(prepare_run(build_settings(name, optimizer=optimizer, **settings)), evaluations.append)
@@ -79,7 +81,7 @@ def is_harmed(train: Callable[[Sequence[float]], float], factors: Sequence[float
     ("factors", "names"),
     [
         pytest.param(JUMPS, SAFEGUARDS, id="jumps, methods with a safeguard"),
-        pytest.param(JUMPS, METHODS, id="jumps", marks=pytest.mark.long),
+        pytest.param(JUMPS, WITHOUT_OWN_LOOP, id="jumps, methods without an own loop", marks=pytest.mark.long),
         pytest.param(CYCLES, METHODS, id="cycles", marks=pytest.mark.long),
     ],
 )

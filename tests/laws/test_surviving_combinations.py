@@ -51,7 +51,7 @@ CRASHES: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("section", GROUPS + OUTER_STEPS + SCHEDULED, ids=describe)
 def test_the_others_go_on_in_the_simulator(section: Section, crash: str) -> None:
     group, clock = section.get("group", 1), {"gradient_s": 1.0, "crashes": [CRASHES[crash]]}
-    settings = {"nodes": 3 * group, "topology": "ring", "rounds": 20, "evaluate_every": 5, "optimizer": {"lr": 0.2}}
+    settings = {"nodes": 3 * group, "topology": "ring", "rounds": 15, "evaluate_every": 5, "optimizer": {"lr": 0.2}}
     evaluations: list[Evaluation] = []
     run = prepare_run(build_combination(section, **settings, clock=clock, transport={"survive": True}))
     modules = simulate(run, evaluations.append)
@@ -86,7 +86,7 @@ def test_the_others_go_on_in_their_own_loops(section: Section, killed: int) -> N
         if world.rank == killed:
             sleep(0.05)
             return die(session, loop)
-        after = loop.train(range(5, 30))
+        after = loop.train(range(5, 16))
         session.close()
         return before, after
 

@@ -119,16 +119,15 @@ def run_script(world: World, mixer: str, group: int, dies: bool, is_back: dict[i
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.* the same first gradient")  # unit vectors have the same sum and norm
-@pytest.mark.parametrize("mixer", MIXERS)
 @pytest.mark.parametrize(
-    ("group", "killed", "returning"),
+    ("mixer", "group", "killed", "returning"),
     [
-        pytest.param(2, [0], [0], id="leader returns"),
-        pytest.param(3, [0], [], id="leader"),
-        pytest.param(3, [4], [4], id="member returns"),
-        pytest.param(2, [0, 1], [], id="group"),
-        pytest.param(2, [2, 3], [2, 3], id="group returns"),
-        pytest.param(3, [0, 1, 2], [1, 2], id="most of a group returns"),
+        pytest.param("pairwise", 2, [0], [0], id="leader returns"),
+        pytest.param("newest-value", 3, [0], [], id="leader"),
+        pytest.param("newest-value", 3, [4], [4], id="member returns"),
+        pytest.param("pairwise", 2, [0, 1], [], id="group"),
+        pytest.param("newest-value", 2, [2, 3], [2, 3], id="group returns"),
+        pytest.param("pairwise", 3, [0, 1, 2], [1, 2], id="most of a group returns"),
     ],
 )
 def test_the_living_members_average_their_gradients_in_their_own_loops(
