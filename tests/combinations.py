@@ -1,12 +1,14 @@
 """Combinations of parameters: several in one test, and which of them `make test` leaves to `make test-long`."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from inspect import signature
 from itertools import product
 from typing import Any, Protocol
 
 import pytest
+
+Test = Callable[..., None]
 
 
 class Case(Protocol):
@@ -17,25 +19,36 @@ class Case(Protocol):
     marks: list[pytest.Mark]
 
 
-def for_each(**parameters: Iterable[Any]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Run a test with every combination of these parameters, as one test; a failure names its combination.
+def for_each(**parameters: Iterable[Any]) -> Callable[[Test], Test]:
+    """Run a test with every combination of these parameters, as `for_each_row` does with rows."""
+    return for_each_row([*parameters], product(*parameters.values()))
 
-    pytest spends 10 ms on each test, more than many of them need.
+
+def for_each_row(names: str | Sequence[str], rows: Iterable[Any]) -> Callable[[Test], Test]:
+    """Like `pytest.mark.parametrize`, but all rows are one test; a failure names its row.
+
+    pytest spends more time on a test than many rows need. Each row has an empty `tmp_path` of its own, and all other
+    fixtures are shared.
     """
-    combinations = [dict(zip(parameters, values, strict=True)) for values in product(*parameters.values())]
+    cases = [{names: row} if isinstance(names, str) else dict(zip(names, row, strict=True)) for row in rows]
+    assert cases
 
-    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+    def decorate(test: Test) -> Test:
         @wraps(test)
         def run(**given: Any) -> None:
-            for combination in combinations:
+            for number, case in enumerate(cases):
+                fixtures = dict(given)
+                if "tmp_path" in given:
+                    fixtures["tmp_path"] = given["tmp_path"] / f"row{number}"
+                    fixtures["tmp_path"].mkdir()
                 try:
-                    test(**given, **combination)
-                except Exception as error:
-                    error.add_note(f"with {combination}")
+                    test(**fixtures, **case)
+                except BaseException as error:  # the failure of `pytest.raises` is no Exception
+                    error.add_note(f"in row {number}: {case!r:.500}")
                     raise
 
         whole = signature(test)
-        others = [parameter for name, parameter in whole.parameters.items() if name not in parameters]
+        others = [parameter for name, parameter in whole.parameters.items() if name not in cases[0]]
         run.__signature__ = whole.replace(parameters=others)  # type: ignore[attr-defined]
         return run
 

@@ -13,8 +13,7 @@ from decentral.compression import Compressor, MalformedMessageError, RandomKey
 from decentral.compression.compressor import Sink
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.errors import LostNeighborError
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.compression.entries import DTYPES, ENTRIES, KEY, drawn, made, same_bits
 
 NAN = float("nan")

@@ -13,8 +13,7 @@ from decentral.compression.compressor import MalformedMessageError
 from decentral.compression.registry import COMPRESSORS
 from decentral.config.compression import Compression
 from decentral.errors import DivergedError
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, RANDOM, SIZE, decoded, drawn, made, same_bits
 
 BYTES = {  # of 5003 float32 numbers: counted by hand from each file's description of its message

@@ -11,8 +11,7 @@ from decentral.compression import RandomKey, Space, build_compressor
 from decentral.errors import ConfigError, DivergedError
 from decentral.interface.fused import add_bfloat16
 from decentral.interface.fused_loops import CHUNK
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.contract.problems import Quadratics, flat, graph
 from tests.contract.runs import sgd, simulate
 

@@ -3,7 +3,7 @@
 from math import inf
 
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix, read_matrix
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault
 
 MEANT = [[None, 1e8, 1.5e6], [1e8, None, 1e9], [1.5e6, 1e9, None]]

@@ -15,7 +15,7 @@ from decentral.config.link_matrices import LATENCIES, RATES, Matrix, Quantity, r
 from decentral.config.networks import Network
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")

@@ -11,8 +11,7 @@ from decentral.config.loading import LoadedExperiment, load_experiment
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.errors import ConfigError
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 
 LINES = {
     "nodes": "8",

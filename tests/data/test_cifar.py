@@ -10,7 +10,7 @@ import torch
 
 from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.errors import Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, load
 
 NAMES = ["airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck"]

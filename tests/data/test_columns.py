@@ -10,7 +10,7 @@ import torch
 from decentral.data import data_files
 from decentral.data.readers import text_tables
 from decentral.errors import MissingEnvironmentError, find_memory_error
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
 

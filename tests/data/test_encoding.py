@@ -12,9 +12,8 @@ from safetensors.torch import load_file
 import decentral as api
 from decentral.data.encoding import ColumnNotice
 from decentral.experiment.results.recorded_encoding import save_encoding
-from tests.case_tables import for_each_row
 from tests.cli.conftest import decentral  # noqa: F401
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, TARGETS, ignore
 

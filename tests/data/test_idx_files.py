@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from decentral.data.readers.idx_files import read_idx
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of
 
 

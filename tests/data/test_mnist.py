@@ -9,7 +9,7 @@ import torch
 
 from decentral.data.readers.mnist import read_mnist
 from decentral.errors import Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of, load, write_mnist
 
 

@@ -11,7 +11,7 @@ from PIL import Image
 
 from decentral.data.readers.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
 

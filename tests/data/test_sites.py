@@ -19,7 +19,7 @@ from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice
 from decentral.data.site_data import Sites
 from decentral.errors import ConfigError
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.experiment.notices import COLUMNS, LACKING_CLASS, ignore
 
 pytestmark = ignore(COLUMNS, LACKING_CLASS)

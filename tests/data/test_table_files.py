@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from decentral.errors import Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, ignore
 

@@ -8,7 +8,7 @@ import pytest
 from decentral.data.readers import text_cells
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.data.files import fault
 from tests.experiment.notices import ignore
 

@@ -15,8 +15,7 @@ import pytest
 
 from decentral.experiment.jobs.netlab import lab_options
 from decentral.experiment.results.comparison import Network
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.launch.conftest import NETLAB
 
 Part = Callable[[str], ModuleType]

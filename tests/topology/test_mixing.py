@@ -21,8 +21,7 @@ from decentral.topology.mixing import (
 )
 from decentral.topology.stochastic_matrices import classify_matrix
 from decentral.topology.topology import Topology
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 
 
 @st.composite

@@ -10,9 +10,9 @@ import pytest
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.api.graph import Graph
 from decentral.topology.files.graph_files import read_file
-from tests.case_tables import for_each_row
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
+from tests.combinations import for_each_row
 
 
 def list_edges(file: Path, text: str) -> set[str]:

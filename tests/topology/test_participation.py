@@ -9,7 +9,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.topology.participation import ParticipationSchedule, read_trace, restrict_row
 from decentral.topology.topology import Topology
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.contract.oracle import Matrix
 from tests.contract.problems import dense, graph, pushing, shipped
 

@@ -16,8 +16,7 @@ from decentral.errors import ConfigError
 from decentral.runtime.emulation import paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 
 
 def read(network: Any, nodes: int = 3, folder: Path = Path(), one_machine: bool = True, **more: Any) -> LinkTable:

@@ -19,7 +19,7 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.runtime.transport.links import BrokenLinkError, FramePool
 from decentral.runtime.transport.media.gloo import create_gloo_device, describe_error, loopback_interface
 from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.contract.ranks import WIRES, on_ranks
 
 pytestmark = pytest.mark.timeout(90)

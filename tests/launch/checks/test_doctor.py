@@ -22,7 +22,7 @@ from decentral.runtime.launch.checks.doctor import (
     torch_finding,
 )
 from decentral.runtime.launch.checks.subprocess_probe import ProbeResult, run_command, run_probe
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 
 CUDA_AND_ULFM = "options:ft_mpi_support:yes\nmca:mpi:base:param:mpi_built_with_cuda_support:value:true\n"
 NEITHER = "options:ft_mpi_support:no\nmca:mpi:base:param:mpi_built_with_cuda_support:value:false\n"

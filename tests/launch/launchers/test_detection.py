@@ -20,8 +20,7 @@ from decentral.runtime.launch.launchers.detection import (
     is_first_rank,
 )
 from decentral.runtime.launch.own_device import resolve_own_device
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 
 BY_HAND = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node-a", "MASTER_PORT": "29500"}
 TORCHRUN = BY_HAND | {"TORCHELASTIC_RUN_ID": "x", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}

@@ -4,8 +4,7 @@ from collections.abc import Mapping
 
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.launch.launchers.test_detection import BATCH, BY_HAND, HYDRA, OPEN_MPI, SRUN, STEP_OF_ONE, TORCHRUN, without
 
 ALONE = TORCHRUN | {"RANK": "0", "WORLD_SIZE": "2", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}

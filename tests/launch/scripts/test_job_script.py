@@ -24,8 +24,7 @@ from decentral.runtime.launch.scripts.job_script import (
     resolve_launcher,
     to_literal_yaml,
 )
-from tests.case_tables import for_each_row
-from tests.combinations import for_each
+from tests.combinations import for_each, for_each_row
 from tests.launch.scripts.conftest import get_environment
 from tests.launch.scripts.rendering import (
     EXPERIMENT,

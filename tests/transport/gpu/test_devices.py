@@ -10,7 +10,7 @@ from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import CPU, gpu_uuid, resolve_device
 from decentral.runtime.transport.media import nccl
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.spanning_tree import choose_parents, split_into_pieces
 from decentral.runtime.transport.survival.control_links import PIECE_BYTES, ControlLink
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 from tests.transport.survival.test_membership import KilledError, end, fall_silent

@@ -12,7 +12,7 @@ from decentral.runtime.transport.store.timed_store import StoreCalls
 from decentral.runtime.transport.survival.edges import Edge, Listener
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import Expulsion, Notice
-from tests.case_tables import for_each_row
+from tests.combinations import for_each_row
 
 
 class Wire(Edge):
