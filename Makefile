@@ -5,19 +5,20 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS := 1
 export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile all modules again
 
-.PHONY: run test test-quick test-long test-release test-extras test-conda test-lowest test-gpu docs lint style types bench clean
+.PHONY: run test collect test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
 
 run: $(VENV)/compiled
 	@echo "decentral is made for networks such as this one, in which one of four nodes"
 	@echo "has a slow link. On a fast network it gains nothing over DDP."
 	@$(BIN)/decentral speedup unequal_links
 
-# mypy runs beside the tests, mostly while they wait.
-test: style
-	$(MAKE) --no-print-directory -j 2 types test-quick
-
-test-quick: $(VENV)/installed
+test: $(VENV)/installed
+	$(MAKE) --no-print-directory -j 2 lint collect
 	$(BIN)/pytest -n 2 --dist worksteal --durations 10
+
+# Compiles what the tests import, on the core that the linters leave free. pytest reports any errors afterwards.
+collect: $(VENV)/installed
+	$(BIN)/pytest --collect-only > /dev/null || true
 
 # Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
 # Jobs on hosts mostly wait, so there are more workers than cores.
@@ -78,14 +79,10 @@ docs: $(VENV)/installed
 	$(BIN)/pip install --quiet --disable-pip-version-check -c launch/constraints.txt -e '.[docs]'
 	$(BIN)/sphinx-build --quiet --fail-on-warning --nitpicky docs build/docs
 
-lint: style types
-
-style: $(VENV)/installed
+lint: $(VENV)/installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-
-types: $(VENV)/installed
-	nice $(BIN)/mypy
+	$(BIN)/mypy
 
 $(VENV)/installed: EXTRAS := dev
 $(RELEASE)/installed: EXTRAS := dev,gpu,integrations
