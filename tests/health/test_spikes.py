@@ -10,12 +10,15 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.distributed import HashStore
 from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.errors import DivergedError
 from decentral.integrations.loop.session import Session
 from decentral.runtime.health.change_meter import ChangeMeter
-from decentral.runtime.health.spike_guard import BLOCK, BLOCKS, History
+from decentral.runtime.health.corroboration import Corroboration
+from decentral.runtime.health.reports import Jump, Report, Reports
+from decentral.runtime.health.spike_guard import BLOCK, BLOCKS, MODEL, History
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
@@ -149,6 +152,15 @@ def test_without_survive_the_job_names_the_node(name: str, caplog: pytest.LogCap
     train_with_a_bad_step(name, "gradient", survive=False)
     (line,) = list_lines(caplog, "spike")
     assert line.startswith(f"node {VICTIM} has had a spike")
+
+
+@pytest.mark.parametrize(("their_jump", "is_accepted"), [(None, True), (Jump(5.0, 2), False)])
+def test_a_spike_is_not_excused_by_the_limits_that_it_has_raised(their_jump: Jump | None, is_accepted: bool) -> None:
+    reports = Reports(HashStore(), 0, NODES)
+    for node in (0, 2):
+        reports.write(node, Report("host", usual={MODEL: 150.0}, jumps={MODEL: their_jump} if their_jump else {}))
+    corroboration = Corroboration(reports, MODEL, Jump(100.0, 1), None, lambda: (0, 2))
+    assert corroboration.decide(is_final=True) is is_accepted
 
 
 @pytest.mark.long

@@ -75,8 +75,11 @@ class Corroboration:
         jump = report.jumps.get(self._quantity)
         if jump is not None and jump.number < self._jump.number:
             self.is_first = False
-        is_usual_there = report.usual.get(self._quantity, 0.0) >= self._jump.size
-        if is_usual_there or (jump is not None and self._is_similar(jump)):
+        if jump is not None and self._is_similar(jump):
+            return True
+        # A spike that has spread makes the other nodes jump too, and then raises the size that is usual for them.
+        has_followed = jump is not None and jump.number > self._jump.number and jump.size < self._jump.size
+        if not has_followed and report.usual.get(self._quantity, 0.0) >= self._jump.size:
             return True
         if report.activity == Activity.ENDED:
             return False
