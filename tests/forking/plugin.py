@@ -19,16 +19,17 @@ ADDRESS_VARIABLE = "DECENTRAL_TESTS_FORK_ADDRESS"
 
 
 @contextmanager
-def run_server() -> Iterator[str]:
-    """Run the server within the context, and yield its address. Its end kills all forked processes."""
+def run_server(*modules: str) -> Iterator[str]:
+    """Run a server that also imports these modules, and yield its address. Its end kills all forked processes."""
     # Both are read when torch is loaded. The command line sets the second before that.
     environment = os.environ | {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    environment.pop(SERVER_VARIABLE, None)  # or a second server would be forked from the first
     with TemporaryDirectory(prefix="decentral-") as folder, ExitStack() as stack:
         address = os.path.join(folder, "fork-server")
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(address)
             listener.listen(socket.SOMAXCONN)
-            command = [sys.executable, "-P", str(HERE / "server.py"), str(listener.fileno())]
+            command = [sys.executable, "-P", str(HERE / "server.py"), str(listener.fileno()), *modules]
             server = subprocess.Popen(
                 command, env=environment, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
             )

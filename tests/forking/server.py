@@ -1,7 +1,7 @@
-"""The fork server: `python -P server.py DESCRIPTOR`, of a listening socket. It ends when its input does.
+"""The fork server: `python -P server.py DESCRIPTOR [MODULE ...]`, with a listening socket and further imports.
 
-The server itself never returns from `serve`. Each forked process does, and then runs its program and exits as any
-Python process: with tracebacks, `atexit` and the wait for threads.
+It ends when its input does. The server itself never returns from `serve`. Each forked process does, and then runs its
+program and exits as any Python process: with tracebacks, `atexit` and the wait for threads.
 """
 
 import atexit
@@ -19,6 +19,7 @@ import signal
 import socket
 import sys
 import tempfile
+import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -76,11 +77,11 @@ class Child:
     proxy: socket.socket
 
 
-def preload() -> None:
+def preload(further: list[str]) -> None:
     atexit.register(spare_modules, spared := [])  # before all others, so that it runs after them
     # torch imports Triton if it is installed. Spared at the exit, it would end each process's output with its "leaks".
     sys.modules["triton"] = None
-    for name in PRELOADED:
+    for name in (*PRELOADED, *further):
         importlib.import_module(name)
     del sys.modules["triton"]
     registry = importlib.import_module("decentral.config.registry")
@@ -92,6 +93,9 @@ def preload() -> None:
     # Tests have more ranks than cores, where a rank that waits actively only takes time from the others.
     importlib.import_module("decentral.runtime.transport.media.active_waiting").ACTIVE_S = 0
     spared += [name for name in sys.modules if not name.startswith(TORN_DOWN)]
+    for finalizer in gc.get_objects():
+        if type(finalizer) is weakref.finalize:  # torch has one for each of its libraries of operators
+            finalizer.atexit = False
     gc.collect()
     gc.freeze()  # or the collector of each forked process would write to all pages, and so copy them
 
@@ -102,11 +106,11 @@ def spare_modules(names: list[str]) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
 
 
-def serve(listener: socket.socket) -> Request:
+def serve(listener: socket.socket, further: list[str]) -> Request:
     """Fork a process for each proxy that connects, and return its request in that process."""
     if sys.stdin in select.select([listener, sys.stdin], [], [])[0]:  # many sessions start no process
         os._exit(0)
-    preload()
+    preload(further)
     children: list[Child] = []
     while True:
         watched = [listener, sys.stdin, *(each for child in children for each in (child.ended, child.proxy))]
@@ -260,4 +264,4 @@ def run_program(request: Request) -> None:
 
 
 if __name__ == "__main__":
-    run_program(serve(socket.socket(fileno=int(sys.argv[1]))))
+    run_program(serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2:]))
