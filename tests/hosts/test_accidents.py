@@ -34,7 +34,9 @@ def train_with_bad_step(hosts: Hosts, kind: str) -> float:
 
 def test_after_a_bad_step_the_loss_is_that_of_an_undisturbed_job(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(4)
-    assert train_with_bad_step(hosts, "spike") < 1.1 * train_with_bad_step(hosts, "nothing")
+    undisturbed = train_with_bad_step(hosts, "nothing")
+    for kind in ("spike", "weights"):
+        assert train_with_bad_step(hosts, kind) < 1.1 * undisturbed, kind
 
 
 @pytest.mark.parametrize(
