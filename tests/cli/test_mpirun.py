@@ -20,7 +20,7 @@ def models(folder: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted((folder / "models").iterdir())]
 
 
-@pytest.mark.long_except("mpi")
+@pytest.mark.long_except("auto", "mpi")
 @pytest.mark.parametrize("transport", ["auto", pytest.param("mpi", marks=pytest.mark.unforked), "gloo"])
 def test_mpirun_leaves_the_models_of_the_simulator(small: Path, decentral: Command, transport: str) -> None:
     train = ("-m", "decentral", "train", small.name, "-s", "nodes=2", "-s", f"transport.name={transport}")

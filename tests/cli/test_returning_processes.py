@@ -172,13 +172,14 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     jobs.wait_until(lambda: "`decentral join run` brings it back" in jobs.log)
     back = jobs.start(*DECENTRAL, "join", "run", "--node", "0")
     jobs.find(0)
+    known = len(jobs.read_evaluations())
     file = Path(json.loads((jobs.run / "job.json").read_text())["secret_file"])
     secret, pids = file.read_bytes(), [pid for process in (train, new, back) for pid in list_family(process.pid)]
     assert (len(secret), file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (64, 0o600, 0o700)
     assert list_listening(pids) == {"127.0.0.1"}
     seen = [path.read_bytes() for path in (jobs.run / "job.json", *(Path(f"/proc/{pid}/cmdline") for pid in pids))]
     # Until nodes 0 and 2 are linked, the loss of node 1 would part them, and each would record for itself.
-    jobs.wait_until(lambda: None not in jobs.read_evaluations()[-1]["node_accuracy"])
+    jobs.wait_until(lambda: any(None not in row["node_accuracy"] for row in jobs.read_evaluations()[known:]))
     jobs.kill(1)  # now `train` has no rank of its own
     assert jobs.finish(train, new, back, absent=1)[0][2] is None
     seen += [path.read_bytes() for path in jobs.folder.rglob("*") if path.is_file()]

@@ -33,7 +33,6 @@ def test_the_document_and_the_picture(decentral: Command, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "options", [("--link", "1gbit", "--parameters", "10M", "--latency", "1ms"), ("--gamma", "0.9")], ids=" ".join
 )
-@pytest.mark.long_except(every=2)
 def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> None:
     result = decentral("topology", "rank", "--nodes", "16", *options, "-o", "rank.png")
     assert result.code == 0

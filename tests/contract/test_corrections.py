@@ -153,7 +153,7 @@ LINEAR: dict[str, Algorithm] = {
     "qg-dsgdm-n": QuasiGlobalMomentum(local=sgd(0.05)),
     "qg-dsgdm": QuasiGlobalMomentum(local=sgd(0.05), nesterov=False),
     "decentlam": DecentLaM(local=sgd(0.05)),
-    "slowmo": SlowMo(local=sgd(0.05, momentum=0.5), every=4),
+    "slowmo": SlowMo(local=sgd(0.05, momentum=0.5), every=2),
     "momentum tracking": MomentumTracking(local=sgd(0.05)),
     "gut": GlobalUpdateTracking(local=sgd(0.05)),
     "qg-gutm": QuasiGlobalUpdateTracking(local=sgd(0.05)),

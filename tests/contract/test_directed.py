@@ -56,7 +56,9 @@ ON_RANKS = spread_over_wires([*DESCENDING[::2], *COMPRESSED, *DE_BIASED, *PUSHIN
 
 
 @pytest.mark.parametrize(("on", "algorithm", "wire"), [(*case, wire) for case, wire in ON_RANKS], ids=label)
-@pytest.mark.long_except(every=13)
+@pytest.mark.long_except(
+    "one-peer-4-adapt-while-communicate bf16-colored", "one-way-4-SGP 2 late-gloo", "cycle-4-Addressed-shared-memory"
+)
 def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wire: str) -> None:
     topology = directed(on)
     simulated = in_lockstep(algorithm, topology)

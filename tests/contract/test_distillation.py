@@ -37,7 +37,7 @@ CASES: dict[str, dict[str, Any]] = {
     "alone": {"algorithm": "alone"},
     "trust-distillation": {"algorithm": TRUST},
     "static, directed": {"algorithm": TRUST | {"trust": "static", "every": 2}, "topology": "one_peer_exponential"},
-    "uniform": {"algorithm": TRUST | {"trust": "uniform", "warmup": 2, "strength": 2, "batch_size": 99}},
+    "uniform": {"algorithm": TRUST | {"trust": "uniform", "warmup": 1, "every": 2, "strength": 2, "batch_size": 99}},
     "feddf": {"algorithm": FEDDF},
     "clipped": {"algorithm": FEDDF | {"ensemble": "probabilities", "temperature": 0.1}},
     "undone": {"algorithm": FEDDF | {"lr": 10}},

@@ -34,9 +34,9 @@ SHORTER: dict[str, dict[str, str]] = {
         "train quickstart": "train quickstart -s rounds=20",
     },
     "docs/guides/distillation.md": {"rounds: 200": "rounds: 60"},
-    "docs/guides/fault-tolerance.md": {"steps(600)": "steps(250)", "rounds: 1000": "rounds: 600"},
+    "docs/guides/fault-tolerance.md": {"steps(600)": "steps(250)"},
     "docs/guides/federated.md": {"rounds: 100": "rounds: 20"},
-    "docs/guides/internet.md": {"train.py 200": "train.py 60", "steps(1000)": "steps(600)"},
+    "docs/guides/internet.md": {"train.py 200": "train.py 60"},
     "docs/guides/slow-networks.md": {"rounds: 100": "rounds: 30"},
     "docs/start/first-run.md": {
         "speedup quickstart": "speedup quickstart -s 'seeds=[0]' -s rounds=50",

@@ -113,8 +113,8 @@ def test_supernet(example: Any) -> None:
 
 def test_matrix_recovery(example: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(example, "NODES", 1)
-    monkeypatch.setattr(example, "MEASUREMENTS", 400)
+    monkeypatch.setattr(example, "NODES", 2)
+    monkeypatch.setattr(example, "MEASUREMENTS", 200)
     assert example.recover(robust=True) < 0.01
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import count
 from threading import Barrier, Event
 from time import sleep
 from typing import Any
@@ -101,10 +100,14 @@ def train(
 
 def train_with_a_bad_step(name: str, harm: str, *, survive: bool = True) -> list[Outcome]:
     """Spoil one step of the victim, once it has taken enough of them to know their usual size."""
-    passes, is_spoiled = count(1), Event()
+    steps: set[tuple[int, int]] = set()  # some methods make two passes in a step
+    is_spoiled = Event()
 
     def disturb(at: Pass) -> None:
-        if at.rank == VICTIM and next(passes) == EPOCH + 1:
+        if at.rank != VICTIM or is_spoiled.is_set():
+            return
+        steps.add((at.epoch, at.number))
+        if len(steps) > EPOCH:
             HARMS[harm](at.model)
             is_spoiled.set()
 

@@ -82,9 +82,11 @@ def harm_two_hosts(job: Job, kinds: Sequence[str], random: Random, steps: int) -
 
 
 def test_the_job_ends_with_one_good_model(create_hosts: CreateHosts) -> None:
-    job, random = Job(create_hosts(HOSTS), EPOCHS=15, STEPS=20, STEP_S=0.4).start_all(), Random(0)
+    job, random = Job(create_hosts(HOSTS), EPOCHS=30, STEPS=20, STEP_S=0.4).start_all(), Random(0)
     kinds = random.sample([*ACCIDENTS], len(ACCIDENTS))
     for pair in zip(kinds[::2], kinds[1::2], strict=True):
         harm_two_hosts(job, pair, random, 8)
     job.hosts.write("hurry", "")
-    assert job.finish(range(HOSTS))["accuracy"] > 0.92
+    accuracy = job.finish(range(HOSTS))["accuracy"]
+    calm = Job(create_hosts(HOSTS), EPOCHS=30, STEPS=20, STEP_S=0.02).start_all()
+    assert accuracy > calm.finish(range(HOSTS))["accuracy"] - 0.01

@@ -133,7 +133,7 @@ def train_each_kind_of_node(
     return found
 
 
-def test_two_ranks_are_one_with_twice_the_batch(create_hosts: CreateHosts) -> None:
+def test_two_ranks_send_what_one_does_and_hold_half_the_state(create_hosts: CreateHosts) -> None:
     """Bytes are compared in rounds, since the pace of streams depends on the processor."""
     found = train_each_kind_of_node(create_hosts(2), [({"algorithm": "dsgd"}, 15), *[(STREAMING, 8)] * 3])
     alone = found.pop("alone")

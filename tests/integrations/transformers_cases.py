@@ -138,8 +138,8 @@ def has_own_pace(name: str) -> bool:
 
 def trains_with_every_method_that_has_its_own_pace() -> None:
     names = [name for name in METHODS if has_own_pace(name)]
+    steps = 30
     for name in names:
-        steps = 120 if name == "fedbuff" else 30  # its first update takes 100
         options = {"max_steps": steps, "eval_strategy": "steps", "eval_steps": steps - 10}
         options |= {"save_strategy": "steps", "save_steps": steps // 2}
         trainer = build_trainer(build_wrap_arguments(name, nodes=2), optim="sgd", learning_rate=0.3, **options)

@@ -79,6 +79,22 @@ def test_bad_input_gets_one_line_and_exit_code_2(
     assert err.startswith(f"netlab: {line}")
 
 
+@pytest.mark.parametrize("lacking", ["root", "ip", "tun"])
+def test_what_the_machine_lacks_is_named_with_exit_code_3(
+    part: Part, monkeypatch: pytest.MonkeyPatch, lacking: str
+) -> None:
+    iproute = part("iproute")
+    monkeypatch.setattr(iproute.os, "geteuid", lambda: 1000 if lacking == "root" else 0)
+    monkeypatch.setattr(iproute.shutil, "which", lambda name, path: None if lacking == "ip" else name)
+    monkeypatch.setattr(iproute, "TUN", "/dev/no-such-device")
+    says = {"root": "needs root", "ip": "no program 'ip' here; .* install iproute2", "tun": "no /dev/no-such-device"}
+    with pytest.raises(part("faults").LabError, match=says[lacking]) as refused:
+        iproute.require(routed=True)
+    assert refused.value.code == 3
+    if lacking == "tun":
+        iproute.require(routed=False)
+
+
 def packet(sender: int, receiver: int, size: int, mark: int = 0) -> bytes:
     """An IPv4 packet as a TUN device gives it, behind the header that tells of offload."""
     header = bytearray(20)

@@ -63,14 +63,14 @@ def test_what_a_loop_writes_is_seen_and_merged_and_reaches_no_other_node_for_a_w
         loop = Loop.start(session, CASES[name], lr=1e-3)
         seen: list[Tensor] = []
         loop.model[0].register_forward_hook(lambda *_: seen.append(loop.weights))  # type: ignore[index]
-        train(loop, range(2), name)
+        train(loop, range(3), name)
         hold_far_weights(loop, name, together)
-        train(loop, range(2, 6), name)
+        train(loop, range(3, 7), name)
         assert loop.weights.abs().max() < 1
 
         write(loop, WRITTEN)
         together.wait()
-        train(loop, range(6, 7), name)
+        train(loop, range(7, 8), name)  # in which methods with local steps communicate
         assert torch.equal(seen[-1], WRITTEN)
 
         write(loop, WRITTEN)

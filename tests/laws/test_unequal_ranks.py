@@ -123,7 +123,7 @@ def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str
 @pytest.mark.parametrize("name", list_cases(CASES))
 def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
-    steps = 12 if name == "fedbuff" else 4 if has_own_loop(name) else 6  # its hub collects ten results for an update
+    steps = 4 if has_own_loop(name) else 6
     ranks = count_ranks(name)
     has_begun = Barrier(ranks)
 

@@ -57,7 +57,12 @@ def is_asynchronous(name: str) -> bool:
 
 def count_ranks(name: str) -> int:
     """Return two, unless a third rank can lag or be without a token, or the method needs two neighbors."""
-    return NODES if is_asynchronous(name) or not has_own_loop(name) or name in ROBUST_METHODS else 2
+    needs_two_neighbors = name.split(",")[0] in (
+        *ROBUST_METHODS,
+        "sgp",
+        "relay-sgd",
+    )  # for unequal weights, and to relay
+    return NODES if is_asynchronous(name) or not has_own_loop(name) or needs_two_neighbors else 2
 
 
 def run_on_ranks(work: Callable[[Session], Any], ranks: int = NODES) -> list[Any]:

@@ -61,7 +61,6 @@ def build_normed() -> nn.Module:
 
 
 @pytest.mark.parametrize("every", [None, 2])
-@pytest.mark.long_except("2")
 def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     section, optimizer = NORM | {"agree_every": every}, FOLLOWS | {"schedule": "linear"}
     place.changes |= {"nodes": 6, "rounds": 5, "dtype": "float64", "clock": CLOCK}

@@ -132,7 +132,7 @@ def test_labels_do_not_confuse_it_with_the_option_of_dsgd(tmp_path: Path) -> Non
 
 def assert_followed_and_resumed(place: Place) -> None:
     place.changes |= FOUR_ROUNDS
-    paced = PACED | {"batches": 4, "teacher_steps": 1}
+    paced = PACED | {"batches": 3, "teacher_steps": 1}
     whole = place.simulate("whole", order=paced)
     assert models(whole) != models(place.simulate("plain"))
     stopped = shutil.copytree(whole, place.folder / "stopped")

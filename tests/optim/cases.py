@@ -13,9 +13,9 @@ CASES: dict[str, dict[str, Any]] = {
     "rotational-sgd": {"name": "rotational-sgd", "lr": 0.05, "weight_decay": 0.01},
     "rotational-adamw": {"name": "rotational-adamw", "lr": 0.01, "weight_decay": 0.5},
     "rotational-lion": {"name": "rotational-lion", "lr": 0.01, "weight_decay": 1.0},
-    "frugal": {"name": "frugal", "lr": 0.005, "every": 4},
-    "frugal-blocks": {"name": "frugal", "lr": 0.005, "every": 4, "subspace": "blocks"},
-    "frugal-svd": {"name": "frugal", "lr": 0.005, "every": 4, "subspace": "svd"},
+    "frugal": {"name": "frugal", "lr": 0.005, "every": 3},
+    "frugal-blocks": {"name": "frugal", "lr": 0.005, "every": 3, "subspace": "blocks"},
+    "frugal-svd": {"name": "frugal", "lr": 0.005, "every": 3, "subspace": "svd"},
     "m-fac": {"name": "m-fac", "lr": 0.02, "history": 4, "damping": 0.1, "momentum": 0.5},
     "adagrad-norm": {"name": "adagrad-norm", "lr": 0.3},
 }

@@ -163,6 +163,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "token gossip": {"algorithm": {"name": "token-gossip", "tokens": 2}, "optimizer": COSINE},
     "token exchange": {"algorithm": {"name": "token-exchange", "tokens": 2}, "optimizer": DROP},
     "delayed": {"algorithm": {"name": "delayed-dsgd", "delay": 3}, "optimizer": COSINE},
+    "local descent": {"algorithm": {"name": "local-descent", "every": 4}},
     "muloco": {
         "algorithm": {"name": "diloco", "every": 4},
         "optimizer": {"name": "decentral.training.muon.Muon", "lr": 0.01},

@@ -36,7 +36,7 @@ torch.manual_seed(rank)
 model = torch.nn.Linear(8, 1, bias=False)
 model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.05), algorithm=algorithm)
 for epoch in range(2):
-    for step in optimizer.steps(5):
+    for step in optimizer.steps(20 if algorithm == "streaming" else 5):
         inputs = torch.randn(32, 8)
         optimizer.zero_grad()
         (model(inputs) - inputs[:, :1]).square().mean().backward()
@@ -73,6 +73,7 @@ def test_the_average_of_the_living_is_saved(
     (tmp_path / "train.py").write_text(SCRIPT)
     done = decentral("supervise", "--nproc", "3", "--restarts", str(restarts), "train.py", algorithm, saver, death)
     assert done.code == 0, done.err
+    assert (tmp_path / "killed").exists()
     assert [path.name for path in tmp_path.glob("*model*")] == [file]
     saved = torch.load(tmp_path / file) if file == "model.pt" else load_file(tmp_path / file)
     assert torch.equal(saved["weight"], torch.load(tmp_path / "average.pt"))

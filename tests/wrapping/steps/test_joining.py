@@ -43,7 +43,7 @@ def run_on_ranks(loop: Callable[[World, Session], object], wire: str = "gloo") -
         finally:
             session.close()
 
-    return on_ranks(len(STEPS), work)
+    return on_ranks(len(STEPS), work, wire=wire)
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.02])

@@ -49,18 +49,18 @@ def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     def work(session: Session) -> tuple[int, torch.Tensor]:
         loop, passes = Loop.start(session, {"algorithm": name}), 0
         optimizer: Any = loop.optimizer
-        for step in optimizer.steps(12):
+        for step in optimizer.steps(16):
             if session.world.rank == 0:
                 assert spent.wait(15), "the others have waited for this rank"
             loop.train([passes := passes + 1])
-            if step >= 6:
+            if step >= 12:  # by then the standing rank counts as paused
                 spent.set()
         assert optimizer.progress == 1
         with loop.wrapped.use_average(20.0):
             return passes, loop.weights
 
     passes, averages = zip(*in_sessions(work, wire="shared-memory"), strict=True)
-    assert sum(passes) >= 12 * NODES
+    assert sum(passes) >= 16 * NODES
     assert all(torch.equal(average, averages[0]) for average in averages)
     assert (averages[0] - 1).abs().mean() < 1  # nearer than the start; how much is up to timing
 
