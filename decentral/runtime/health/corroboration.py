@@ -26,7 +26,7 @@ class Corroboration:
     Args:
         quantity: what has jumped, `spike_guard.MODEL` or `spike_guard.GRADIENT`.
         place: the round of the jump, and how often the node had communicated in that round; None in an asynchronous
-            run.
+            run, and with tokens.
         list_others: returns the other nodes that train with this node.
 
     Attributes:

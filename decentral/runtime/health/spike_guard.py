@@ -138,7 +138,8 @@ class SpikeGuard(NoGuard):
         self._health = health
         self._withdraw = withdraw
         self._report = health.reporter.report
-        self._has_rounds = not algorithm.is_asynchronous
+        # Nodes that wait for tokens have common rounds too, but communicate at different points of them.
+        self._runs_in_lockstep = not algorithm.is_asynchronous and not algorithm.works_on_request
         self._reads_gradient = algorithm.reads_gradient  # such a method may move the model only between messages
         self._paused_at: Tensor | None = None  # the sketch at `pause`, for such a method
         self._sketch: Tensor | None = None  # of the model at the last `watch` or `check`; None while paused
@@ -226,7 +227,7 @@ class SpikeGuard(NoGuard):
         jump = Jump(size, health.reporter.reports.count_jump())
         self._report.jumps[quantity] = jump
         health.reporter.send()
-        place = (self._report.steps, self._report.effects) if self._has_rounds else None
+        place = (self._report.steps, self._report.effects) if self._runs_in_lockstep else None
         corroboration = Corroboration(health.reporter.reports, quantity, jump, place, health.list_others)
         what = _describe_jump(quantity, size, history)
         if not health.survives:
