@@ -241,6 +241,7 @@ def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
     hosts.write("large.py", guide if is_own else TRAINER)
     for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):
         commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", model, steps, *resumes)
+        taken = []
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
             assert "all nodes start from the merged model" not in command.output
@@ -249,9 +250,10 @@ def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
             if is_own and host:  # the guide saves once
                 continue
             loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
-            assert abs(int(own_steps) - steps) <= 2
+            taken.append(int(own_steps))
             saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", model)
             assert saved == pytest.approx(float(loss), abs=2e-3)
+        assert abs(mean(taken) - steps) <= 2  # a faster host takes more of the job's steps
         losses.append(saved)
     assert losses[0] - 0.05 > losses[1] > losses[2]
     return losses

@@ -17,6 +17,7 @@ from tests.wrapping.test_supervised_script import PATIENCE_S, SUPERVISE, start
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 long = pytest.mark.long
+SCHEDULED = {"name": "streaming", "schedule": {}}
 TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 4
 
 
@@ -57,7 +58,7 @@ def wait_for_steps(job: Any, folder: Path, rank: int, holds: Any) -> None:
         pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75, "batch": 32}, marks=long),
         pytest.param(1, {"replicas": 2}, marks=long),
         pytest.param(2, {"algorithm": "dsgd"}, marks=long),
-        pytest.param(1, {"algorithm": {"name": "streaming", "schedule": {}}, "replicas": 2}, marks=long),
+        pytest.param(1, {"algorithm": SCHEDULED, "replicas": 2, "steps": 150, "batch": 32, "later_s": 0.3}, marks=long),
         pytest.param(3, {"launcher": (*TORCHRUN, *SUPERVISE)}, marks=long),
     ],
     ids=["shards", "copies in pieces", "hsdp", "rounds", "hsdp in rounds", "torchrun"],
