@@ -57,6 +57,14 @@ def test_the_wire_shows_nothing_of_a_message() -> None:
         assert [receiver.receive(1000) for _ in MESSAGES] == [*MESSAGES]
 
 
+def test_a_message_that_ends_between_two_records_is_not_received(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sealed_stream, "RECORD_BYTES", 64)
+    (records, *_), deliver = record_messages()
+    first_record = records[: 4 + 64 + 16]  # its size, its content and its tag
+    with closing(deliver(first_record)) as receiver, pytest.raises(BrokenLinkError, match="connection closed"):
+        receiver.receive_into(memoryview(bytearray(len(MESSAGES[0]))))
+
+
 def flip_bit(record: bytes, index: int) -> bytes:
     return record[:index] + bytes([record[index] ^ 1]) + record[index + 1 :]
 
