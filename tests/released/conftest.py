@@ -1,4 +1,3 @@
-"""The fixtures of the command line and of reports."""
+"""The fixtures of the command line."""
 
 from tests.cli.conftest import decentral as decentral
-from tests.report.conftest import blank_curves as blank_curves

@@ -77,7 +77,6 @@ def test_the_training_loop_runs(capsys: pytest.CaptureFixture[str]) -> None:
     assert_trained(capsys.readouterr().out, ranks=1)
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_the_training_loop_runs_under_torchrun() -> None:

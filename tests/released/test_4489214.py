@@ -23,7 +23,6 @@ def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
-@pytest.mark.usefixtures("blank_curves")
 def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It resumes all run folders and saved loops, and compares their ends with those of the release."""
     runpy.run_path("uses_api.py", run_name="__main__")
@@ -36,7 +35,6 @@ def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.long_except("run-numbered", "run-table")
 def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
     run = RunResult(name)
     assert run.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
@@ -45,7 +43,6 @@ def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command)
     assert done.code == 0, done.err
 
 
-@pytest.mark.usefixtures("blank_curves")
 def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
     assert decentral("report", "run-table").code == 0
     assert (copy / "run-table" / "report.html").is_file()
