@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from queue import SimpleQueue
 from threading import local
 
 import pytest
@@ -41,6 +42,20 @@ def test_another_secret_is_refused_and_changes_nothing_for_the_others(
                 admit(1, other)
             admit(1, common)
             assert [each.result() for each in waiting] == [None, None]
+
+
+def test_a_first_node_that_waits_alone_says_how_to_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A first host that is started again by its first command begins a new job, to which nobody comes."""
+    lines, store = SimpleQueue[str](), HashStore()
+    monkeypatch.setattr(admission, "NOTICE_S", 0)
+    monkeypatch.setattr(admission, "log_event", lambda _level, _kind, line: lines.put(line))
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(admission.admit, store, 0, range(2), 7)
+        line = lines.get(timeout=30)
+        admission.admit(store, 1, range(2), 7)
+        first.result()
+    assert line.startswith("node 0 waits for node 1; ")
+    assert line.endswith("give a living host as MASTER_ADDR")
 
 
 def test_a_stranger_that_is_first_in_a_launchers_store_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:

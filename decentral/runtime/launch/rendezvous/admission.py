@@ -36,6 +36,7 @@ Settings = Mapping[str, str]
 NOTICE_S = 30.0
 """Seconds after which a line says for whom a process waits."""
 _FITS = "1"  # the verdict on a rank that is admitted; any other verdict is the text of an error
+_RETURN_HINT = "; to bring node 0 back to a running job with `survive`, give a living host as MASTER_ADDR"
 _PART = "decentral/part"  # holds the name of the job's part of the store
 _HAS_SECRET = "decentral/has secret"  # not signed; it only chooses the text of an error
 
@@ -150,7 +151,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
         if fault:
             raise ConfigError(fault)
         if rank == 0:
-            verdicts = [_read(store, f"rank {other}", who, f"node {other}") for other in starting]
+            verdicts = [_read(store, f"rank {other}", who, f"node {other}", _RETURN_HINT) for other in starting]
             refusals = [verdict for verdict in verdicts if verdict != _FITS]
             store.set("admission/all", refusals[0] if refusals else _FITS)
     if (verdict := _read(store, "all", who, "the others")) != _FITS:
@@ -159,10 +160,13 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
         raise error
 
 
-def _read(store: Store, key: str, who: str, awaited: str) -> str:
-    """Wait for a key of the admission, and return its value. After `NOTICE_S`, warn that `who` waits for `awaited`."""
+def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str:
+    """Wait for a key of the admission, and return its value.
+
+    After `NOTICE_S`, warn that `who` waits for `awaited`. The warning ends with `hint`.
+    """
     line = f"{who} waits for {awaited}; all must run, with the same release of decentral and the same {SECRET_VARIABLE}"
-    notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line))
+    notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line + hint))
     notice.daemon = True
     if not store.check([f"admission/{key}"]):
         notice.start()
