@@ -373,6 +373,12 @@ def test_a_baseline_that_never_gets_there_is_named(tmp_path: Path) -> None:
     assert "sure beats ddp, which did not reach it in 2 of 3 seeds." in build_headline(comparison)
 
 
+def test_a_target_of_zero_is_a_target(tmp_path: Path) -> None:
+    changes = {"target": 0.0, "target_model": "merged", "clock": "wall"}
+    notes = build_notes(write_comparison(tmp_path).model_copy(update=changes))
+    assert any(note.startswith("Times include the averaging") for note in notes)
+
+
 @pytest.mark.long
 @pytest.mark.usefixtures("blank_curves")
 def test_the_caption_says_how_exactly_a_target_s_round_is_known(tmp_path: Path) -> None:

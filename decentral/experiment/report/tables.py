@@ -188,7 +188,7 @@ def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> 
     if comparison.target is not None and comparison.target_model is not None:
         notes.append(f"The target counts as reached once {describe_judged_model(comparison)} has it.")
     notes += [column.note for column in columns or select_columns(comparison) if column.note]
-    is_merge_timed = comparison.target_model == "merged" if comparison.target else comparison.limit is not None
+    is_merge_timed = comparison.limit is not None if comparison.target is None else comparison.target_model == "merged"
     if is_merge_timed and comparison.clock != "none":
         notes.append("Times include the averaging of all models at the end, if a method needs it.")
     if separate := [format_name(method.name) for method in comparison.methods if not method.has_averaged_model]:
