@@ -24,7 +24,6 @@ from tests.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
 from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
 from tests.local_training import cases
-from tests.local_training.conftest import _unsynced_files  # noqa: F401
 from tests.local_training.methods import EIGHT_ROUNDS
 from tests.wrapping.conftest import session  # noqa: F401
 from tests.wrapping.test_against_simulator import GROUPED, MORE

@@ -1,6 +1,5 @@
 """Runs that need processes of their own: `python -m tests.local_training.programs ranks|device|join FOLDER`."""
 
-import os
 import shutil
 import sys
 from dataclasses import replace
@@ -79,5 +78,4 @@ def run_uneven_loops(folder: Path) -> None:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    os.fsync = lambda _: None  # or checkpoints would wait for the disk
     {"ranks": run_on_ranks, "device": run_on_device, "join": run_uneven_loops}[sys.argv[1]](Path(sys.argv[2]))
