@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.fine_tuning --help
 
-decentral runs beside DDP, torchft and hosts that train alone, each with three learning rates. With their best rates,
-decentral and torchft then lose a host halfway. No run is made twice.
+decentral runs beside DDP, torchft and hosts that train alone, each with three learning rates. With its best rate,
+decentral then loses a host halfway. No run is made twice. docs/results/fine-tuning.md has the results.
 """
 
 # ruff: noqa: T201
@@ -16,6 +16,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from statistics import mean
 from typing import Any, NamedTuple
@@ -33,12 +34,12 @@ TEXT_BYTES = 8_000_000
 TOKENS = 128  # of a sample, which is a host's minibatch
 HELD_OUT = 32  # samples
 LINES = (500, 500, 50)  # Mbit/s
-KILLED = 1  # a host with a fast line, but not that of torchft's lighthouse
+KILLED = 1  # a host with a fast line
 RATES = {
-    "alone": (5e-5, 1e-4, 2e-4),
-    "decentral": (1e-4, 2e-4, 4e-4),
-    "torchft": (5e-5, 1e-4, 2e-4),
-    "DDP": (1e-4, 2e-4, 4e-4),
+    "decentral": (2e-4, 4e-4, 8e-4),
+    "torchft": (1e-4, 2e-4, 4e-4),
+    "alone": (1e-4, 2e-4, 4e-4),
+    "DDP": (2e-4, 4e-4, 8e-4),
 }
 TORCHFT = {"outer_lr": 1.0, "outer_momentum": 0.7, "every": 26, "overlap": 0.5}
 """Its best outer step and overlap in `peers.py`. A fragment needs 35 s on the slow line, or 13 steps on two cores."""
@@ -140,19 +141,48 @@ class Study:
         return mean(model(batch, labels=batch).loss.item() for batch in self.samples[:HELD_OUT].split(4))
 
 
-def compare(study: Study, programs: Sequence[str]) -> Iterator[tuple[str, float, Curve]]:
-    """Yield the name, the learning rate and the curve of each run."""
+def summarize(program: str, rate: float, curve: Curve, is_killed: bool = False) -> dict[str, Any]:
+    """Return the figures of a run that the manual shows."""
+    step_seconds = [later - earlier for times in curve.steps for earlier, later in pairwise(times)]
+    return {
+        "program": program,
+        "rate": rate,
+        "is_killed": is_killed,
+        "steps": [len(times) for times in curve.steps],
+        "longest_step_s": round(max(step_seconds, default=0), 1),
+        "peak_bytes": curve.peak_bytes,
+        "seconds": [seconds for seconds, _ in curve.losses],
+        "losses": [round(loss, 4) for _, loss in curve.losses],
+    }
+
+
+def compare(study: Study, programs: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Make the runs of some programs, and yield the summary of each."""
     for program in programs:
         rates = RATES[program]
         if program == "alone":
-            curves = study.run(program, rates)
+            curves = dict(zip(rates, study.run(program, rates), strict=True))
         else:
-            curves = [study.run(program, [rate] * len(LINES))[0] for rate in rates]
-        for rate, curve in zip(rates, curves, strict=True):
-            yield program, rate, curve
-        if program in ("decentral", "torchft"):
-            best = min(zip(rates, curves, strict=True), key=lambda pair: pair[1].final_loss)[0]
-            yield f"{program}, a host killed", best, study.run(program, [best] * len(LINES), kills=True)[0]
+            curves = {rate: study.run(program, [rate] * len(LINES))[0] for rate in rates}
+        for rate, curve in curves.items():
+            yield summarize(program, rate, curve)
+        if program == "decentral":
+            best_rate = min(rates, key=lambda rate: curves[rate].final_loss)
+            (curve,) = study.run(program, [best_rate] * len(LINES), kills=True)
+            yield summarize(program, best_rate, curve, is_killed=True)
+
+
+def format_row(run: dict[str, Any]) -> str:
+    """Return a run's row in the manual's table."""
+    cells = [
+        run["program"] + ", a host killed" * run["is_killed"],
+        f"{run['rate']:g}",
+        ", ".join(map(str, run["steps"])),
+        f"{run['longest_step_s']:.0f}",
+        f"{run['peak_bytes'] / 1e9:.1f}",
+        *(f"{loss:.3f}" for loss in run["losses"][1:]),
+    ]
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
@@ -160,12 +190,15 @@ def main() -> None:
     parser.add_argument("--programs", nargs="+", choices=list(RATES), default=list(RATES))
     parser.add_argument("--seconds", type=float, default=900.0, help="of a run")
     parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="for environments and results")
+    parser.add_argument("--out", type=Path, help="a JSON file for the summaries of all runs")
     asked = parser.parse_args()
     asked.runs.mkdir(parents=True, exist_ok=True)
-    for name, rate, curve in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs):
-        steps = ", ".join(str(len(times)) for times in curve.steps)
-        losses = " | ".join(f"{loss:.3f}" for _, loss in curve.losses[1:])
-        print(f"| {name} | {rate:g} | {steps} | {curve.peak_bytes / 1e9:.1f} | {losses} |", flush=True)
+    runs = []
+    for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs):
+        print(format_row(run), flush=True)
+        runs.append(run)
+    if asked.out:
+        asked.out.write_text("[\n" + ",\n".join(map(json.dumps, runs)) + "\n]\n")
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from tests.situations_study.runs import repeat
 from tests.situations_study.table import METHODS
 
 ROOT = Path(__file__).parents[2]
-BLUE, ORANGE, GRAY = "#3b82d6", "#e59a2b", "#55606e"
+BLUE, ORANGE, GRAY, RED = "#3b82d6", "#e59a2b", "#55606e", "#d6452f"
 GRAPHS = "ring torus hypercube exponential complete star tree two_cliques caveman small_world racks random_regular"
 
 
@@ -85,6 +85,29 @@ def draw_curves(path: Path, _: Path) -> None:
         axes.plot(seconds, loss, marker=marker, color=color, markersize=4, label=title.replace("`", ""))
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside right upper", frameon=False, fontsize=9)
+    save(figure, path)
+
+
+def draw_fine_tuning(path: Path, _: Path) -> None:
+    """Draw each program's best run of `tests.benchmarks.fine_tuning`, and the run in which a host is killed."""
+    runs = json.loads((ROOT / "docs" / "fine-tuning.json").read_text())
+    lines = [
+        ("DDP", False, "DDP", "#111111"),
+        ("alone", False, "one host alone", GRAY),
+        ("torchft", False, "torchft", BLUE),
+        ("decentral", True, "decentral, a host killed halfway", ORANGE),
+        ("decentral", False, "decentral", RED),
+    ]
+    figure = Figure(figsize=(8, 3), layout="constrained")
+    axes = figure.add_subplot(xlabel="minutes", ylabel="held-out loss")
+    for program, is_killed, title, color in lines:
+        own = [run for run in runs if (run["program"], run["is_killed"]) == (program, is_killed)]
+        best = min(own, key=lambda run: run["losses"][-1])
+        minutes = np.divide(best["seconds"], 60)
+        label = f"{title}: {best['losses'][-1]:.2f}"
+        axes.plot(minutes[1:], best["losses"][1:], "o--" if is_killed else "o-", color=color, markersize=3, label=label)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside right center", frameon=False, fontsize=9)
     save(figure, path)
 
 
@@ -172,6 +195,7 @@ PICTURES: dict[str, Callable[[Path, Path], None]] = {
     "graphs": draw_graphs,
     "timeline": draw_timeline,
     "curves": draw_curves,
+    "fine-tuning": draw_fine_tuning,
     "step": draw_step,
     "fragment": draw_fragment,
     "death": draw_death,

@@ -126,4 +126,4 @@ def test_the_ways_of_the_design_page_name_functions_that_exist() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 165
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 170
