@@ -91,6 +91,7 @@ PROGRAMS: dict[str, Callable[[Path], dict[str, bool]]] = {
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
+    os.fsync = lambda _: None  # or checkpoints would wait for the disk
     device.register()
     with TemporaryDirectory() as temporary:
         sys.stdout.write(json.dumps(PROGRAMS[sys.argv[1]](Path(temporary))) + "\n")
