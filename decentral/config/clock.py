@@ -85,7 +85,8 @@ class Crash(Interval):
     """
 
     rejoin: Literal["own", "neighbor"] = "own"
-    """State on return: its own or, for asynchronous methods, the model of the neighbor with the most steps."""
+    """State on return: its own or, for asynchronous methods, the model of the neighbor with the most steps. As in a
+    real run, up to four neighbors share the sending; the bytes count for the first."""
 
 
 class LinkTime(Section):

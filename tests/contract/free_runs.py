@@ -64,10 +64,10 @@ class Steps(AsynchronousRun):
     def snapshot_models(self, now_s: float) -> None:
         raise AssertionError("nobody asked for it")
 
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
+    def rejoin(self, node: int, now_s: float) -> tuple[list[int], int] | None:
         neighbor = self.peers[node].row().sources[0]
         self.states[node].x.copy_(self.states[neighbor].x)
-        return neighbor, self.states[node].x.nbytes
+        return [neighbor], self.states[node].x.nbytes
 
     @property
     def is_timed(self) -> bool:

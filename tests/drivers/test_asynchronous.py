@@ -67,7 +67,7 @@ class Steps(AsynchronousRun):
     def snapshot_models(self, now_s: float) -> None:
         self.looks.append(now_s)
 
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
+    def rejoin(self, node: int, now_s: float) -> tuple[list[int], int] | None:
         raise NotImplementedError
 
 

@@ -75,9 +75,9 @@ class Run(AsynchronousRun):
 
     def snapshot_models(self, now_s: float) -> None: ...
 
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
+    def rejoin(self, node: int, now_s: float) -> tuple[list[int], int] | None:
         self.rejoined.append(node)
-        return 0, 100
+        return [other for other in range(len(self.ended)) if other != node], 320
 
 
 def played(
@@ -221,7 +221,21 @@ def test_a_node_that_is_down_loses_its_step_and_what_it_is_sent_waits() -> None:
     assert run.rejoined == []
 
 
-def test_who_comes_back_with_a_neighbors_model_pays_for_its_way() -> None:
+@pytest.mark.parametrize(
+    ("rates", "down", "sending_s"),
+    [
+        pytest.param([320], [], 1, id="one neighbor"),
+        pytest.param([320, 320], [], 1 / 2, id="two send half each"),
+        pytest.param([80, 240], [], 1, id="a faster link sends more"),
+        pytest.param([320, 320], [1], 1, id="not a neighbor that is down"),
+        pytest.param([320] * 6, [], 1 / 4, id="four at most"),
+    ],
+)
+def test_who_comes_back_with_a_neighbors_model_pays_for_its_way(
+    rates: list[float], down: list[int], sending_s: float
+) -> None:
+    """The last node is down from 0.5 to 2 s. `rates` are those of its neighbors' links, and a model has 320 bytes."""
+
     def step(node: int, number: int) -> Coroutine[Any, Any, Tensor] | None:
         async def one() -> Tensor:
             await compute()
@@ -229,11 +243,15 @@ def test_who_comes_back_with_a_neighbors_model_pays_for_its_way() -> None:
 
         return one() if number < 3 else None
 
-    away = {1: [Outages(Intervals((0.5, 2.0)), "neighbor")]}
-    run, driver = played(step, VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink(0.25, 100.0), outages=away))
-    assert run.rejoined == [1]
-    assert run.ended[1] == [2.0 + 1.0 + 0.25 + 1.0, 5.25, 6.25]
-    assert driver.bytes_sent == {0: 100, 1: 0}
+    last = len(rates)
+    away = {node: [Outages(Intervals((1.5, 9.0)))] for node in down}
+    away[last] = [Outages(Intervals((0.5, 2.0)), "neighbor")]
+    run, driver = played(
+        step, VirtualTime([1.0] * (last + 1), lambda i, j: SimulatedLink(0.25, rates[i]), outages=away)
+    )
+    assert run.rejoined == [last]
+    assert run.ended[last] == pytest.approx([2.0 + sending_s + 0.25 + steps for steps in (1, 2, 3)])
+    assert driver.bytes_sent == dict.fromkeys(range(last + 1), 0) | {0: 320}
 
 
 def test_a_straggler_is_slow_while_its_spell_lasts() -> None:

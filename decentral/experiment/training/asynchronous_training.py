@@ -268,20 +268,16 @@ class AsynchronousTraining(AsynchronousRun):
         self._snapshots_taken += 1
         self._evaluation.take_snapshots(self._snapshots_taken, dict.fromkeys(self._nodes, now_s))
 
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:  # noqa: ARG002
-        """Give a simulated node that was down the model of the neighbor with the most steps.
-
-        Return that neighbor and the bytes sent; None if the node receives from no neighbor.
-        """
-        sources = self._nodes[node].peer.row().sources
-        if not sources:
+    def rejoin(self, node: int, now_s: float) -> tuple[list[int], int] | None:  # noqa: ARG002
+        """Give a simulated node that was down the model of the neighbor with the most steps, if it has a neighbor."""
+        neighbors = sorted(self._nodes[node].peer.row().sources, key=lambda source: -self._nodes[source].round)
+        if not neighbors:
             return None
-        neighbor = max(sources, key=lambda source: self._nodes[source].round)
         if node in self._driver.lost_neighbors:  # its neighbors have forgotten it
             self._nodes[node].reset()
-        x = self._nodes[node].x.copy_(self._nodes[neighbor].x)
+        x = self._nodes[node].x.copy_(self._nodes[neighbors[0]].x)
         self._nodes[node].algorithm.follow_jump(self._nodes[node].state)
-        return neighbor, HEADER_BYTES + x.nbytes
+        return neighbors, HEADER_BYTES + x.nbytes
 
     def _evaluation_interval_s(self) -> float:
         """Return the seconds between two evaluations of a timed run; by default a twentieth of the run."""

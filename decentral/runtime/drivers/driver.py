@@ -98,8 +98,12 @@ class AsynchronousRun(ABC):
     def snapshot_models(self, now_s: float) -> None:  # noqa: B027  a run need not have snapshots
         """Take a snapshot of the hosted nodes' models."""
 
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:  # noqa: ARG002
-        """Copy a neighbor's model to a node that was down; return the neighbor and the bytes, or None without one."""
+    def rejoin(self, node: int, now_s: float) -> tuple[Sequence[int], int] | None:  # noqa: ARG002
+        """Copy a neighbor's model to a node that was down.
+
+        Returns:
+            The node's neighbors, beginning with that one, and the bytes of the model. None if nothing was copied.
+        """
         return None
 
     @property

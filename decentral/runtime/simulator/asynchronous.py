@@ -33,6 +33,7 @@ from decentral.runtime.simulator.outages import Outages
 from decentral.runtime.simulator.pushes import SimulatedPushes
 from decentral.runtime.simulator.responders import SimulatedResponders
 from decentral.runtime.simulator.watchdog import StarvationWatchdog, Waiting, describe_waiting
+from decentral.runtime.transport.survival.readmission import MOST_HELPERS
 
 
 class AsynchronousSimulator(EventSimulator):
@@ -265,9 +266,11 @@ class AsynchronousSimulator(EventSimulator):
         if model_source is None:
             self._begin_step(node, at_s)
             return
-        neighbor, nbytes = model_source
+        (neighbor, *others), nbytes = model_source
         self.bytes_sent[neighbor] += nbytes
-        arrival_s = self._time.transfer(neighbor, node, nbytes, at_s).arrivals_s[0]
+        # As in a real run. If one neighbor sent all, its line would be blocked, and it would be late in all its groups.
+        helpers = [other for other in others if other not in self.down_nodes][:MOST_HELPERS]
+        arrival_s = self._time.transfer(neighbor, node, nbytes, at_s, helpers).arrivals_s[0]
         self._queue.schedule(arrival_s, Phase.RESUME, node, partial(self._begin_step, node))
 
     def _check_all_finished(self) -> None:

@@ -7,7 +7,7 @@ from an experiment's `clock:` section.
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 from numpy.random import Generator
@@ -20,6 +20,8 @@ from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
 from decentral.runtime.simulator.saved_state import SimulatedLinkState, SimulatedNodeState
 from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+
+_SHARED_PIECES = 32  # into which a message is cut that several nodes send
 
 
 @dataclass(frozen=True)
@@ -145,19 +147,38 @@ class VirtualTime:
         """Return when a link is free for the next message."""
         return self._free_s.get((sender, receiver), 0.0)
 
-    def transfer(self, sender: int, receiver: int, nbytes: int, at_s: float) -> Transfer:
-        """Put a message on its link at `at_s`, behind the earlier messages there; log and return its times."""
+    def transfer(self, sender: int, receiver: int, nbytes: int, at_s: float, helpers: Sequence[int] = ()) -> Transfer:
+        """Put a message on its link at `at_s`, behind the earlier messages there; log and return its times.
+
+        Args:
+            helpers: further nodes that send pieces of the message. The log has it as one message of `sender`.
+        """
         edge = sender, receiver
         number = self._message_counts.get(edge, 0)
         self._message_counts[edge] = number + 1
         if self.recorded is not None:
             transfer = self.recorded.transfer(sender, receiver, number, at_s)
+        elif helpers:
+            transfer = self._compute_shared_transfer([sender, *helpers], receiver, nbytes, at_s)
         else:
             transfer = self._compute_transfer(edge, nbytes, max(at_s, self._free_s.get(edge, 0.0)))
         self._free_s[edge] = transfer.free_s
         if self.log is not None:
             self.log.write_message(sender, receiver, number, at_s, transfer)
         return transfer
+
+    def _compute_shared_transfer(self, senders: list[int], receiver: int, nbytes: int, at_s: float) -> Transfer:
+        """Send a message in pieces, each from the sender whose link is free first."""
+        edges = [(sender, receiver) for sender in senders]
+        for edge in edges:
+            self._free_s[edge] = max(at_s, self._free_s.get(edge, 0.0))
+        arrival_s = at_s
+        for _ in range(_SHARED_PIECES):
+            edge = min(edges, key=self._free_s.__getitem__)
+            piece = self._compute_transfer(edge, ceil(nbytes / _SHARED_PIECES), self._free_s[edge])
+            self._free_s[edge] = piece.free_s
+            arrival_s = max(arrival_s, piece.arrivals_s[0])
+        return Transfer((arrival_s,), self._free_s[edges[0]], 1)
 
     def _compute_transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
         sender, receiver = edge
