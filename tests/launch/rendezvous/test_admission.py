@@ -1,6 +1,7 @@
 """Who is let into a job, where its stores listen, and which links it may use."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
+from datetime import timedelta
 from pathlib import Path
 from queue import SimpleQueue
 from threading import local
@@ -10,7 +11,7 @@ import torch
 from torch.distributed import HashStore
 
 from decentral.config import Transport
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.launch.groups import transport_choice
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous import admission, stores
@@ -56,6 +57,13 @@ def test_a_first_node_that_waits_alone_says_how_to_rejoin(monkeypatch: pytest.Mo
         first.result()
     assert line.startswith("node 0 waits for node 1; ")
     assert line.endswith("give a living host as MASTER_ADDR")
+
+
+def test_a_first_node_that_has_waited_in_vain_says_how_to_rejoin() -> None:
+    store = HashStore()
+    store.set_timeout(timedelta(milliseconds=1))
+    with pytest.raises(LostNeighborError, match=r"node 0 waited in vain for node 1 .* a living host as MASTER_ADDR"):
+        admission.admit(store, 0, range(2), 7)
 
 
 def test_a_stranger_that_is_first_in_a_launchers_store_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:

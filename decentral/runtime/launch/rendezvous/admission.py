@@ -163,7 +163,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
 def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str:
     """Wait for a key of the admission, and return its value.
 
-    After `NOTICE_S`, warn that `who` waits for `awaited`. The warning ends with `hint`.
+    After `NOTICE_S`, warn that `who` waits for `awaited`. The warning ends with `hint`, and so does the error.
     """
     line = f"{who} waits for {awaited}; all must run, with the same release of decentral and the same {SECRET_VARIABLE}"
     notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line + hint))
@@ -173,13 +173,13 @@ def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str
     try:
         return str(store.get(f"admission/{key}").decode())
     except StoreError as error:
-        raise _explain_absence(who, awaited) from error
+        raise _explain_absence(who, awaited, hint) from error
     finally:
         notice.cancel()
 
 
-def _explain_absence(who: str, awaited: str) -> LostNeighborError:
+def _explain_absence(who: str, awaited: str, hint: str = "") -> LostNeighborError:
     return LostNeighborError(
         f"{who} waited in vain for {awaited} at the start; check that all ranks run, with the same {SECRET_VARIABLE} "
-        "or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`)"
+        f"or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`){hint}"
     )
