@@ -27,6 +27,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.benchmarks.cluster import Cluster, keep, open_cluster, read_kept
 from tests.benchmarks.fine_tuning_rank import SNAPSHOTS
+from tests.benchmarks.fine_tuning_summaries import Summary, find_best, write_summaries
 
 MODEL = "distilbert/distilgpt2"
 TEXT = Path("/usr/share/dictd/gcide.dict.dz")
@@ -141,48 +142,34 @@ class Study:
         return mean(model(batch, labels=batch).loss.item() for batch in self.samples[:HELD_OUT].split(4))
 
 
-def summarize(program: str, rate: float, curve: Curve, is_killed: bool = False) -> dict[str, Any]:
-    """Return the figures of a run that the manual shows."""
+def summarize(program: str, rate: float, curve: Curve, is_killed: bool = False) -> Summary:
     step_seconds = [later - earlier for times in curve.steps for earlier, later in pairwise(times)]
-    return {
-        "program": program,
-        "rate": rate,
-        "is_killed": is_killed,
-        "steps": [len(times) for times in curve.steps],
-        "longest_step_s": round(max(step_seconds, default=0), 1),
-        "peak_bytes": curve.peak_bytes,
-        "seconds": [seconds for seconds, _ in curve.losses],
-        "losses": [round(loss, 4) for _, loss in curve.losses],
-    }
+    return Summary(
+        program=program,
+        rate=rate,
+        is_killed=is_killed,
+        steps=[len(times) for times in curve.steps],
+        longest_step_s=round(max(step_seconds, default=0), 1),
+        peak_bytes=curve.peak_bytes,
+        seconds=[seconds for seconds, _ in curve.losses],
+        losses=[round(loss, 4) for _, loss in curve.losses],
+    )
 
 
-def compare(study: Study, programs: Sequence[str]) -> Iterator[dict[str, Any]]:
+def compare(study: Study, programs: Sequence[str]) -> Iterator[Summary]:
     """Make the runs of some programs, and yield the summary of each."""
     for program in programs:
         rates = RATES[program]
         if program == "alone":
-            curves = dict(zip(rates, study.run(program, rates), strict=True))
+            curves = study.run(program, rates)
         else:
-            curves = {rate: study.run(program, [rate] * len(LINES))[0] for rate in rates}
-        for rate, curve in curves.items():
-            yield summarize(program, rate, curve)
+            curves = [study.run(program, [rate] * len(LINES))[0] for rate in rates]
+        runs = [summarize(program, rate, curve) for rate, curve in zip(rates, curves, strict=True)]
+        yield from runs
         if program == "decentral":
-            best_rate = min(rates, key=lambda rate: curves[rate].final_loss)
+            best_rate = find_best(runs).rate
             (curve,) = study.run(program, [best_rate] * len(LINES), kills=True)
             yield summarize(program, best_rate, curve, is_killed=True)
-
-
-def format_row(run: dict[str, Any]) -> str:
-    """Return a run's row in the manual's table."""
-    cells = [
-        run["program"] + ", a host killed" * run["is_killed"],
-        f"{run['rate']:g}",
-        ", ".join(map(str, run["steps"])),
-        f"{run['longest_step_s']:.0f}",
-        f"{run['peak_bytes'] / 1e9:.1f}",
-        *(f"{loss:.3f}" for loss in run["losses"][1:]),
-    ]
-    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
@@ -195,10 +182,10 @@ def main() -> None:
     asked.runs.mkdir(parents=True, exist_ok=True)
     runs = []
     for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs):
-        print(format_row(run), flush=True)
+        print(run.format_row(), flush=True)
         runs.append(run)
     if asked.out:
-        asked.out.write_text("[\n" + ",\n".join(map(json.dumps, runs)) + "\n]\n")
+        write_summaries(asked.out, runs)
 
 
 if __name__ == "__main__":

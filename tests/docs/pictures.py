@@ -19,6 +19,7 @@ from PIL import Image
 
 import decentral
 from decentral.topology.drawing.layout import compute_layout
+from tests.benchmarks.fine_tuning_summaries import find_best, read_summaries
 from tests.situations_study.cells import read_cells, select
 from tests.situations_study.runs import repeat
 from tests.situations_study.table import METHODS
@@ -90,7 +91,7 @@ def draw_curves(path: Path, _: Path) -> None:
 
 def draw_fine_tuning(path: Path, _: Path) -> None:
     """Draw each program's best run of `tests.benchmarks.fine_tuning`, and the run in which a host is killed."""
-    runs = json.loads((ROOT / "docs" / "fine-tuning.json").read_text())
+    runs = read_summaries(ROOT / "docs" / "fine-tuning.json")
     lines = [
         ("DDP", False, "DDP", "#111111"),
         ("alone", False, "one host alone", GRAY),
@@ -101,11 +102,10 @@ def draw_fine_tuning(path: Path, _: Path) -> None:
     figure = Figure(figsize=(8, 3), layout="constrained")
     axes = figure.add_subplot(xlabel="minutes", ylabel="held-out loss")
     for program, is_killed, title, color in lines:
-        own = [run for run in runs if (run["program"], run["is_killed"]) == (program, is_killed)]
-        best = min(own, key=lambda run: run["losses"][-1])
-        minutes = np.divide(best["seconds"], 60)
-        label = f"{title}: {best['losses'][-1]:.2f}"
-        axes.plot(minutes[1:], best["losses"][1:], "o--" if is_killed else "o-", color=color, markersize=3, label=label)
+        best = find_best(run for run in runs if (run.program, run.is_killed) == (program, is_killed))
+        minutes = np.divide(best.seconds, 60)
+        label = f"{title}: {best.losses[-1]:.2f}"
+        axes.plot(minutes[1:], best.losses[1:], "o--" if is_killed else "o-", color=color, markersize=3, label=label)
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside right center", frameon=False, fontsize=9)
     save(figure, path)
