@@ -92,7 +92,8 @@ class SurvivingAsynchronousSimulator(SurvivingMessageSimulator):
         for returned, _, _ in self.cluster.bring_back(lambda _: at_s, 0):
             self.cluster.admit(returned, 0, None)  # so that it has a neighbor to take the model of
             if (found := self._run.rejoin(returned, at_s)) is not None:
-                self.bytes_sent[found[0]] += found[1]
+                (neighbor, *_), nbytes = found
+                self.bytes_sent[neighbor] += nbytes
             self._serving.discard(returned)
             self._begin(returned, at_s)
         self._begin(node, at_s)
