@@ -226,7 +226,7 @@ def test_a_node_that_is_down_loses_its_step_and_what_it_is_sent_waits() -> None:
     [
         pytest.param([320], [], 1, id="one neighbor"),
         pytest.param([320, 320], [], 1 / 2, id="two send half each"),
-        pytest.param([80, 240], [], 1, id="a faster link sends more"),
+        pytest.param([80, 80, 160], [], 1, id="a faster link sends more"),
         pytest.param([320, 320], [1], 1, id="not a neighbor that is down"),
         pytest.param([320] * 6, [], 1 / 4, id="four at most"),
     ],
@@ -250,7 +250,7 @@ def test_who_comes_back_with_a_neighbors_model_pays_for_its_way(
         step, VirtualTime([1.0] * (last + 1), lambda i, j: SimulatedLink(0.25, rates[i]), outages=away)
     )
     assert run.rejoined == [last]
-    assert run.ended[last] == pytest.approx([2.0 + sending_s + 0.25 + steps for steps in (1, 2, 3)])
+    assert run.ended[last] == [2.0 + sending_s + 0.25 + steps for steps in (1, 2, 3)]
     assert driver.bytes_sent == dict.fromkeys(range(last + 1), 0) | {0: 320}
 
 
