@@ -15,7 +15,9 @@ import torch
 from decentral.algorithms import STREAMING_METHODS
 from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.groups import build_streams
-from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_packets
+from decentral.algorithms.mixers.streams.member import MOST_MISSED
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, bundle_packets
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.stream_code_table import CODES
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
@@ -96,6 +98,32 @@ def test_a_slow_link_or_node_holds_up_no_step() -> None:
     run, _ = play_freely(method, graph("complete-4"), problem.answers(), problem.starts(), time, duration_s=90)
     assert run.made == [90, 90, 90, 3]
     assert all(state.mixer.averages for state in run.states)
+
+
+@pytest.mark.parametrize(
+    ("groups", "in_a_row"),
+    [([[0, 1, 2], [2, 3, 4]], MOST_MISSED), ([[0, 1, 2], [2, 3], [3, 4]], 1), ([[0, 1, 2, 3, 4], [2, 3, 4]], 2)],
+    ids=["crossing", "pair", "nested"],
+)
+def test_a_busy_member_misses_few_exchanges_in_a_row(
+    groups: list[list[int]], in_a_row: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another stream has node 2's only fragment whenever node 0 asks for it. Only a request that waits gets it."""
+    answers: list[str] = []  # O for an offer, D for a decline
+    send = StreamingNode.send
+
+    def record(node: StreamingNode, to: int, head: Head, numbers: Numbers | None = None) -> None:
+        if (node.peer.node, to) == (2, 0) and head.act in (Act.OFFER, Act.DECLINE):
+            answers.append(Act(head.act).name[0])
+        send(node, to, head, numbers)
+
+    monkeypatch.setattr(StreamingNode, "send", record)
+    problem = Quadratics.draw(5)
+    method = STREAMING_METHODS["streaming"](local=sgd(0.01), groups=groups, fragment=DIMENSION)
+    time = VirtualTime([1.0] * 5, lambda i, j: SimulatedLink(0.3 if max(i, j) > 2 else 0.01))
+    play_freely(method, shipped("complete", 5), problem.answers(), problem.starts(), time, duration_s=30)
+    assert max(map(len, "".join(answers).split("O"))) == in_a_row
+    assert answers.count("O") > 5
 
 
 @pytest.mark.parametrize("seed", range(5))

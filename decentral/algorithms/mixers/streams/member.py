@@ -12,6 +12,13 @@ from decentral.algorithms.mixers.streams.state import Hold, Offer, StreamsState
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
 
+MOST_MISSED = 4
+"""How many exchanges of a fragment in a row a member simply declines, if it is busy with a group that crosses theirs.
+
+After that the request may wait, so that no stream starves. A request that waits keeps its fragment from the other
+streams of all members. If their requests waited too, the rows and columns of a grid would jam.
+"""
+
 
 def queue_request(node: StreamingNode, owner: int, head: Head) -> None:
     """Queue a request for `answer_requests`, or decline it if the node is not in the request's stream now."""
@@ -36,11 +43,27 @@ def answer_requests(node: StreamingNode) -> None:
             state.waiting.append(request)  # the next step will bring a snapshot
         elif holder is None or node.is_absent(holder.owner):
             _decline(node, request, turn_s=inf)
+        elif _may_miss(node, head, holder):
+            missed = state.streams[head.stream].missed
+            missed[head.fragment] = missed.get(head.fragment, 0) + 1
+            _decline(node, request, turn_s=inf)
         # All nodes rank exchanges alike. A request waits only for an exchange of a later rank, so none wait in a cycle.
         elif request.rank < holder.rank:
             state.waiting.append(request)
         else:
             _decline(node, request, head.turn_s)
+
+
+def _may_miss(node: StreamingNode, request: Head, holder: Hold) -> bool:
+    """Return whether an exchange is to go on without this node, whose fragment is in the exchange `holder`.
+
+    That is so for the first `MOST_MISSED` in a row, if the two groups cross: neither is a pair, or contains the other.
+    """
+    if node.state.streams[request.stream].missed.get(request.fragment, 0) >= MOST_MISSED:
+        return False
+    asking = set(node.streams[request.stream].members)
+    holding = set(node.streams[holder.request.stream].members)
+    return len(asking) > 2 and len(holding) > 2 and not (asking <= holding or holding <= asking)
 
 
 def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
@@ -62,6 +85,7 @@ def _offer(node: StreamingNode, request: Hold) -> None:
     """Answer a request with the fragment's snapshot, or with the wish to copy if the fragment is out of date."""
     head = request.request
     state = node.state
+    state.streams[head.stream].missed.pop(head.fragment, None)
     fused = node.shadow.begin_pass(head.fragment)
     offer, outer_step, copies = node.take_snapshot(fused, request)
     reference = None if copies else node.get_reference(head)
@@ -79,7 +103,7 @@ def _decline(node: StreamingNode, request: Hold, turn_s: float) -> None:
 
     Args:
         turn_s: the request's own value if it lost to an exchange of an earlier rank, so that the owner keeps the
-            fragment's place in the order. Infinite if an earlier rank would not have helped.
+            fragment's place in the order. Infinite if the fragment needs no earlier rank.
     """
     head = request.request
     tag = node.state.streams[head.stream].tags[head.fragment]

@@ -57,6 +57,7 @@ def _split_anew(state: StreamsState, parts: Sequence[slice], saved_length: int) 
         stream.present = []
         stream.queue = []
         stream.tried = {}
+        stream.missed = {}
     if (momentum := state.momentum) is not None:
         starts = {
             part.start: [saved * saved_length for saved in overlap]

@@ -165,8 +165,8 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     stream.polls -= 1
     for member in poll.awaited:
         state.pace.neighbors[member].overdue[head.number] = poll.began_s
-    # If a member was busy with another stream, the fragment keeps its old time, so that its next request ranks early.
-    # Such a member declines with a finite `turn_s`. One that declines for any other reason sends an infinite one.
+    # A member that was busy with another stream may decline with a finite `turn_s`. The fragment then keeps its old
+    # time, so that its next request ranks early.
     if all(answer.act != Act.DECLINE or answer.turn_s == inf for answer in poll.answers.values()):
         stream.turns_s[head.fragment] = node.now_s
     fused = node.shadow.begin_pass(head.fragment)

@@ -59,10 +59,11 @@ class StreamState:
 
     reference: Tensor | None  # (d,) the stream's last mean, to which differences are sent; None at 16 bits
     tags: list[int]  # by fragment, a name of its reference: members with equal tags have equal references
-    turns_s: list[float]  # by fragment, the time of its last exchange that no member declined for another stream
+    turns_s: list[float]  # by fragment, the time of its last exchange after which no member asked for an early rank
     present: list[int] = field(default_factory=list)  # the members that were neither late nor dead when last seen
     queue: list[int] = field(default_factory=list)  # the fragments that the node owns among those, the next one first
     tried: dict[int, tuple[int, float]] = field(default_factory=dict)  # `Pace.news` and time of a fragment's request
+    missed: dict[int, int] = field(default_factory=dict)  # by fragment, the requests declined since the node's offer
     polls: int = 0  # exchanges under way that the node owns
     adaptation: Adaptation | None = None  # None unless the stream has `bits: auto`
     moves: int = 0  # how often the node has left the group
