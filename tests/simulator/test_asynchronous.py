@@ -227,6 +227,7 @@ def test_a_node_that_is_down_loses_its_step_and_what_it_is_sent_waits() -> None:
         pytest.param([320], [], 1, id="one neighbor"),
         pytest.param([320, 320], [], 1 / 2, id="two send half each"),
         pytest.param([80, 80, 160], [], 1, id="a faster link sends more"),
+        pytest.param([1, 320], [], 1, id="a very slow link sends nothing"),
         pytest.param([320, 320], [1], 1, id="not a neighbor that is down"),
         pytest.param([320] * 6, [], 1 / 4, id="four at most"),
     ],

@@ -168,17 +168,24 @@ class VirtualTime:
         return transfer
 
     def _compute_shared_transfer(self, senders: list[int], receiver: int, nbytes: int, at_s: float) -> Transfer:
-        """Send a message in pieces, each from the sender whose link is free first."""
+        """Send a message in pieces, each from the sender that can finish it first."""
+        piece_bytes = ceil(nbytes / _SHARED_PIECES)
         edges = [(sender, receiver) for sender in senders]
         for edge in edges:
             self._free_s[edge] = max(at_s, self._free_s.get(edge, 0.0))
         arrival_s = at_s
         for _ in range(_SHARED_PIECES):
-            edge = min(edges, key=self._free_s.__getitem__)
-            piece = self._compute_transfer(edge, ceil(nbytes / _SHARED_PIECES), self._free_s[edge])
+            edge = min(edges, key=lambda edge: self._free_s[edge] + piece_bytes / self._find_bytes_s(edge))
+            piece = self._compute_transfer(edge, piece_bytes, self._free_s[edge])
             self._free_s[edge] = piece.free_s
             arrival_s = max(arrival_s, piece.arrivals_s[0])
         return Transfer((arrival_s,), self._free_s[edges[0]], 1)
+
+    def _find_bytes_s(self, edge: tuple[int, int]) -> float:
+        """Return the rate at which a node can send over a link, if nothing else uses its own connection."""
+        sender, receiver = edge
+        own_bytes_s = self.lines[sender][0].bytes_s if self.lines else self.node_bytes_s
+        return min(self.link(sender, receiver).bytes_s, own_bytes_s)
 
     def _compute_transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
         sender, receiver = edge
