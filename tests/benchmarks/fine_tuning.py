@@ -10,6 +10,7 @@ decentral then loses a host halfway. No run is made twice. docs/results/fine-tun
 
 import gzip
 import json
+import signal
 import sys
 import time
 from argparse import ArgumentParser
@@ -179,6 +180,7 @@ def main() -> None:
     parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="for environments and results")
     parser.add_argument("--out", type=Path, help="a JSON file for the summaries of all runs")
     asked = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too
     asked.runs.mkdir(parents=True, exist_ok=True)
     runs = []
     for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs):

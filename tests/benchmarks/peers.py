@@ -7,6 +7,7 @@ docs/results/situations.md says what the columns mean.
 # ruff: noqa: T201
 
 import json
+import signal
 import sys
 import time
 from argparse import ArgumentParser
@@ -195,6 +196,7 @@ def main() -> None:
     parser.add_argument("--networks", nargs="+", choices=list(NETWORKS), default=list(NETWORKS))
     parser.add_argument("--runs", type=Path, default=Path("runs/peers"), help="for the environments and the results")
     asked = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too
     asked.runs.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
     for network in asked.networks:
