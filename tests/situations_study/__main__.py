@@ -2,6 +2,7 @@
 
 docs/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are measured,
 and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by `--check`.
+After such a change, `--again` with a new folder of runs measures the kept cells without repeating their trials.
 """
 
 # ruff: noqa: T201
@@ -12,9 +13,9 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_compl
 from multiprocessing import get_context
 from pathlib import Path
 
-from tests.situations_study.cells import SITUATIONS, Cell, find_missing, keep, read_cells
+from tests.situations_study.cells import SITUATIONS, Cell, find_missing, keep, read_cells, select
 from tests.situations_study.lab import IN_LAB, confirm
-from tests.situations_study.runs import compare, repeat
+from tests.situations_study.runs import compare, compare_again, repeat
 from tests.situations_study.table import METHODS, build_summary, build_table, draw
 
 
@@ -23,6 +24,15 @@ def measure(situations: list[str], methods: list[str], runs: Path, jobs: int) ->
     missing = {name: [each for each in find_missing(name, read_cells()) if each in methods] for name in situations}
     with ThreadPoolExecutor(jobs) as pool:
         begun = {pool.submit(compare, name, own, runs): name for name, own in missing.items() if own}
+        for done in as_completed(begun):
+            keep(begun[done], done.result())
+
+
+def measure_again(cells: list[Cell], runs: Path, jobs: int) -> None:
+    """Measure cells with the settings that their trials chose, and keep each situation as soon as it has finished."""
+    rows = {name: [*select(cells, name).values()] for name in SITUATIONS}
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+        begun = {pool.submit(compare_again, name, own, runs): name for name, own in rows.items() if own}
         for done in as_completed(begun):
             keep(begun[done], done.result())
 
@@ -48,16 +58,21 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, help="processes at a time")
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument("--check", action="store_true", help="instead, repeat one run of each kept cell")
+    instead.add_argument("--again", action="store_true", help="instead, run the kept cells again at all their seeds")
     instead.add_argument("--lab", action="store_true", help="instead, repeat six situations on real processes (root)")
     asked = parser.parse_args()
+    cells = [each for each in read_cells() if each["situation"] in asked.situations]
+    chosen = [each for each in cells if each["method"] in asked.methods]
     if asked.check:
-        cells = [each for each in read_cells() if each["situation"] in asked.situations]
-        return min(check([each for each in cells if each["method"] in asked.methods], asked.jobs), 1)
+        return min(check(chosen, asked.jobs), 1)
     if asked.lab:
         for name in (name for name in asked.situations if name in IN_LAB):
             print(confirm(name, IN_LAB[name], asked.runs), flush=True)
         return 0
-    measure(asked.situations, asked.methods, asked.runs, asked.jobs)
+    if asked.again:
+        measure_again(chosen, asked.runs, asked.jobs)
+    else:
+        measure(asked.situations, asked.methods, asked.runs, asked.jobs)
     cells = read_cells()
     draw(cells)
     print("\n".join([*build_summary(cells), "", *build_table(cells)]))

@@ -69,13 +69,9 @@ def find_missing(name: str, cells: list[Cell]) -> list[str]:
 
 
 def summarize(method: MethodResult, comparison: Comparison) -> dict[str, Any]:
-    """Return what is kept of a cell."""
-    assert method.tuning is not None
+    """Return what is kept of a cell's runs."""
     plan = comparison.topologies[method.topology].plan if method.topology else None
     return {
-        "rival": method.baseline,
-        "settings": {"lr": method.tuning.lr, **method.tuning.options},
-        "trials": len(method.tuning.candidates),
         "groups": plan and len(plan.groups),
         "loss": [round(run.final_test_loss or 0.0, 4) for run in method.per_seed],
         "efficiency": [round(run.efficiency or 0.0, 4) for run in method.per_seed],
@@ -87,8 +83,11 @@ def keep(name: str, comparison: Comparison) -> None:
     digests, kept = compute_digests(name), read_cells()
     row = select(kept, name)
     for each in comparison.methods:
-        cell = {"situation": name, "method": each.name, "digest": digests[each.name]}
-        row[each.name] = cell | summarize(each, comparison)
+        if each.tuning is not None:  # otherwise it has run with the settings of its cell
+            cell = {"situation": name, "method": each.name, "digest": digests[each.name], "rival": each.baseline}
+            settings = {"lr": each.tuning.lr, **each.tuning.options}
+            row[each.name] = cell | {"settings": settings, "trials": len(each.tuning.candidates)}
+        row[each.name] |= summarize(each, comparison)
     cells = [cell for cell in kept if cell["situation"] != name] + [row[each] for each in digests if each in row]
     cells.sort(key=lambda cell: [*SITUATIONS].index(cell["situation"]))
     RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, cells)) + "\n]\n")

@@ -1,4 +1,4 @@
-"""Runs in virtual time: the comparison of a situation, and one run of a kept cell."""
+"""Runs in virtual time: the comparison of a situation, with tuning or with kept settings, and one run of a cell."""
 
 import json
 import shutil
@@ -8,8 +8,11 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-from decentral.config.resolved_methods import resolve_methods
+from decentral.config import Experiment
+from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.experiment.comparison.budget import Budget
+from decentral.experiment.comparison.compare import compare_simulated
+from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import apply_settings
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation
 from decentral.experiment.results.reading import read_comparison
@@ -24,9 +27,14 @@ def share_limit(same_task: Path, out: Path) -> Path:
     """Begin the folder `out` with the limit of another situation, which holds if the task is the same."""
     out.mkdir(parents=True, exist_ok=True)
     (out / "started.json").write_text("{}")
-    if (same_task / "report.html").exists() and not (out / "limit").exists():
+    if (same_task / "limit" / "2th" / COMPARISON_FILE).exists() and not (out / "limit").exists():
         shutil.copytree(same_task / "limit", out / "limit")
     return out
+
+
+def open_folder(name: str, runs: Path) -> Path:
+    """Create a situation's folder among the runs, with the limit of slow links if that has been measured."""
+    return share_limit(runs / ("slow_links_text" if name.endswith("text") else "slow_links"), runs / name)
 
 
 def format_settings(settings: dict[str, Any]) -> list[str]:
@@ -35,7 +43,7 @@ def format_settings(settings: dict[str, Any]) -> list[str]:
 
 def compare(name: str, methods: list[str], runs: Path) -> Comparison:
     """Compare some methods of a situation; its first one always takes part."""
-    out = share_limit(runs / ("slow_links_text" if name.endswith("text") else "slow_links"), runs / name)
+    out = open_folder(name, runs)
     lists = {key: [each for each in entries if each["label"] in methods] for key, entries in read_file(name)[1].items()}
     command = ["speedup", f"situation_{name}", "--simulated", "--tune", "--resume", str(out), *format_settings(lists)]
     with (runs / f"{name}.log").open("a") as log:
@@ -43,12 +51,32 @@ def compare(name: str, methods: list[str], runs: Path) -> Comparison:
     return read_comparison(out / COMPARISON_FILE)
 
 
+def compare_again(name: str, cells: list[Cell], runs: Path) -> Comparison:
+    """Compare the methods of some cells of a situation with their chosen settings. Only the limit is tuned."""
+    experiment = load_situation(name)
+    out = open_folder(name, runs)
+    methods = [restore_method(experiment, cell) for cell in cells]
+    with configure_torch(experiment), warnings.catch_warnings(action="ignore"):
+        compare_simulated(experiment, out, "python -m tests.situations_study --again", _ignore, candidates=methods)
+        add_limit(experiment, out, _ignore, tuning=True)
+    return read_comparison(out / COMPARISON_FILE)
+
+
+def _ignore(*_progress: object) -> None:
+    """Show no progress."""
+
+
+def restore_method(experiment: Experiment, cell: Cell) -> ResolvedMethod:
+    """Return a cell's method with the settings that its trials chose."""
+    (method,) = (each for each in resolve_methods(experiment) if each.label == cell["method"])
+    return apply_settings(method, cell["settings"])
+
+
 def repeat(cell: Cell) -> list[Evaluation]:
     """Run a cell's method with its chosen settings, at the first of its seeds."""
     experiment, rows = load_situation(cell["situation"]), list[Evaluation]()
-    (method,) = (each for each in resolve_methods(experiment) if each.label == cell["method"])
     with configure_torch(experiment), warnings.catch_warnings(action="ignore"):
-        methods = [apply_settings(method, cell["settings"])]
+        methods = [restore_method(experiment, cell)]
         (prepared,) = prepare_all(experiment, methods, experiment.seeds[0], load_consensus_steps(None))
         simulate(Budget(simulate, is_steady=experiment.clock.is_steady).fit(prepared), rows.append)
     return rows

@@ -1,13 +1,14 @@
 """The published tables are those of the kept cells, and those are of the shipped files as they are."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.situations_study import cells
+from tests.situations_study import cells, runs
 from tests.situations_study.__main__ import check
-from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, read_cells, select
+from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, keep, load_situation, read_cells, select
 from tests.situations_study.table import build_summary, build_table
 
 
@@ -47,3 +48,23 @@ def test_a_change_of_a_file_outdates_the_cells_that_it_concerns(
 def test_the_check_finds_a_cell_that_the_code_does_not_give() -> None:
     cell = select(read_cells(), "two_sites")["DDP"]
     assert check([cell, cell | {"loss": [loss / 2 for loss in cell["loss"]]}], 1) == 1
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist")
+def test_a_cell_that_is_measured_again_keeps_its_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = read_cells()
+    cell = select(before, "cloud_regions")["DDP"]
+    experiment = load_situation("cloud_regions")
+    assert cell["settings"]["lr"] != experiment.optimizer.lr
+    shorter = experiment.model_copy(update={"budget_s": 0.5, "seeds": [1]})
+    monkeypatch.setattr(runs, "load_situation", lambda _: shorter)
+    monkeypatch.setattr(cells, "RESULTS", Path(shutil.copy(cells.RESULTS, tmp_path)))
+
+    keep("cloud_regions", runs.compare_again("cloud_regions", [cell], tmp_path))
+
+    (changed,) = (other for other in read_cells() if other not in before)
+    loss = runs.repeat(cell)[-1].test_loss
+    assert changed["loss"] == pytest.approx([loss], abs=1e-4)
+    assert 0 < changed["efficiency"][0] < 0.5
+    assert changed | {"loss": cell["loss"], "efficiency": cell["efficiency"]} == cell
