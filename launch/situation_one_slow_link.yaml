@@ -39,7 +39,7 @@ baselines:                                    # with the settings from which the
   - label: Streaming DiLoCo
     algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
     topology: complete
-    optimizer: {name: sgd, lr: 0.2, momentum: 0, schedule: {name: linear, warmup: 50}}
+    optimizer: {name: sgd, lr: 0.133, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: FedBuff
     algorithm: {name: fedbuff, every: 32, buffer: 3, compression: bf16}
     topology: star

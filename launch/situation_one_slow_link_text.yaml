@@ -36,9 +36,9 @@ baselines:                                    # with the settings from which the
     algorithm: {name: diloco, every: 200, outer_lr: 1, outer_momentum: 0.6, compression: bf16}
     optimizer: {name: adamw, lr: 0.012, betas: [0, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
   - label: Streaming DiLoCo
-    algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
+    algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1.5, outer_momentum: 0.7}
     topology: complete
-    optimizer: {name: adamw, lr: 0.009, betas: [0, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
+    optimizer: {name: adamw, lr: 0.006, betas: [0, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
   - label: FedBuff
     algorithm: {name: fedbuff, every: 32, buffer: 3, compression: bf16}
     topology: star

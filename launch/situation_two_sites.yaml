@@ -45,7 +45,7 @@ baselines:                                    # with the settings from which the
     algorithm: {name: diloco, every: 200, outer_lr: 1, outer_momentum: 0.6, compression: bf16}
     optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: Streaming DiLoCo
-    algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
+    algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.8}
     topology: complete
     optimizer: {name: sgd, lr: 0.2, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: FedBuff
