@@ -12,7 +12,7 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.compare import compare_simulated
-from decentral.experiment.comparison.limit import add_limit
+from decentral.experiment.comparison.limit import BUDGET_DIVISORS, LIMIT_FOLDER, add_limit
 from decentral.experiment.comparison.tuning import apply_settings
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation
 from decentral.experiment.results.reading import read_comparison
@@ -27,8 +27,9 @@ def share_limit(same_task: Path, out: Path) -> Path:
     """Begin the folder `out` with the limit of another situation, which holds if the task is the same."""
     out.mkdir(parents=True, exist_ok=True)
     (out / "started.json").write_text("{}")
-    if (same_task / "limit" / "2th" / COMPARISON_FILE).exists() and not (out / "limit").exists():
-        shutil.copytree(same_task / "limit", out / "limit")
+    last_part = same_task / LIMIT_FOLDER / f"{BUDGET_DIVISORS[-1]}th" / COMPARISON_FILE
+    if last_part.exists() and not (out / LIMIT_FOLDER).exists():
+        shutil.copytree(same_task / LIMIT_FOLDER, out / LIMIT_FOLDER)
     return out
 
 

@@ -11,6 +11,10 @@ from tests.situations_study.__main__ import check
 from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, keep, load_situation, read_cells, select
 from tests.situations_study.table import build_summary, build_table
 
+needs_fashion_mnist = pytest.mark.skipif(
+    not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist"
+)
+
 
 def test_the_pages_have_the_tables_of_the_kept_cells() -> None:
     assert "\n".join(build_summary(read_cells())) in (ROOT / "README.md").read_text()
@@ -44,14 +48,14 @@ def test_a_change_of_a_file_outdates_the_cells_that_it_concerns(
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist")
+@needs_fashion_mnist
 def test_the_check_finds_a_cell_that_the_code_does_not_give() -> None:
     cell = select(read_cells(), "two_sites")["DDP"]
     assert check([cell, cell | {"loss": [loss / 2 for loss in cell["loss"]]}], 1) == 1
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist")
+@needs_fashion_mnist
 def test_a_cell_that_is_measured_again_keeps_its_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = read_cells()
     cell = select(before, "cloud_regions")["DDP"]
