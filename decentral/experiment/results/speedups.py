@@ -107,8 +107,9 @@ def _add_efficiency(run: SeedResult, limits: Sequence[MethodResult]) -> SeedResu
 def interpolate_seconds(known: Sequence[tuple[float, float]], loss: float) -> float | None:
     """Estimate the seconds that are needed to reach a loss, from runs whose (seconds, final loss) are known.
 
-    The loss is taken to be linear in the logarithm of the seconds, between the runs and beyond them. Runs that are no
-    better than a shorter one are left out; the result is None if fewer than two remain.
+    The loss is taken to be linear in the logarithm of the seconds, between the runs and beyond the longest one.
+    A loss that even the shortest run reaches gets that run's seconds: runs of a few steps are too noisy to extrapolate.
+    Runs that are no better than a shorter one are left out; the result is None if fewer than two remain.
     """
     improving: list[tuple[float, float]] = []
     for seconds, final_loss in sorted(known):
@@ -120,7 +121,7 @@ def interpolate_seconds(known: Sequence[tuple[float, float]], loss: float) -> fl
     longer = next((index for index in range(1, len(improving)) if loss >= improving[index][1]), len(improving) - 1)
     short_s, short_loss = improving[longer - 1]
     long_s, long_loss = improving[longer]
-    fraction = (short_loss - loss) / (short_loss - long_loss)
+    fraction = max(short_loss - loss, 0.0) / (short_loss - long_loss)
     return float(short_s * (long_s / short_s) ** fraction)
 
 

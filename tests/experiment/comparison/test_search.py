@@ -59,8 +59,13 @@ def test_a_trial_is_hopeless_if_far_behind_in_the_middle(seconds: float, loss: f
 
 def test_seconds_to_a_loss_are_interpolated_in_their_logarithm() -> None:
     known = [(100, 3.0), (400, 2.0), (500, 2.1), (800, 1.8)]
-    assert [interpolate_seconds(known, loss) for loss in (3.5, 2.5, 2.0, 1.6)] == pytest.approx([50, 200, 400, 1600])
+    assert [interpolate_seconds(known, loss) for loss in (3.0, 2.5, 2.0, 1.6)] == pytest.approx([100, 200, 400, 1600])
     assert interpolate_seconds([(1, 2.0), (2, 2.0)], 2.0) is None
+
+
+def test_a_poor_loss_is_worth_the_shortest_run() -> None:
+    """Two short runs of the limit with nearly equal losses made a method 500,000 times as fast as DDP."""
+    assert interpolate_seconds([(0.02, 3.65), (0.06, 3.645), (4.0, 2.2)], 3.7) == 0.02
 
 
 @pytest.mark.parametrize(
