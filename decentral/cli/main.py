@@ -102,6 +102,8 @@ def run() -> None:
         print_warnings()
     else:
         warnings.simplefilter("ignore")
+    if STARTED_BY in os.environ:
+        os.dup2(2, 1)  # stdout is for the launcher's results, and libraries such as gloo write to it past `sys.stdout`
     quiet = "--json" in sys.argv or STARTED_BY in os.environ
     with JsonOutput.reserve_stdout() if quiet else nullcontext():
         code = _run_app()

@@ -120,6 +120,29 @@ def test_train_gives_the_models_of_simulate_bit_by_bit(
     assert sent[0] == sent[1]
 
 
+GREETING_GRAPH = """\
+import os
+
+import networkx as nx
+
+
+def build(nodes):
+    if "RANK" in os.environ:
+        os.write(1, b"a library's greeting\\n")
+    return nx.path_graph(nodes)
+"""
+
+
+def test_what_a_library_prints_in_a_rank_stays_out_of_the_json(small: Path) -> None:
+    """gloo of torch 2.8 writes to the file descriptor of stdout, which made the output of `--json` unreadable."""
+    (small.parent / "greeting.py").write_text(GREETING_GRAPH)
+    settings = ("-s", "nodes=2", "-s", "rounds=1", "-s", "topology=./greeting.py")
+    code, out, err = finished(small.parent, "train", small.name, *settings, "--json")
+    assert code == 0, err
+    assert "a library's greeting" in err
+    assert json.loads(out)
+
+
 ONE_PEER = """\
 import networkx as nx
 
