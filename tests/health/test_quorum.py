@@ -51,6 +51,8 @@ def test_newcomers_vote() -> None:
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.parametrize("numbers", [10, 10**6])
 def test_a_full_disk_is_known_by_what_torch_says_of_it(numbers: int) -> None:
+    if numbers == 10 and torch.__version__.startswith("2.8."):
+        pytest.skip("torch 2.8 ignores a write that fails only when it closes the file")
     with pytest.raises(RuntimeError) as caught:
         torch.save(torch.zeros(numbers), "/dev/full")
     assert describe_own_trouble(caught.value) == "has a full disk"

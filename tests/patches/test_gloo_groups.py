@@ -49,6 +49,7 @@ def test_the_gloo_group_within_a_group_of_torch_is_found(monkeypatch: pytest.Mon
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="threads are listed in /proc")
+@pytest.mark.skipif(torch.__version__.startswith("2.8."), reason="gloo of torch 2.8 does not name its threads")
 def test_the_threads_of_a_group_are_recognized() -> None:
     threads = Path("/proc/self/task")
     before = set(threads.iterdir())
