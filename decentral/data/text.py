@@ -56,8 +56,7 @@ def cut_windows(texts: Mapping[str, str], context: int, test_fraction: float) ->
     Raises:
         ValueError: no text is long enough for two windows.
     """
-    vocabulary = "".join(sorted({character for text in texts.values() for character in text}))
-    indices = {character: index for index, character in enumerate(vocabulary)}
+    vocabulary = "".join(sorted(set("".join(texts.values()))))
     train, test, origins = [], [], []
     for origin, text in enumerate(remove_repetitions(texts)):
         windows = [text[start : start + context + 1] for start in range(0, len(text) - context, context)]
@@ -67,10 +66,14 @@ def cut_windows(texts: Mapping[str, str], context: int, test_fraction: float) ->
         origins += [origin] * train_count
     if not test:
         raise ValueError(f"no text of {len(texts)} has two windows of {context} characters")
-    train_numbers, test_numbers = (
-        torch.tensor([[indices[character] for character in window] for window in part]) for part in (train, test)
-    )
-    return TextWindows(train_numbers, test_numbers, torch.tensor(origins), vocabulary)
+    return TextWindows(_encode(train, vocabulary), _encode(test, vocabulary), torch.tensor(origins), vocabulary)
+
+
+def _encode(windows: list[str], vocabulary: str) -> Tensor:
+    """Return each character's index in a sorted vocabulary, `(windows, length)` int64, for windows of equal length."""
+    code_points = np.frombuffer("".join(windows).encode("utf-32-le"), "<u4")
+    indices = np.searchsorted([ord(character) for character in vocabulary], code_points)
+    return torch.from_numpy(indices).view(len(windows), -1)
 
 
 def remove_repetitions(texts: Mapping[str, str]) -> Iterator[str]:
