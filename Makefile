@@ -92,11 +92,13 @@ $(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
 
-# A short simulation compiles the modules and numba's loops once. Otherwise each of four ranks would, on few cores.
+# Compiles the modules and numba's loops once. Otherwise each of four ranks would, on few cores.
+# A short simulation imports the modules, but does without the loops.
 $(VENV)/compiled: $(VENV)/installed
 	@echo "compiling, once"
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
+	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
 	$(BIN)/decentral speedup unequal_links --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.2 \
 		-s clock.gradient_s=0.02 > $@.log 2>&1 || { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@

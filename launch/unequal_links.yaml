@@ -13,7 +13,7 @@ metric: loss
 limit: true
 diagnostics: []
 
-data: {name: pydoc-topics, context: 32, test_fraction: 0.01}      # more text than a run can learn by heart
+data: {name: pydoc-topics, context: 32, test_fraction: 0.002}     # more text than a run can learn by heart
 model: next_character:Perceptron
 optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], schedule: {name: linear, warmup: 10}}
 
