@@ -75,7 +75,8 @@ class ShardCopies:
 
     def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], layout: Layout) -> None:
         self._module = module
-        self._copies = ParameterCopies([get_shard(parameter) for parameter in parameters], layout)
+        self._parameters = parameters
+        self._layout = layout
         self.vector: Tensor | None = None
         self._copied = (0, 0)  # version and address of the vector when the two were last equal
 
@@ -85,18 +86,22 @@ class ShardCopies:
             return
         self.vector = vector
         reshard(self._module)
-        self._copies.write(vector)
+        self._find_shards().write(vector)
         self._copied = _identify(vector)
 
     def read(self) -> None:
         """Copy the shards to the vector, in any case: torch does not report all changes by an optimizer or the user."""
         reshard(self._module)
         if self.vector is not None:
-            self._copies.read(self.vector.data)  # `data` keeps the version of a vector that is being sent
+            self._find_shards().read(self.vector.data)  # `data` keeps the version of a vector that is being sent
             self._copied = _identify(self.vector)
 
     def adopt_moved(self) -> None:
-        """Do nothing, and report no moved parameter: only FSDP changes the memory of the shards."""
+        """Do nothing, and report no moved parameter: each copy looks up where the shards are."""
+
+    def _find_shards(self) -> ParameterCopies:
+        """Return the present shards. They may get new memory in `model.to()`, a load, or the first forward pass."""
+        return ParameterCopies([get_shard(parameter) for parameter in self._parameters], self._layout)
 
 
 def _identify(vector: Tensor) -> tuple[int, int]:
