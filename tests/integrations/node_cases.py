@@ -19,15 +19,15 @@ from decentral.errors import ConfigError
 from decentral.integrations.accelerate import wrap_accelerator
 from decentral.runtime.shards import is_sharded, reshard
 from tests.integrations.fsdp_stand_in import allow_fsdp_on_cpu
-from tests.integrations.ranks import check_shares, is_older, is_same_on_ranks, run_cases
+from tests.integrations.ranks import check_shares, is_older, is_same_on_ranks, run_cases, trainer_takes_fsdp2
 from tests.integrations.tiny_models import LLAMA, SAMPLES, TOKENS, build_trainer
 from tests.nodes import job
 
 SCHEDULED = {"algorithm": {"name": "streaming", "schedule": {"delay": 2}}}
 FREE = {"algorithm": "streaming", "topology": "auto"}
 FSDP = {"fsdp": True, "fsdp_config": {}}
-INSIDES = ({},) if is_older("transformers", "5.20") else ({}, FSDP)
-"""Arguments of the Trainer for DDP and for FSDP2 within a node; older releases name the latter in another way."""
+INSIDES = ({}, FSDP) if trainer_takes_fsdp2() else ({},)
+"""Arguments of the Trainer for DDP and for FSDP2 within a node."""
 EVERY_FOUR = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4, "max_steps": 8}
 TIED = deepcopy(LLAMA)
 TIED.tie_word_embeddings = True
@@ -111,6 +111,8 @@ def trainer_saves_adapters_with_recomputation_and_mixed_precision() -> None:
     for inside in INSIDES:
         torch.manual_seed(0)
         model = get_peft_model(LlamaForCausalLM(LLAMA), LoraConfig(task_type="CAUSAL_LM"))
+        if is_older("transformers", "5"):  # its recomputation needs this with frozen embeddings, also without gossip
+            model.enable_input_require_grads()
         recomputed = {"fsdp_config": {"activation_checkpointing": True}} if inside else {"gradient_checkpointing": True}
         trainer = build(FREE, model, bf16=True, max_steps=4, **inside | recomputed)
         before = flatten(model)
@@ -145,11 +147,11 @@ def names_mistakes() -> None:
 
 class AcceleratedLoop:
     def __init__(self, *, has_shards: bool) -> None:
-        plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap")
+        plugin = None
+        if has_shards:
+            plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap")
         with allow_fsdp_on_cpu():
-            self.accelerator = Accelerator(
-                cpu=True, gradient_accumulation_steps=2, fsdp_plugin=plugin if has_shards else None
-            )
+            self.accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2, fsdp_plugin=plugin)
         wrap_accelerator(self.accelerator, ranks_per_node=2, **SCHEDULED)
         torch.manual_seed(0)
         model = LlamaForCausalLM(TIED)

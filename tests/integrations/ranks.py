@@ -80,6 +80,11 @@ def is_older(package: str, release: str) -> bool:
     return Version(version(package)) < Version(release)
 
 
+def trainer_takes_fsdp2() -> bool:
+    """Whether `fsdp=True` in a Trainer's arguments means FSDP2; older releases name it in another way."""
+    return not is_older("transformers", "5.20")
+
+
 def flatten(model: nn.Module) -> Tensor:
     return torch.cat([parameter.detach().flatten().float() for parameter in model.parameters()])
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.integrations.ranks import TORCHRUN, is_older, start
+from tests.integrations.ranks import TORCHRUN, start, trainer_takes_fsdp2
 from tests.integrations.trainer_server import imported_trainers as imported_trainers
 from tests.integrations.trainer_server import trainer_server as trainer_server
 from tests.wrapping.test_supervised_script import SUPERVISE, run
@@ -41,7 +41,8 @@ def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
 def test_all_trainers_on_nodes_of_two_ranks(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     told = start("node_cases", tmp_path)
-    assert told.count("all nodes start from the merged model of out/checkpoint-4, since node 1 has no intact") == 2
+    notice = "all nodes start from the merged model of out/checkpoint-4, since node 1 has no intact"
+    assert told.count(notice) == (2 if trainer_takes_fsdp2() else 1)  # with copies, and with shards
 
 
 SURVIVING = """
@@ -55,7 +56,7 @@ sys.path.insert(0, {root!r})
 from tests.integrations.fsdp_stand_in import allow_fsdp_on_cpu
 from tests.integrations.tiny_models import build_trainer
 
-has_shards = sys.argv[3] == "2"
+has_shards = {has_shards}
 decentral.init({{"survive": True}}, ranks_per_node=int(sys.argv[3]))
 rank, waits = int(os.environ["RANK"]), sys.argv[2] == "1"
 is_first = not Path(f"started-{{rank}}").exists()
@@ -92,10 +93,9 @@ trainer.save_model("final")
 def test_the_trainer_outlives_its_first_rank(
     algorithm: str, restarts: int, nodes: int, ranks: int, tmp_path: Path
 ) -> None:
-    """Nodes of two ranks have shards."""
-    if ranks > 1 and is_older("transformers", "5.20"):
-        pytest.skip("this release names FSDP2 in another way")
-    (tmp_path / "train.py").write_text(SURVIVING.format(root=str(Path(__file__).parents[2])))
+    """Nodes of two ranks have shards, or copies under an older Trainer."""
+    has_shards = ranks > 1 and trainer_takes_fsdp2()
+    (tmp_path / "train.py").write_text(SURVIVING.format(root=str(Path(__file__).parents[2]), has_shards=has_shards))
     supervise = sys.executable, *SUPERVISE, "--nproc", nodes * ranks, "--restarts", restarts
     code, log = run(tmp_path, *supervise, "train.py", algorithm, restarts, ranks)
     assert code == 0, log
