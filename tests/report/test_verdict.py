@@ -95,6 +95,14 @@ def test_only_what_is_better_is_marked(tmp_path: Path) -> None:
     assert [won[key] for key in ("seconds_to_target", "speedup_over_ddp", "speedup_vs_best")] == ["ours"] * 3
 
 
+def test_under_a_budget_lower_costs_are_not_marked(tmp_path: Path) -> None:
+    """A method that fits few rounds into the budget sends few bytes, and ends early."""
+    costs = {"bytes_per_node", "seconds"}
+    comparison = write_comparison(tmp_path, [replace(OURS, vectors=1), replace(DDP, vectors=8)], seeds=SIX, target=None)
+    assert costs <= list_marks(comparison).keys()
+    assert costs.isdisjoint(list_marks(comparison.model_copy(update={"budget_s": 3.0})))
+
+
 def test_a_pipe_gets_one_table_of_80_columns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     comparison = write_comparison(tmp_path, [*EVERY, replace(RIVAL, round_s=0.005)], seeds=SIX)
     print_captioned(build_comparison_table(comparison))
