@@ -2,7 +2,7 @@
 
 import pytest
 
-from decentral.experiment.report.progress import show_progress
+from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.results.comparison import Evaluation
 from tests.report.test_page import Sketch
 
@@ -74,3 +74,18 @@ def test_only_one_rank_shows_rounds(clock: Clock, capsys: pytest.CaptureFixture[
         progress("a", 5)
         progress("a", evaluations(10)[1])
     assert read_lines(capsys) == ["a: round 10 loss"]
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_an_activity_is_shown_and_leaves_no_line_on_a_terminal(
+    is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    with show_activity("simulating"):
+        pass
+    shown = capsys.readouterr()
+    assert "simulating" in shown.err
+    assert not shown.out
+    erase_line = "\x1b[2K"
+    assert shown.err.endswith(erase_line) == is_terminal

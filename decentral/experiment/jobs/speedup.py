@@ -6,11 +6,11 @@ from pathlib import Path
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.comparison.compare import compare_on_ranks
-from decentral.experiment.comparison.limit import add_limit
+from decentral.experiment.comparison.limit import LIMIT_NAME, add_limit
 from decentral.experiment.comparison.tuning import check_tuning
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
-from decentral.experiment.report.progress import show_progress
+from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.simulation import configure_torch
 from decentral.runtime.launch.launchers.detection import detect_launcher
@@ -61,6 +61,6 @@ def measure_speedup(
 
     folder = ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab, continues=continues)
     if folder is not None and experiment.limit:
-        with configure_torch(experiment), loaded.document.locate_errors():
+        with show_activity(f"simulating {LIMIT_NAME}"), configure_torch(experiment), loaded.document.locate_errors():
             add_limit(experiment, folder, lambda *_: None, tune)
     return folder

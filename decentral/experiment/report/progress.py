@@ -148,3 +148,14 @@ def show_progress(total: int, shown: bool = True, runs: int = 0) -> Iterator[Run
         if runs:
             bars.add_task("starting", total=runs, state="runs")
         yield RunProgress(bars, total, runs=runs)
+
+
+@contextmanager
+def show_activity(text: str) -> Iterator[None]:
+    """Say on stderr what the process is doing: on a terminal beside a spinner until it is done, and else in a line."""
+    if sys.stderr.isatty():
+        with Console(stderr=True).status(text):
+            yield
+    else:
+        print_stderr(text)
+        yield
