@@ -1,7 +1,8 @@
 """`topology: auto` beside arrangements by hand, on drawn networks in virtual time: `python -m tests.network_study -h`.
 
 All arrangements are `streaming` with `bits: auto`, on the experiment `streaming_images`, for the time of 400 steps.
-A cell is the number of steps in which all-reduce over a free network reaches the same loss. The last merge is free.
+A cell is the number of steps in which all-reduce over a free network reaches the same loss, and at least 50.
+The last merge is free.
 """
 
 # ruff: noqa: T201
