@@ -188,7 +188,7 @@ def _select_costs(comparison: Comparison) -> list[Column]:
     The target is judged by either the merged model or every node's own. A last column has the time of the other one.
     """
     if comparison.target is None and comparison.budget_s is not None:
-        # All methods had the same time, so one that spent less has only done less.
+        # All methods had the same time, so one that spent less may only have done less.
         return [replace(column, better=None) for column in WHOLE_RUN]
     if comparison.target is None:
         return WHOLE_RUN
