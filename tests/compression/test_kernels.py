@@ -138,7 +138,8 @@ def compared(c: Compressor, x: Tensor, h: Tensor) -> None:
     assert [same_bits(one, other.cpu()) for one, other in zip(expected, found, strict=True)] == [True] * 8
 
 
-@for_each(size=[*SIZES, SIZE], name=ENTRIES)
+@pytest.mark.parametrize("name", ENTRIES)
+@for_each(size=[*SIZES, SIZE])
 def test_a_gpu_and_main_memory_say_the_same(name: str, size: int) -> None:
     x, h = drawn(size), drawn(size, seed=1) * 0.1
     h[: size // 4] = x[: size // 4]  # zeros are sent too
