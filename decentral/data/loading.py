@@ -176,10 +176,15 @@ def _orthogonal(rng: np.random.Generator, d: int) -> NDArray[np.float64]:
 def _pydoc_topics(section: config.PydocTopics, **_: Any) -> Data:
     texts = text.load_pydoc_topics()
     try:
-        windows = text.cut_windows(texts, section.context, section.test_fraction)
+        windows = _cut_windows_once(tuple(texts.items()), section.context, section.test_fraction)
     except ValueError as error:
         raise ConfigError(f"{error}; lower context", (*section.path, "context")) from error
     return _build_text_data(windows, {"pydoc_data.topics": f"sha256 {text.compute_digest(texts)}"}, list(texts))
+
+
+@lru_cache(maxsize=1)  # a comparison needs them for each seed, and its limit for each budget
+def _cut_windows_once(texts: tuple[tuple[str, str], ...], context: int, test_fraction: float) -> text.TextWindows:
+    return text.cut_windows(dict(texts), context, test_fraction)
 
 
 def _gcide(section: config.GCIDE, *, folder: Path, **_: Any) -> Data:

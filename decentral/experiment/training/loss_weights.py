@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from decentral.data.dataset import Data
 from decentral.data.outputs import PredictionFormat, get_original_loss
+from decentral.data.text import next_character_loss
 from decentral.experiment.training.probes import RefusedProbeError, probing
 from decentral.interface.local_problem import copy_for_evaluation
 from decentral.interface.sample_weights import SampleWeights, scale_samples
@@ -30,7 +31,7 @@ def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
     Return None if all classes weigh the same, or if the weights cannot be found.
     """
     loss = get_original_loss(data.loss)
-    if data.classes is None or loss is cross_entropy:
+    if data.classes is None or loss in (cross_entropy, next_character_loss):
         return None
     if type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):
         known = SampleWeights.of(loss)
