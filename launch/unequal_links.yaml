@@ -1,12 +1,12 @@
 # Four processes learn Python's help texts over emulated lines, of which one is slow. This is what `make run` shows.
 #   decentral speedup unequal_links
 # A model of 16 bits takes 33 steps over the slow line, as one of 40 M parameters does over 20 Mbit/s with steps of 1 s.
-# Each method's settings are the best of trials at seeds 7 and 8, of which Streaming DiLoCo had the most.
+# Each method's settings are the best of trials at seeds 7 to 10, of which Streaming DiLoCo had the most.
 nodes: 4
-budget_s: 3                                   # for each method, at each seed
-rounds: 150                                   # the steps that fit if nothing is sent
+budget_s: 2.4                                 # for each method, at each seed
+rounds: 120                                   # the steps that fit if nothing is sent
 least_gradient_s: 0.02                        # so that four nodes do not wait for two cores
-evaluate_every_s: 1.5
+evaluate_every_s: 1.2
 batch_size: 4
 seeds: [0, 1, 2, 3, 4, 5]                     # fewer than six cannot show a difference
 metric: loss
@@ -15,21 +15,21 @@ diagnostics: []
 
 data: {name: pydoc-topics, context: 32, test_fraction: 0.002}     # more text than a run can learn by heart
 model: next_character:Perceptron
-optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], schedule: {name: linear, warmup: 10}}
+optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 
 algorithm:
   name: streaming
   budget: 1                                   # messages may take the processor, while the steps sleep
-  fragment: 4200                              # fewer messages, for two cores; Streaming DiLoCo does better without
+  fragment: 4200                              # fewer messages, for two cores
 topology: auto
 baselines:
   - label: DDP
     algorithm: {name: ddp, compression: bf16}
-    optimizer: {name: adam, lr: 0.03, betas: [0.9, 0.99], schedule: linear}
+    optimizer: {name: adam, lr: 0.03, betas: [0.9, 0.99], fused: true, schedule: linear}
   - label: Streaming DiLoCo
-    algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.55, budget: 1}
+    algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.55, budget: 1, fragment: 2100}
     topology: complete
-    optimizer: {name: adam, lr: 0.03, betas: [0, 0.99], schedule: {name: linear, warmup: 10}}
+    optimizer: {name: adam, lr: 0.024, betas: [0, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 
 transport:
   emulate: {rates: [2500kbit, 2500kbit, 2500kbit, 400kbit], latencies: 2ms}
