@@ -340,7 +340,7 @@ def _train_and_evaluate(
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None
             report = partial(_report_skip, driver)
-            models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report)
+            models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report, pacer)
         else:
             token_recovery = build_token_recovery(algorithm, driver, peers)
             starts = {n: prepared.task.for_node(n).initial_vector() for n in peers} if prepared.task.groups else None

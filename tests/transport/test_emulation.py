@@ -6,6 +6,7 @@ import sys
 from math import inf
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ import torch
 from decentral.config.loading import validate_sections
 from decentral.config.networks import PRESETS, LinkTable
 from decentral.errors import ConfigError
+from decentral.experiment.training.deferred_evaluation import DeferredEvaluation
 from decentral.runtime.emulation import paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
@@ -64,6 +66,19 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
 
     arrivals = [send(0, 1, second), send(0, 2, second), send(2, 1, second), send(0, 1, 64)]
     assert arrivals == pytest.approx([1.5, 2.5, 2.5, 0.5], abs=1e-3)
+
+
+def test_statistics_of_an_evaluation_are_not_delayed() -> None:
+    pacer = Pacer(0, read("1mbit"))
+    delays = []
+
+    def gather(reports: dict[int, list[float]]) -> list[list[float]]:
+        delays.append(pacer.compute_message_s(0, 1, 1000))
+        return [*reports.values()]
+
+    DeferredEvaluation(Mock(driver=Mock(gather=gather)), {}, Mock(), pacer).evaluate_rows(0, 0)
+    assert delays == [0]
+    assert pacer.compute_message_s(0, 1, 1000) > 0
 
 
 @pytest.mark.long

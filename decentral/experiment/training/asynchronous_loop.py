@@ -20,6 +20,7 @@ from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedul
 from decentral.experiment.training.segments import SegmentPolicy
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
+from decentral.runtime.emulation.paced_links import Pacer
 
 MAX_FAILED_MEETINGS = 3
 """After the nodes have failed to meet at the end of this many segments in a row, the run ends without evaluations."""
@@ -33,6 +34,7 @@ def train_asynchronously(
     segments: SegmentPolicy | None = None,
     saved: Mapping[int, Snapshot] | None = None,
     on_skip: Callable[[str], None] = lambda _: None,
+    pacer: Pacer | None = None,
 ) -> dict[int, Tensor]:
     """Train the hosted nodes, each at its own pace; a peer's `round` is the node's own step.
 
@@ -44,6 +46,7 @@ def train_asynchronously(
         segments: the segments after which the run is checkpointed; one segment by default.
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
         on_skip: called with a message if the run goes on without a measurement.
+        pacer: delays this process's messages if the links are emulated; it is turned off for measurements.
 
     Returns:
         The final model `(d,)` of each hosted node.
@@ -58,7 +61,7 @@ def train_asynchronously(
             warm_up(dtype)
     nodes = hosted.build(dict.fromkeys(driver.hosted_nodes, start))
     segments = segments or SegmentPolicy()
-    evaluation = DeferredEvaluation(hosted, nodes, measure)
+    evaluation = DeferredEvaluation(hosted, nodes, measure, pacer)
     run = AsynchronousTraining(hosted, nodes, schedule, evaluation, segments)
 
     def snapshots() -> dict[int, Snapshot]:

@@ -6,6 +6,7 @@ run, when no message is under way.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from math import inf, isnan, nan
 
@@ -16,6 +17,7 @@ from decentral.experiment.results.comparison import AsynchronousProgress
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import EvaluateFunction
 from decentral.interface.algorithm import OUTDATED_WEIGHT
+from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.node import Node
 from decentral.runtime.stored_vectors import store_copy
 
@@ -42,6 +44,7 @@ class DeferredEvaluation:
     hosted: HostedNodes
     nodes: Mapping[int, Node]
     evaluate: EvaluateFunction
+    pacer: Pacer | None = None  # of emulated links, which need not slow an evaluation down
     last_rows: dict[int, int] = field(default_factory=dict)  # the row of each node's latest snapshot
     _pending: dict[int, dict[int, ModelSnapshot]] = field(default_factory=dict)  # by row, then by node
 
@@ -152,7 +155,8 @@ class DeferredEvaluation:
         for node, snapshot in snapshots.items():
             padding = [0.0] * (STALENESS_BINS - len(snapshot.staleness))
             hosted_reports[node] = [snapshot.seconds, snapshot.steps, *snapshot.staleness, *padding]
-        reports = self.driver.gather(hosted_reports)
+        with self.pacer.switch(is_on=False) if self.pacer else nullcontext():
+            reports = self.driver.gather(hosted_reports)
         measured = {node for node, report in enumerate(reports) if not isnan(report[0])}
         reports = [report if node in measured else [0.0, 0.0] for node, report in enumerate(reports)]
         histograms = [_drop_trailing_zeros([int(count) for count in report[2:]]) for report in reports]
