@@ -14,10 +14,12 @@ html_static_path, html_css_files = ["site.css"], ["site.css"]
 html_show_copyright = html_copy_source = False
 
 
-def adapt_page(_app, name, source):
+def adapt_page(app, name, source):
     """Begin the site with the README, and give it a table of contents for each group of index.md."""
     if name == "index":
-        readme = (Path(__file__).parents[1] / "README.md").read_text().partition("\n## Manual")[0]
+        path = Path(__file__).parents[1] / "README.md"
+        app.env.note_dependency(str(path))  # or a later build would keep the old text
+        readme = path.read_text().partition("\n## Manual")[0]
         contents = source[0].replace("\n## ", "\n### ").replace("# ", "## ", 1)
         for title, text in re.findall(r"^## (.*)\n((?:(?!#).*\n)*)", source[0], re.MULTILINE):
             pages = "\n".join(re.findall(r"\]\((\S+)\.md\)", text))
