@@ -123,7 +123,7 @@ Continue = Annotated[
 From = Annotated[
     str | None,
     typer.Option(
-        "--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest; later ones are deleted."
+        "--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest; resuming deletes later ones."
     ),
 ]
 Picture = Annotated[
