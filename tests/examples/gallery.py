@@ -65,7 +65,8 @@ def build_page(results: dict[str, str]) -> str:
             lines.append(f"| [{header['title']}]({subject}/{name}.py) | {paper} | {source} | {results[name]} |")
         for name, path in paths.items():
             if path.with_suffix(".png").exists():
-                lines += ["", f"![{read_header(path)['title']}]({subject}/{name}.png)"]
+                caption = read_header(path)["title"]
+                lines += ["", f"**{caption}**", "", f"![{caption}]({subject}/{name}.png)"]
         lines.append("")
     return "\n".join(lines)
 

@@ -40,7 +40,7 @@ CLAIMS: dict[str, Callable[..., bool]] = {  # of the numbers in the last line, i
     "pretraining": lambda _, pretrained, plain, ridge: pretrained < min(plain / 10, ridge),
     "stability": lambda alone, ring, _, everyone: (alone, ring, everyone) == (0.1, 0.321, 0.593),
     "weak_features": lambda small, _a, large, _b, _unequal: large > 100 * small,
-    "width": lambda _2, _32, wide, few, many, deep, deep_few, deep_many: (
+    "width": lambda _2, _32, few, many, wide, deep_few, deep_many, deep: (
         wide > deep and few / many > deep_few / deep_many
     ),
 }

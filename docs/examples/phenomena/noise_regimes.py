@@ -48,9 +48,8 @@ def main():
         ratios[name] = measure_norms(graph) / torch.tensor(RATES)
         print(f"{name:14}", *("no fit" if ratio.isnan() else f"{ratio:6.1f}" for ratio in ratios[name]))
     print(
-        "On a ring, norm over rate is {2:.1f}, {3:.1f}, {4:.1f} at rates 1, 4, 16, but {0:.0f} at 0.004.".format(
-            *ratios["ring"]
-        )
+        "On a ring, the weights' norm is {2:.1f}, {3:.1f} and {4:.1f} times the learning rate at rates 1, 4 and 16, "
+        "but {0:.0f} times at 0.004.".format(*ratios["ring"])
     )
 
 

@@ -73,7 +73,10 @@ def main():
     figure.axes[1].legend(frameon=False)
     figure.savefig("opposing_signals.png")
     counts = turns["ring", "one node"], turns["ring", "opposite nodes"], turns["all-reduce", "one node"]
-    print("On a ring the groups take {} turns on one node, {} on opposite nodes; with all-reduce {}.".format(*counts))
+    print(
+        "The groups' losses cross {} times if both are on one node of a ring, {} times on opposite nodes, "
+        "and {} times with all-reduce.".format(*counts)
+    )
 
 
 if __name__ == "__main__":

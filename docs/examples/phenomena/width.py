@@ -74,10 +74,10 @@ def main():
         for way in ("ring", "all-reduce"):
             print(f"{name:6}{way:12}", *(f"{count:>9}" for count in (alone, *rounds[name, way])))
     wide, deep = (
-        f"{measure_diversity(shape):.0f}, and {' and '.join(rounds[name, 'all-reduce'][::2])}"
+        f"{' and '.join(rounds[name, 'all-reduce'][::2])} rounds (gradient diversity {measure_diversity(shape):.0f})"
         for name, shape in SHAPES.items()
     )
-    print(f"Diversity, and rounds with all-reduce on 2 and 32 nodes: {wide} if wide; {deep} if deep.")
+    print(f"With all-reduce on 2 and 32 nodes, the wide network takes {wide}, and the deep one {deep}.")
 
 
 if __name__ == "__main__":
