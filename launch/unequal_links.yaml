@@ -3,10 +3,10 @@
 # A model of 16 bits takes 33 steps over the slow line, as one of 40 M parameters does over 20 Mbit/s with steps of 1 s.
 # Each method's settings were chosen by trials at seeds 7 to 10, of which Streaming DiLoCo had the most.
 nodes: 4
-budget_s: 2.4                                 # for each method, at each seed
+budget_s: 2.16                                # for each method, at each seed
 rounds: 120                                   # the steps that fit if nothing is sent
-least_gradient_s: 0.02                        # so that four nodes do not wait for two cores
-evaluate_every_s: 1.2
+least_gradient_s: 0.018                       # so that four nodes do not wait for two cores
+evaluate_every_s: 1.08
 batch_size: 4
 seeds: [0, 1, 2, 3, 4, 5]                     # fewer than six cannot show a difference
 metric: loss
@@ -32,4 +32,4 @@ baselines:
     optimizer: {name: adam, lr: 0.024, betas: [0, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 
 transport:
-  emulate: {rates: [2500kbit, 2500kbit, 2500kbit, 400kbit], latencies: 2ms}
+  emulate: {rates: [2800kbit, 2800kbit, 2800kbit, 450kbit], latencies: 2ms}
