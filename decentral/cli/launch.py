@@ -49,10 +49,12 @@ PerNode = Annotated[
     ),
 ]
 Hosts = Annotated[str, typer.Option("--hosts", metavar="A,B,...", help="Names of the hosts (torchrun, mpirun).")]
-Image = Annotated[str, typer.Option("--image", help="Container image (kubernetes, kubernetes-mpi, skypilot).")]
-Partition = Annotated[str, typer.Option("--partition", help="Slurm partition.")]
-Account = Annotated[str, typer.Option("--account", help="Slurm account that the job is charged to.")]
-Qos = Annotated[str, typer.Option("--qos", help="Slurm quality of service.")]
+Image = Annotated[
+    str, typer.Option("--image", metavar="IMAGE", help="Container image (kubernetes, kubernetes-mpi, skypilot).")
+]
+Partition = Annotated[str, typer.Option("--partition", metavar="NAME", help="Slurm partition.")]
+Account = Annotated[str, typer.Option("--account", metavar="NAME", help="Slurm account that the job is charged to.")]
+Qos = Annotated[str, typer.Option("--qos", metavar="NAME", help="Slurm quality of service.")]
 Mem = Annotated[str, typer.Option("--mem", metavar="SIZE", help="Memory of each host (slurm), such as 64G.")]
 CpusPerRank = Annotated[
     int | None,
@@ -63,12 +65,14 @@ CpusPerRank = Annotated[
         help="Cores to request for each rank; default: its threads and data workers, on a GPU at least 4.",
     ),
 ]
-Time = Annotated[str, typer.Option("--time", help="Slurm time limit, such as 04:00:00.")]
+Time = Annotated[str, typer.Option("--time", metavar="TIME", help="Slurm time limit, such as 04:00:00.")]
 Setup = Annotated[
     str, typer.Option("--setup", metavar="COMMAND", help="Shell command to run first, such as 'module load openmpi'.")
 ]
 WorkDir = Annotated[str, typer.Option("--workdir", metavar="DIR", help="Working folder in the container.")]
-Claim = Annotated[str, typer.Option("--claim", help="PersistentVolumeClaim for the run folder (kubernetes-mpi).")]
+Claim = Annotated[
+    str, typer.Option("--claim", metavar="NAME", help="PersistentVolumeClaim for the run folder (kubernetes-mpi).")
+]
 Gpu = Annotated[
     str, typer.Option("--gpu", metavar="TYPE", help="Type of the GPUs, such as H100 (slurm; needed for skypilot).")
 ]

@@ -24,7 +24,7 @@ class MFAC(DenseOptimizer):
 
     Args:
         history: m; the state takes the memory of that many models. 0 gives SGD with the rate lr / damping.
-        damping: as above; all groups have the same, and the same history.
+        damping: see the equations; all groups have the same, and the same history.
         momentum: of the preconditioned direction.
         weight_decay: is added to the gradient.
     """

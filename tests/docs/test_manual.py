@@ -59,6 +59,12 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @every_page
+def test_no_line_begins_with_a_percent_sign(page: Path) -> None:
+    """The site would take the line for a comment, and leave it out."""
+    assert re.findall(r"^ *%.*", page.read_text(), re.MULTILINE) == []
+
+
+@every_page
 def test_programs_are_valid_and_import_what_there_is(page: Path) -> None:
     for program in blocks(page, "python"):
         for node in ast.walk(ast.parse(program)):

@@ -8,10 +8,15 @@ For a linear rate at a constant learning rate eta, the optimum must be a fixed p
 the mixing matrix and C an unbiased compressor, stacked by nodes:
 
 1. The nodes' own gradients are not 0 there. A dual variable D of the constraint (I - W) X = 0 cancels them:
+
        Y = X - eta (G + D);    D+ = D + gamma / (2 eta) (I - W) Yhat;    X+ = X - eta (G + D+)
+
 2. The error of C grows with its argument. So nodes send the difference to a shift H, which learns Y:
+
        Yhat = H + C(Y - H);    H+ = H + alpha (Yhat - H)
+
 3. The gradient g of a minibatch differs from that of all samples, F'. The same difference at an anchor A cancels this:
+
        A = X at first, and then with probability p;    G = g(X) - g(A) + F'(A)
 
 1 and 2 are LEAD; 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020). Here the anchor moves before

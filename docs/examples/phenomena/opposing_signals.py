@@ -74,7 +74,7 @@ def main():
     figure.savefig("opposing_signals.png")
     counts = turns["ring", "one node"], turns["ring", "opposite nodes"], turns["all-reduce", "one node"]
     print(
-        "The groups' losses cross {} times if both are on one node of a ring, {} times on opposite nodes, "
+        "The groups' losses clearly cross {} times if both are on one node of a ring, {} times on opposite nodes, "
         "and {} times with all-reduce.".format(*counts)
     )
 
