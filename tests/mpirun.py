@@ -6,6 +6,8 @@ import sys
 from pathlib import Path
 
 AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+WITHOUT_FABRICS = {"OMPI_MCA_btl": "^ofi"}
+"""To start libfabric takes each rank a second, and ranks of one machine do not need it."""
 MPIRUN = str(Path(sys.executable).parent / "mpirun")
 
 
@@ -18,7 +20,7 @@ def environment() -> dict[str, str]:
     """Of a process that no launcher started."""
     launchers = ("OMPI_", "PMIX_", "PMI_", "SLURM_", "TORCHELASTIC_")
     clean = {key: value for key, value in os.environ.items() if not key.startswith(launchers)}
-    return {**clean, **AS_ROOT, "OMP_NUM_THREADS": "1"}
+    return {**clean, **AS_ROOT, **WITHOUT_FABRICS, "OMP_NUM_THREADS": "1"}
 
 
 def mpirun(ranks: int, folder: Path, *arguments: str, timeout_s: float = 240) -> subprocess.CompletedProcess[str]:
