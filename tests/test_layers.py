@@ -64,31 +64,55 @@ def inside_any(module: str, folders: Iterable[str]) -> bool:
     return any(inside(module, folder) for folder in folders)
 
 
+def list_nodes(path: Path) -> list[ast.AST]:
+    """A file's syntax tree without the LEAVES, in a third of the time of `ast.walk`."""
+    nodes: list[ast.AST] = [ast.parse(path.read_bytes())]
+    for node in nodes:
+        for field in node._fields:
+            value = getattr(node, field)
+            if isinstance(value, list):
+                nodes += [child for child in value if type(child) not in LEAVES]
+            elif type(value) not in LEAVES:
+                nodes.append(value)
+    return nodes
+
+
+def find_compared_names(nodes: Iterable[ast.AST]) -> Iterator[tuple[int, str]]:
+    """The names within comparisons and within tests of a class."""
+    for node in nodes:
+        match node:
+            case ast.Compare() | ast.Call(func=ast.Name(id="isinstance" | "issubclass")):
+                yield from ((node.lineno, part.id) for part in ast.walk(node) if isinstance(part, ast.Name))
+
+
+@dataclass(frozen=True)
+class Findings:
+    """What the tests need of a syntax tree. To keep the trees of all modules would take longer than to parse them."""
+
+    import_statements: list[ast.Import | ast.ImportFrom]
+    compared_names: list[tuple[int, str]]
+    offenses: list[tuple[int, str]]
+    patches: list[tuple[int, str]]
+
+
 @dataclass(frozen=True)
 class Module:
     name: str
     path: Path
 
     @cached_property
-    def nodes(self) -> list[ast.AST]:
-        """Its syntax tree without the LEAVES, in a third of the time of `ast.walk`."""
-        nodes: list[ast.AST] = [ast.parse(self.path.read_bytes())]
-        for node in nodes:
-            for field in node._fields:
-                value = getattr(node, field)
-                if isinstance(value, list):
-                    nodes += [child for child in value if type(child) not in LEAVES]
-                elif type(value) not in LEAVES:
-                    nodes.append(value)
-        return nodes
-
-    @cached_property
-    def import_statements(self) -> list[ast.AST]:
-        return [node for node in self.nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    def findings(self) -> Findings:
+        nodes = list_nodes(self.path)
+        return Findings(
+            import_statements=[node for node in nodes if type(node) in (ast.Import, ast.ImportFrom)],
+            compared_names=list(find_compared_names(nodes)),
+            offenses=list(offenses(nodes)),
+            patches=list(find_patches(nodes)),
+        )
 
     def imports(self) -> Iterator[tuple[str, int]]:
         """What it imports anywhere, under TYPE_CHECKING and inside functions too, with the line."""
-        for node in self.import_statements:
+        for node in self.findings.import_statements:
             if isinstance(node, ast.Import):
                 yield from ((alias.name, node.lineno) for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -177,13 +201,11 @@ def test_no_code_outside_the_algorithms_tests_the_class_of_a_method() -> None:
         kinds += subclasses
         methods |= {kind.__name__ for kind in subclasses}
     tests = [
-        f"{name}:{node.lineno}"
+        f"{name}:{line}"
         for name, module in MODULES.items()
         if not inside(name, "decentral.algorithms")
-        for node in module.nodes
-        if isinstance(node, ast.Compare)
-        or (isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass"))
-        if any(isinstance(part, ast.Name) and part.id in methods for part in ast.walk(node))
+        for line, compared in module.findings.compared_names
+        if compared in methods
     ]
     assert len(methods) > len(METHODS)
     assert not tests
@@ -247,7 +269,7 @@ def test_no_foreign_byte_becomes_code() -> None:
     """A peer that may send pickle runs code here: torch's object collectives and torch.load are pickle underneath.
     The gallery executes the user's own topology file, which is code by promise; nothing else does.
     """
-    found = [(name, line, what) for name, module in MODULES.items() for line, what in offenses(module.nodes)]
+    found = [(name, line, what) for name, module in MODULES.items() for line, what in module.findings.offenses]
     executed = [(name, what) for name, _, what in found if name in MAY_EXECUTE_USER_FILES]
     assert executed == [(name, "exec_module") for name in MAY_EXECUTE_USER_FILES]
     assert not [f"{name}:{line}: {what}" for name, line, what in found if name not in MAY_EXECUTE_USER_FILES]
@@ -332,9 +354,9 @@ def find_patches(nodes: Iterable[ast.AST]) -> Iterator[tuple[int, str]]:
 def test_patches_of_other_packages_are_in_one_package() -> None:
     """There each has its reason, and a test that fails when the other package changes."""
     outside = [name for name in MODULES if package_of(name) != "patches" and name not in PATCHES_ELSEWHERE]
-    found = [f"{name}:{line}: {what}" for name in outside for line, what in find_patches(MODULES[name].nodes)]
+    found = [f"{name}:{line}: {what}" for name in outside for line, what in MODULES[name].findings.patches]
     assert not found
-    assert all(list(find_patches(MODULES[name].nodes)) for name in PATCHES_ELSEWHERE), "an exception is not needed"
+    assert all(MODULES[name].findings.patches for name in PATCHES_ELSEWHERE), "an exception is not needed"
 
 
 def test_each_patch_is_listed_and_has_a_test() -> None:
