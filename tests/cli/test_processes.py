@@ -98,28 +98,6 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
 
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
-
-
-@pytest.mark.unforked
-@pytest.mark.parametrize("launcher", [(), TORCHRUN], ids=["own launcher", "torchrun"])
-def test_train_gives_the_models_of_simulate_bit_by_bit(
-    small: Path, decentral: Command, launcher: tuple[str, ...]
-) -> None:
-    two = ("-s", "nodes=2")
-    train = (sys.executable, *launcher, "-m", "decentral", "train", small.name, *two, "--out", "real")
-    done = subprocess.run(train, capture_output=True, text=True, timeout=150)
-    assert done.returncode == 0, done.stderr
-    assert decentral("simulate", small.name, *two, "--out", "simulated").code == 0
-    for node in range(2):
-        name = f"models/node-{node}.safetensors"
-        assert (small.parent / "real" / name).read_bytes() == (small.parent / "simulated" / name).read_bytes()
-    sent = [
-        json.loads((small.parent / run / "metrics.jsonl").read_text().splitlines()[-1])["bytes_sent"]
-        for run in ("real", "simulated")
-    ]
-    assert sent[0] == sent[1]
-
-
 GREETING_GRAPH = """\
 import os
 
@@ -133,14 +111,38 @@ def build(nodes):
 """
 
 
-def test_what_a_library_prints_in_a_rank_stays_out_of_the_json(small: Path) -> None:
+def train_and_compare(
+    small: Path, decentral: Command, *options: str, launcher: Sequence[str] = ()
+) -> subprocess.CompletedProcess[str]:
+    """Train two nodes on real processes, and assert that models and bytes are those of `simulate`."""
+    arguments = (small.name, "-s", "nodes=2", *options)
+    train = (sys.executable, *launcher, "-m", "decentral", "train", *arguments, "--out", "real")
+    done = subprocess.run(train, capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
+    assert decentral("simulate", *arguments, "--out", "simulated").code == 0
+    for node in range(2):
+        name = f"models/node-{node}.safetensors"
+        assert (small.parent / "real" / name).read_bytes() == (small.parent / "simulated" / name).read_bytes()
+    sent = [
+        json.loads((small.parent / run / "metrics.jsonl").read_text().splitlines()[-1])["bytes_sent"]
+        for run in ("real", "simulated")
+    ]
+    assert sent[0] == sent[1]
+    return done
+
+
+@pytest.mark.unforked
+def test_train_gives_the_models_of_simulate_and_prints_only_its_json(small: Path, decentral: Command) -> None:
     """gloo of torch 2.8 writes to the file descriptor of stdout, which made the output of `--json` unreadable."""
     (small.parent / "greeting.py").write_text(GREETING_GRAPH)
-    settings = ("-s", "nodes=2", "-s", "rounds=1", "-s", "topology=./greeting.py")
-    code, out, err = finished(small.parent, "train", small.name, *settings, "--json")
-    assert code == 0, err
-    assert "a library's greeting" in err
-    assert json.loads(out)
+    done = train_and_compare(small, decentral, "-s", "topology=./greeting.py", "--json")
+    assert "a library's greeting" in done.stderr
+    assert json.loads(done.stdout)
+
+
+def test_torchrun_gives_the_models_of_simulate(small: Path, decentral: Command) -> None:
+    """The unforked job of this launcher is in tests/released."""
+    train_and_compare(small, decentral, launcher=TORCHRUN)
 
 
 ONE_PEER = """\
