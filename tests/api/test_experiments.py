@@ -69,7 +69,7 @@ def test_a_simulated_run_has_curves_models_and_a_graph() -> None:
 
 def test_the_command_line_repeats_a_run_from_python(tmp_path: Path) -> None:
     """The settings are in the run folder, with the folder in which relative paths start."""
-    run = decentral.simulate(SMALL, out="first", **{"optimizer.lr": 0.1})
+    run = decentral.simulate(SMALL, rounds=2, out="first", **{"optimizer.lr": 0.1})
     assert app(["simulate", "first/experiment.json", "--out", "again"], standalone_mode=False) is None
     for node in range(4):
         first, again = (Path(folder) / "models" / f"node-{node}.safetensors" for folder in ("first", "again"))
@@ -79,12 +79,12 @@ def test_the_command_line_repeats_a_run_from_python(tmp_path: Path) -> None:
 
 def test_functions_classes_and_graphs_stand_for_their_names() -> None:
     graph = nx.Graph([(0, 1), (1, 2), (2, 3)])
-    run = decentral.simulate(SMALL, model={"name": build_model, "width": 5}, algorithm=Alone, topology=graph)
+    run = decentral.simulate(SMALL, rounds=2, model={"name": build_model, "width": 5}, algorithm=Alone, topology=graph)
     assert run.curves["bytes_per_node"][-1] == 0
     assert run.model().state_dict()["1.weight"].shape == (5, 64)
     assert run.graph is not None
     assert nx.utils.graphs_equal(nx.Graph(run.graph.networkx.edges), graph)
-    mixed = decentral.simulate(SMALL, topology={"name": nx.complete_graph(4), "weights": "uniform"})
+    mixed = decentral.simulate(SMALL, rounds=1, topology={"name": nx.complete_graph(4), "weights": "uniform"})
     assert mixed.graph is not None
     np.testing.assert_allclose(mixed.graph.matrix(), 1 / 4)
 
@@ -124,15 +124,15 @@ def _interrupt_after_round_4(progress: object, name: str, evaluation: Any) -> No
 
 
 def test_a_run_resumes_from_its_checkpoint() -> None:
-    whole = decentral.simulate(SMALL, out="whole")
+    whole = decentral.simulate(SMALL, rounds=8, out="whole")
     decentral.simulate(SMALL, rounds=4, checkpoint={"every": 4}, out="half")
-    resumed = decentral.simulate(SMALL, resume="half")
+    resumed = decentral.simulate(SMALL, rounds=8, resume="half")
     np.testing.assert_array_equal(resumed.curves["accuracy"], whole.curves["accuracy"])
 
 
 @pytest.mark.usefixtures("blank_curves")
 def test_a_comparison_has_a_table_and_all_runs() -> None:
-    methods = {"compare": [{"topology": "complete"}], "baselines": []}
+    methods = {"compare": [{"topology": "complete"}], "baselines": [], "diagnostics": []}
     compared = decentral.speedup(SMALL | methods, simulated=True, seeds=[0, 1], rounds=2)
     assert [len(runs) for runs in compared.runs.values()] == [2, 2]
     table = compared.to_pandas()
@@ -223,7 +223,7 @@ def test_an_interrupt_ends_all_processes_of_a_script(tmp_path: Path) -> None:
 
 
 def test_a_refused_folder_keeps_the_settings_of_its_run() -> None:
-    decentral.simulate(SMALL, out="run")
+    decentral.simulate(SMALL, out="run", rounds=1)
     settings = Path("run/experiment.json").read_text()
     with pytest.raises(decentral.ConfigError, match="is not empty"):
         decentral.simulate(SMALL, out="run", rounds=4)

@@ -264,10 +264,11 @@ def test_a_model_whose_outputs_do_not_fit_the_classes(decentral: Command, small:
 
 
 def test_a_graph_with_too_many_links_between_gpus_is_refused(decentral: Command, small: Path) -> None:
-    result = decentral("explain", str(small), "-s", "device=cuda", "-s", "nodes=64", "-s", "topology=complete")
+    dense = ("-s", "nodes=64", "-s", "topology=complete", "-s", "partition=iid", "-s", "baselines=[]")
+    result = decentral("explain", str(small), *dense, "-s", "device=cuda")
     assert result.code == 2
     assert "found 63 neighbors of a node on a GPU; NCCL takes 400.0 MB of its memory for each" in result.line
-    assert decentral("explain", str(small), "-s", "nodes=64", "-s", "topology=complete").code == 0
+    assert decentral("explain", str(small), *dense).code == 0
 
 
 def test_the_memory_of_links_between_gpus_is_counted(decentral: Command, small: Path) -> None:

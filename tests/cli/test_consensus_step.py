@@ -21,7 +21,9 @@ def test_check_says_what_would_be_taken_and_why(decentral: Command, small: Path)
 
 
 def test_a_simulation_keeps_it_and_takes_it_again(decentral: Command, small: Path) -> None:
-    first = decentral("simulate", str(small), *CHOCO, "-s", "checkpoint={every: 6}", "--out", "run", "--json")
+    first = decentral(
+        "simulate", str(small), *CHOCO, "-s", "rounds=2", "-s", "checkpoint={every: 2}", "--out", "run", "--json"
+    )
     gamma = first.json["methods"][0]["consensus_step"]
     told = [line for line in first.err.splitlines() if "consensus step" in line]
     assert len(told) == 1
@@ -30,7 +32,7 @@ def test_a_simulation_keeps_it_and_takes_it_again(decentral: Command, small: Pat
     (found,) = loads(kept.read_text()).values()
     assert found["consensus_step"] == gamma
     kept.write_text(kept.read_text().replace(str(gamma), "0.0625"))
-    again = decentral("simulate", str(small), *CHOCO, "-s", "rounds=14", "--resume", "run", "--json")
+    again = decentral("simulate", str(small), *CHOCO, "-s", "rounds=3", "--resume", "run", "--json")
     assert again.json["methods"][0]["consensus_step"] == 0.0625
 
 

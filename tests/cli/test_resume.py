@@ -36,8 +36,8 @@ OWN = ("-s", "algorithm=signaled:Signaled")
 
 @pytest.fixture
 def small(small: Path) -> Path:
-    """The experiment of seconds, without the diagnostics that take a quarter of its time."""
-    small.write_text(f"{small.read_text()}diagnostics: []\n")
+    """The experiment of seconds, with fewer evaluations and no diagnostics: they take half of its time."""
+    small.write_text(small.read_text().replace("evaluate_every: 4", "evaluate_every: 8\ndiagnostics: []"))
     return small
 
 
@@ -100,11 +100,12 @@ def test_sigterm_in_the_last_round_lets_the_run_end(
 
 
 CHECKPOINTED = ("-s", "checkpoint={every: 5, keep: 2}")
+BRIEF = ("-s", "rounds=1")
 
 
 def test_what_resume_refuses_in_one_line(decentral: Command, small: Path) -> None:
     decentral("simulate", str(small), *CHECKPOINTED, "--out", "run")
-    decentral("simulate", str(small), "--out", "bare")
+    decentral("simulate", str(small), *BRIEF, "--out", "bare")
 
     def refused(*arguments: str, verb: str = "simulate") -> str:
         result = decentral(verb, str(small), *arguments)
@@ -194,7 +195,7 @@ def test_export_loads_into_the_module_that_was_trained(
 
 
 def test_what_export_refuses_in_one_line(decentral: Command, small: Path) -> None:
-    decentral("simulate", str(small), "--out", "run")
+    decentral("simulate", str(small), *BRIEF, "--out", "run")
     for model in ("node=4", "node=-1", "node=two", "worst"):
         result = decentral("export", "run", "--model", model)
         assert (result.code, "average, best, or node=0 to node=3" in result.line) == (2, True)
@@ -260,6 +261,6 @@ def test_each_of_several_simulating_processes_says_so(
 ) -> None:
     monkeypatch.setenv("FLUX_TASK_RANK", "0")
     monkeypatch.setenv("FLUX_JOB_SIZE", "4")
-    result = decentral("simulate", str(small), "--out", "run")
+    result = decentral("simulate", str(small), *BRIEF, "--out", "run")
     assert result.code == 0
     assert "decentral: warning: Flux started several processes (FLUX_JOB_SIZE=4), and each of them" in result.err

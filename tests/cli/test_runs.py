@@ -38,6 +38,7 @@ def test_explain_foretells_the_bytes_that_a_run_counts(
 ) -> None:
     """A dry run of too few rounds once foretold 0 bytes for a method that mixes in every 100th round."""
     options = ("-s", f"algorithm.{override}", "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "-s", "nodes=3")
+    options += ("-s", "model=linear", "-s", "baselines=[]")
     plan = decentral("explain", str(small), *options, "--json").json
     run = decentral("simulate", str(small), *options, "--json").json
     foretold = plan["methods"][0]["bytes_per_round_busiest_node"] * plan["rounds"]
@@ -256,9 +257,10 @@ def test_an_algorithm_of_the_users_own(decentral: Command, small: Path) -> None:
 
 
 def test_explain_estimates_where_the_speed_up_saturates(decentral: Command, small: Path) -> None:
-    found = decentral("explain", str(small), "--noise", "--json").json["noise"]
+    command = ("explain", str(small), "-s", "baselines=[]", "--noise")
+    found = decentral(*command, "--json").json["noise"]
     assert found["samples"] == 256
     assert found["critical_nodes"] == found["critical_delay_steps"] == max(found["ratio"] / found["batch_size"], 1.0)
-    text = " ".join(decentral("explain", str(small), "--noise").out.split())
+    text = " ".join(decentral(*command).out.split())
     assert f"per step, or {found['critical_nodes']:.0f} nodes of {found['batch_size']:g} each" in text
     assert "an estimate of the order of magnitude" in text

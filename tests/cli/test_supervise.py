@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from decentral.runtime.launch.supervision import independent_ranks
 from tests.cli.conftest import Command
 
 pytestmark = pytest.mark.timeout(60)
@@ -26,6 +27,12 @@ def restore_process() -> Iterator[None]:
     logging.disable(logging.NOTSET)
     for number, handler in handlers.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _frequent_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Notice the end of a rank soon: these take far less than the time between two looks."""
+    monkeypatch.setattr(independent_ranks, "LOOK_EVERY_S", 0.005)
 
 
 @pytest.mark.parametrize("script", [["record.py"], ["-m", "record"], ["--", "./record.sh"]])

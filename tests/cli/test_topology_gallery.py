@@ -29,7 +29,7 @@ def test_show_says_what_it_wrote(decentral: Command) -> None:
     shown = decentral("topology", "show", "torus", "--nodes", "16", "--matrix", "-o", "b.png", "--json").json
     assert (shown["picture"], shown["view"]) == ("b.png", "matrix")
     assert Path("a.PNG").read_bytes() != Path("b.png").read_bytes()
-    assert decentral("topology", "show", "ring", "--nodes", "500", "-o", "c.png", "--json").json["view"] == "matrix"
+    assert decentral("topology", "show", "ring", "--nodes", "500", "-o", "c.svg", "--json").json["view"] == "matrix"
     assert "picture" not in decentral("topology", "show", "ring", "--json").json
 
 
