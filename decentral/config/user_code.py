@@ -87,8 +87,8 @@ def digest_user_files(folder: Path, further: Iterable[Path] = ()) -> dict[str, s
     files = [path.resolve() for path in further]
     for name, module in sys.modules.copy().items():  # another thread may import meanwhile
         source = getattr(module, "__file__", None) or ""
-        is_decentral = name.partition(".")[0] in ("decentral", "__main__")
-        if source.startswith(below) and not is_installed(source) and not is_decentral:
+        is_local = source.startswith(below) and not is_installed(source)
+        if is_local and name.partition(".")[0] not in ("decentral", "__main__"):
             files.append(Path(source))
     digests = {}
     for file in filter(Path.is_file, files):
@@ -132,19 +132,20 @@ def validate_options(
         ConfigError: an option is unknown, missing or of the wrong type; the error is located at `at` plus its key.
     """
     parameters = _optional_parameters(function, positional, at)
-    if not options and all(parameter.default is not parameter.empty for parameter in parameters.values()):
-        return {}
-    fields: dict[str, Any] = {}
-    for number, (key, parameter) in enumerate(parameters.items()):
-        # Only given options need their types, of which pydantic 2.10 cannot describe all, such as a Topology.
-        untyped = key not in options or parameter.annotation is parameter.empty or isinstance(parameter.annotation, str)
-        default = ... if parameter.default is parameter.empty else parameter.default
-        # Fields are numbered because pydantic rejects some option names, such as `copy` or `_depth`.
-        fields[f"option_{number}"] = (Any if untyped else parameter.annotation, Field(default, alias=key))
     for key in options:
         if key not in parameters:
             hint = suggest_name(key, parameters, loosely=True) or "; it takes no options"
             raise ConfigError(f"unknown key{hint}", (*at, key))
+    keys = [key for key, parameter in parameters.items() if key in options or parameter.default is parameter.empty]
+    if not keys:
+        return {}
+    fields: dict[str, Any] = {}
+    for number, key in enumerate(keys):
+        parameter = parameters[key]
+        # Only given options need their types, of which pydantic 2.10 cannot describe all, such as a Topology.
+        untyped = key not in options or parameter.annotation is parameter.empty or isinstance(parameter.annotation, str)
+        # Fields are numbered because pydantic rejects some option names, such as `copy` or `_depth`.
+        fields[f"option_{number}"] = (Any if untyped else parameter.annotation, Field(alias=key))
     model = create_model("Options", __config__=ConfigDict(arbitrary_types_allowed=True), **fields)
     try:
         checked = model.model_validate(dict(options))
@@ -152,7 +153,7 @@ def validate_options(
         first = error.errors()[0]
         found = "" if first["type"] == "missing" else f", found {first['input']!r}"
         raise ConfigError(f"{first['msg']}{found}", (*at, str(first["loc"][0]))) from error
-    given = {key: getattr(checked, field) for field, key in zip(fields, parameters, strict=True) if key in options}
+    given = {key: getattr(checked, field) for field, key in zip(fields, keys, strict=True)}
     for key, value in given.items():
         if isinstance(options[key], bool) and _is_number(value):  # pydantic takes true for 1
             raise ConfigError(f"found {format_value(options[key])}; required: a number", (*at, key))

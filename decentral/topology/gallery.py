@@ -18,6 +18,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
+from functools import cache
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
@@ -218,8 +219,13 @@ def _read_parameters(path: Path) -> Mapping[str, inspect.Parameter]:
     return read_signature(get_function(_execute_file(path, ()), "build", ())).parameters
 
 
-def _list_shipped_files() -> dict[str, Path]:
-    return {path.stem: path for path in sorted(find_shipped_folder("topologies").iterdir()) if path.suffix in SUFFIXES}
+def _list_shipped_files() -> Mapping[str, Path]:
+    return _list_files(find_shipped_folder("topologies"))
+
+
+@cache
+def _list_files(folder: Path) -> Mapping[str, Path]:
+    return {path.stem: path for path in sorted(folder.iterdir()) if path.suffix in SUFFIXES}
 
 
 def _is_path(name: str) -> bool:
