@@ -29,6 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("seeded")
     if leaves_out_long_tests(config):  # long ones pass paths to hosts with a /dev/shm of their own
         keep_files_in_memory()
+    gc.set_threshold(20_000)  # objects between two searches; with Python's 700, most are searched before they are freed
     active_waiting.ACTIVE_S = 0  # ranks that are threads would spin while they hold the GIL, which the others need
 
 
