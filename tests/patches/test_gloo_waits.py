@@ -27,10 +27,10 @@ every_end = pytest.mark.parametrize("end", [SENDER, RECEIVER], ids=["sender", "r
 
 def connect() -> list[GlooLink]:
     store = HashStore()
+    # One thread then sends and receives in turn. With two, a receiver that never runs dry would hold off its abort.
+    device = create_gloo_device(None, True)
     with ThreadPoolExecutor(2) as pool:
-        return list(
-            pool.map(lambda end: GlooLink(store, end, create_gloo_device(None, True), 60.0), (SENDER, RECEIVER))
-        )
+        return list(pool.map(lambda end: GlooLink(store, end, device, 60.0), (SENDER, RECEIVER)))
 
 
 def break_off_frame(end: int, event: str) -> BaseException | None:
