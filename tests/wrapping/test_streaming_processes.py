@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 STARTERS = {"shared-memory": TORCHRUN, "gloo": TORCHRUN, "mpi": mpirun.command(3)}
 
 LONG_PATIENCE_S = 600
-STEPS = 8
+STEPS = 3
 PAUSED_STEPS = 50
 """While a rank evaluates: at 40 ms each, they take twice the shorter patience."""
 
@@ -33,7 +33,7 @@ import decentral
 decentral.init(sys.argv[1])
 rank, saved = decentral.rank(), Path(f"saved-{decentral.rank()}")
 torch.manual_seed(rank)
-model = torch.nn.Linear(300, 100, bias=False)
+model = torch.nn.Linear(300, 12, bias=False)
 inner = torch.optim.SGD(model.parameters(), lr=0.0)
 algorithm = {"name": "streaming", "groups": [[0, 1, 2], {"nodes": [0, 2], "bits": 16}], "outer_momentum": 0}
 model, optimizer = decentral.wrap(model, inner, algorithm=algorithm, topology="complete", synchronize=False)

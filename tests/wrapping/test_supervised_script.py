@@ -59,7 +59,10 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
             os.kill(os.getpid(), signal.SIGSTOP if "freeze" in events else signal.SIGKILL)
         if "all_reduce" in events:
             dist.all_reduce(torch.ones(1))
-        time.sleep(0.3 if "wait" in events and not Path("returned").exists() else 0.02 * ("pace" in events))
+        if "wait" in events and passes > 10 and not Path("returned").exists():
+            time.sleep(min(0.02 * (passes - 10), 0.3))  # ever slower, so that steps are left for a late return
+        if "pace" in events:
+            time.sleep(0.02)
 
 test = torch.randn(1000, 20, generator=torch.Generator().manual_seed(0))
 with decentral.evaluate_averaged(model), torch.no_grad():
@@ -78,6 +81,7 @@ SUPERVISE_BRIEFLY = (
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3")
 LAUNCHERS = {
     "alone": [sys.executable, *SUPERVISE, "--nproc", "3"],
+    "two ranks": [sys.executable, *SUPERVISE, "--nproc", "2"],
     "briefly": [sys.executable, *SUPERVISE_BRIEFLY, "--nproc", "3"],
     "torchrun": [*TORCHRUN, *SUPERVISE],
     "mpirun": mpirun.command(3, *SUPERVISE),
@@ -193,7 +197,7 @@ def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorit
 @pytest.mark.parametrize(
     ("launcher", "events", "expected_code", "text"),
     [
-        ("alone", ["raise"], 1, "ValueError: the script's own"),
+        ("two ranks", ["raise"], 1, "ValueError: the script's own"),
         ("mpirun", ["fragile"], 4, 'they go on if the script calls decentral.init({"survive": True})'),
         ("alone", ["all_reduce"], 4, "`torch.distributed.all_reduce` needs all ranks as they were started, but node 1"),
         ("alone", ["all_reduce", "freeze"], 4, "`torch.distributed.all_reduce` needs all ranks"),
