@@ -52,8 +52,9 @@ def train(
     survive: bool = True,
     rate: Callable[[int], float] = lambda _: 1.0,
     is_done: Callable[[], bool] = lambda: True,
+    epochs: int = 3,
 ) -> list[Outcome]:
-    """Train for three epochs, and on until `is_done` and all nodes have averaged together, or one has diverged.
+    """Train for some epochs, and on until `is_done` and all nodes have averaged together, or one has diverged.
 
     The right weights are all 1.
     """
@@ -82,7 +83,7 @@ def train(
                 sleep(0.02 if membership and membership.lost else 0.002)  # few steps pass until a node is back
             with wrapped.use_average(20.0):
                 loss = float((model.weight.detach() - 1).square().sum())
-            may_end = epoch >= 2 and wrapped.average.node_count == NODES and is_done()
+            may_end = epoch + 1 >= epochs and wrapped.average.node_count == NODES and is_done()
             if is_last.setdefault(epoch, may_end or has_diverged.is_set()):
                 break
         session.close()
@@ -194,7 +195,8 @@ def test_what_all_nodes_do_raises_no_alarm(
         "warm-up": lambda step: min(1e-8 * 4**step, 1),
         "restart": lambda step: 1e-5 if step < 2 * EPOCH + 3 else 1,
     }
-    train(name, shift_all, survive=survive, rate=rates.get(event, lambda _: 1))
+    epochs = 2 if event == "warm-up" else 3  # the warm-up ends within the first
+    train(name, shift_all, survive=survive, rate=rates.get(event, lambda _: 1), epochs=epochs)
     assert list_lines(caplog, "node_left_out") + list_lines(caplog, "spike") == []
 
 

@@ -161,10 +161,14 @@ def example(*launcher: str) -> list[tuple[float, float]]:
     return accuracies(done.stdout)
 
 
-def test_the_example_alone(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_example_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """With fewer epochs; under the launchers it has all."""
+    before, after = EXAMPLE.read_text().split("range(20)")
+    (script := tmp_path / EXAMPLE.name).write_text(f"{before}range(5){after}")
+    torch.manual_seed(0)
     monkeypatch.chdir(EXAMPLE.parent)
     with forget_modules_of(EXAMPLE.parent):
-        runpy.run_path(str(EXAMPLE), run_name="__main__")
+        runpy.run_path(str(script), run_name="__main__")
     ((own, averaged),) = accuracies(capsys.readouterr().out)
     assert own == averaged > 90
 

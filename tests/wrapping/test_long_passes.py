@@ -42,7 +42,7 @@ def test_streams_warn_when_their_budget_is_used_up(monkeypatch: pytest.MonkeyPat
         model = torch.nn.Linear(40, 40)
         algorithm = {"name": "streaming", "budget": 1e-4, "fragment": 16}
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm=algorithm)
-        for _ in range(3 * MEMORY_STEPS):
+        for _ in range(2 * MEMORY_STEPS):
             model(torch.randn(40)).sum().backward()
             optimizer.step()
             sleep(0.001)

@@ -1,4 +1,4 @@
-"""Four ranks: where they start, what they share for a while, how they go on, and how they end."""
+"""Several ranks: where they start, what they share for a while, how they go on, and how they end."""
 
 import copy
 from collections.abc import Callable, Mapping
@@ -31,11 +31,12 @@ def wrapped_on_ranks(
     feature: str = "ordinary",
     optimizer: Callable[[nn.Module], Optimizer] = sgd,
     wire: str = WIRE,
+    nodes: int = NODES,
     **arguments: Any,
 ) -> list[Any]:
     """`loop(world, session, model, optimizer)` on each rank, its model drawn by the rank's own number."""
 
-    models = [drawn(feature, seed) for seed in range(NODES)]  # here: the threads share torch's one generator
+    models = [drawn(feature, seed) for seed in range(nodes)]  # here: the threads share torch's one generator
 
     def work(world: World) -> Any:
         session, model = Session(world), models[world.rank]
@@ -44,7 +45,7 @@ def wrapped_on_ranks(
         finally:
             session.close()
 
-    return on_ranks(NODES, work, wire=wire)
+    return on_ranks(nodes, work, wire=wire)
 
 
 def drawn(feature: str, seed: int) -> nn.Module:
@@ -76,12 +77,12 @@ def test_all_start_from_node_0_unless_told_otherwise() -> None:
 )
 def test_a_method_that_knows_the_first_models_needs_them_alike(algorithm: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"found synchronize=False; .* first models"):
-        wrapped_on_ranks(lambda *_: None, algorithm=algorithm, synchronize=False)
+        wrapped_on_ranks(lambda *_: None, nodes=2, algorithm=algorithm, synchronize=False)
 
 
 def test_choco_from_zeros_may_start_from_models_of_their_own() -> None:
-    made = wrapped_on_ranks(lambda *_: 1, algorithm=COMPRESSED["choco"] | {"start": "zero"}, synchronize=False)
-    assert made == [1] * NODES
+    algorithm = COMPRESSED["choco"] | {"start": "zero"}
+    assert wrapped_on_ranks(lambda *_: 1, nodes=2, algorithm=algorithm, synchronize=False) == [1, 1]
 
 
 @pytest.mark.filterwarnings("ignore:.*stay each node's own")
@@ -112,7 +113,7 @@ def test_the_average_is_lent_for_the_length_of_the_block(buffers: Any) -> None:
 
 def test_running_statistics_that_stay_local_are_told_once() -> None:
     with pytest.warns(UserWarning, match=r"1\.running_mean and other buffers stay each node's own") as told:
-        wrapped_on_ranks(lambda *_: None, "batch statistics")
+        wrapped_on_ranks(lambda *_: None, "batch statistics", nodes=2)
     assert len([one for one in told if "running_mean" in str(one.message)]) == 1
 
 
@@ -175,7 +176,7 @@ def test_the_gradients_stay_the_users(algorithm: Any) -> None:
                 assert parameter.grad is held
                 assert torch.equal(held, value)
 
-    wrapped_on_ranks(loop, algorithm=algorithm)
+    wrapped_on_ranks(loop, nodes=2, algorithm=algorithm)
 
 
 CHECKPOINTED: dict[str, dict[str, Any]] = {

@@ -30,12 +30,17 @@ def _group() -> Iterator[None]:
 
 
 QUICK_WITHOUT_MESSAGES = ("ordinary", "closure that is evaluated again", "accumulation", "scaler", "sparse gradients")
-"""`none` has the rounds of `ddp`, which is quick with every feature."""
+"""`none` has the rounds of `ddp`, which is quick with every kind of feature."""
+VARIANTS = (
+    *("step schedule", "cosine schedule", "lambda schedule of groups", "plateau schedule"),
+    *("adamw", "fused adamw", "unused parameters", "several forwards", "zeroed in place", "float64"),
+)
+"""Features that a quick one contains, or of whose kind one is quick. `test_alone` has them all."""
 
 
 @pytest.mark.filterwarnings("ignore:.*found no gradient")
 @pytest.mark.long_except(
-    *(f"{what}-ddp" for what, feature in FEATURES.items() if feature.model is not Embedded),
+    *(f"{what}-ddp" for what, feature in FEATURES.items() if feature.model is not Embedded and what not in VARIANTS),
     *(f"{what}-none" for what in QUICK_WITHOUT_MESSAGES),
 )
 @pytest.mark.parametrize(
