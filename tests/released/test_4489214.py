@@ -35,6 +35,7 @@ def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.long_except("run-gasloc", "run-numbered", "run-sa-srrw", "run-table")
 def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
     run = RunResult(name)
     assert run.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
@@ -43,6 +44,7 @@ def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command)
     assert done.code == 0, done.err
 
 
+@pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
 def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
     assert decentral("report", "run-table").code == 0
     assert (copy / "run-table" / "report.html").is_file()

@@ -64,6 +64,7 @@ def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command)
     assert done.code == 0, done.err
 
 
+@pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
 def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
     assert decentral("report", "run-streaming").code == 0
     assert (copy / "run-streaming" / "report.html").is_file()
