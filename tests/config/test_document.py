@@ -87,7 +87,7 @@ def test_the_place_of_a_missing_file_and_of_a_folder(folder: Path) -> None:
         Document.read("plain/a.yaml")
 
 
-@given(st.one_of(st.binary(), st.text().map(lambda text: text.encode("utf-8", "surrogatepass"))))
+@given(st.one_of(st.binary(), st.text(st.characters()).map(lambda text: text.encode("utf-8", "surrogatepass"))))
 @settings(max_examples=50, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_bytes_give_a_document_or_one_located_line(content: bytes) -> None:
     check_total(content)

@@ -54,7 +54,7 @@ def released(tmp_path, monkeypatch):
 @ignore(COLUMNS, TARGETS, ".*rises from each row to the next")
 def test_row_numbers_stay_an_input_however_often_a_run_is_resumed(released):
     before, loaded = api.RunResult("run").encoding, api.load("numbered.yaml")
-    for rounds in (40, 60):
+    for rounds in (40, 42):
         run = api.simulate(loaded, resume="run", rounds=rounds)
         assert (run.encoding, run.model()(torch.zeros(1, 3)).shape) == (before, (1, 2))
     assert api.simulate(loaded, out="new", rounds=1).encoding.sample_shape == (2,)

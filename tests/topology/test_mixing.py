@@ -19,7 +19,7 @@ from decentral.topology.mixing import (
     metropolis_matrix,
     uniform_matrix,
 )
-from decentral.topology.stochastic_matrices import classify_matrix
+from decentral.topology.stochastic_matrices import TOLERANCE, classify_matrix
 from decentral.topology.topology import Topology
 from tests.combinations import for_each, for_each_row
 
@@ -130,7 +130,10 @@ def test_regular_graphs_take_all_weights_alike(weights, nodes):
 
 
 def test_sums_stay_exact_on_a_hub_with_very_many_leaves():
-    metropolis_matrix(nx.star_graph(100_000))
+    leaves = 48_000
+    in_order = np.full(leaves + 1, 1 / (leaves + 1)).cumsum()[-1]
+    assert abs(in_order - 1) > TOLERANCE
+    metropolis_matrix(nx.star_graph(leaves))
 
 
 def test_rows_hold_plain_numbers():

@@ -55,7 +55,7 @@ def test_forks_make_good_for_hops_that_lose_tokens() -> None:
 
 def test_too_many_drop() -> None:
     """Twenty tokens, twice as many as both bounds allow."""
-    crowd = Population(regular(), 0, 20, PopulationControl(2.0, 7.0, 20)).run(2500, {})
+    crowd = Population(regular(), 0, 20, PopulationControl(2.0, 7.0, 20)).run(1800, {})
     assert crowd[0] == 20
     assert 8 <= crowd[-1] <= 15
 

@@ -18,10 +18,9 @@ home = CgroupLocation.detect()
 with limit_cpu(0.2):
     inside = CgroupLocation.detect().own
     assert inside.name.startswith("decentral-"), inside
-    until_s = time.process_time() + 0.15
-    while time.process_time() < until_s:
-        pass
-    stat = dict(line.split() for line in (inside / "cpu.stat").read_text().splitlines())
+    stat, until_s = {"nr_throttled": "0"}, time.process_time() + 5
+    while stat["nr_throttled"] == "0" and time.process_time() < until_s:
+        stat = dict(line.split() for line in (inside / "cpu.stat").read_text().splitlines())
 print(stat["nr_throttled"], inside.exists(), CgroupLocation.detect() == home)
 """
 

@@ -102,8 +102,9 @@ DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int
 TENSORS = st.builds(
     tensor_of, st.sampled_from(DTYPES), st.lists(st.integers(0, 3), max_size=3), st.binary(min_size=1, max_size=16)
 )
-NUMBERS = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text(max_size=5))
-KEYS = st.one_of(st.integers(), st.text(max_size=5))
+TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=5)  # the default alphabet takes seconds to build
+NUMBERS = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), TEXTS)
+KEYS = st.one_of(st.integers(), TEXTS)
 VALUES = st.recursive(
     st.one_of(NUMBERS, TENSORS, st.builds(lambda seed: torch.Generator().manual_seed(seed), st.integers(0, 2**40))),
     lambda inner: st.one_of(
