@@ -12,7 +12,7 @@ from tests.experiment.notices import BIASED, ignore
 
 @pytest.mark.parametrize("on", ["simulate", "on_ranks"])
 def test_a_run_is_checkpointed_after_each_interval(on: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, rounds=6, evaluate_every=6, diagnostics=[])
+    place = Place(tmp_path, rounds=6, evaluate_every=6, diagnostics=[], model="linear")
     often, never = (getattr(place, on)(f"{seconds}", checkpoint={"interval_s": seconds}) for seconds in (1e-9, None))
     assert len(CheckpointStore(often).list_rounds()) == 3  # that many are kept
     assert CheckpointStore(never).list_rounds() == []
@@ -34,5 +34,5 @@ def test_rounds_given_by_the_user_decide_alone(tmp_path: Path) -> None:
 @ignore(BIASED)
 @pytest.mark.long_except("async-sgd")
 def test_an_asynchronous_run_does_not_pause_for_them(name: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, **{**STEPS, **VARIATIONS[name]})
+    place = Place(tmp_path, **{**STEPS, **VARIATIONS[name]}, rounds=5)
     assert CheckpointStore(place.simulate("run", checkpoint={"interval_s": 1e-9})).list_rounds() == []

@@ -99,15 +99,18 @@ def test_traced_and_slowed_ranks_answer_them(
     sections: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without dropout: ranks that are threads draw from one generator."""
-    ready, sleeps = prepare(tmp_path, stragglers=[{"node": 1, "slowdown": 2}], **sections), list[float]()
+    ready, sleeps = prepare(tmp_path, rounds=2, stragglers=[{"node": 1, "slowdown": 2}], **sections), list[float]()
     expected = {} if ready.is_asynchronous else simulate(ready, lambda _: None)
     verdicts, tracing = add_computations(monkeypatch, ready), TraceSettings(tmp_path)
     monkeypatch.setattr(stragglers, "sleep", sleeps.append)
     found = on_ranks(
-        NODES, lambda world: run_rank(world, ready, 1, 7, lambda _: None, tracing=tracing), survive=ready.survives
+        NODES,
+        lambda world: run_rank(world, ready, 1, 7, lambda _: None, tracing=tracing),
+        wire="shared-memory",
+        survive=ready.survives,
     )
-    assert verdicts == [True] * NODES * 4
-    assert len(sleeps) == COMPUTATIONS * 4
+    assert verdicts == [True] * NODES * 2
+    assert len(sleeps) == COMPUTATIONS * 2
     for node, module in expected.items():
         torch.testing.assert_close(found[node][node].state_dict(), module.state_dict(), rtol=0, atol=0)
 

@@ -45,7 +45,7 @@ def test_a_resumed_run_ends_as_that_of_a_small_model(
 
 def test_evaluations_of_real_ranks_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place(tmp_path, rounds=2, evaluate_every=1)
-    small = place.on_ranks("small")
+    small = place.on_ranks("small", wire="shared-memory")
     monkeypatch.setattr(pieces, "LARGE_BYTES", LARGE_BYTES)
     large = place.on_ranks("large") / "models" / "node-1.safetensors"
     torch.testing.assert_close(load_file(large), load_file(small / "models" / large.name), rtol=0, atol=0)

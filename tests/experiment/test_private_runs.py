@@ -22,7 +22,8 @@ from tests.experiment.notices import ALL_SAMPLES, NO_EPSILON, NOTHING_LEFT, igno
 
 def build_place(folder: Path, **algorithm: Any) -> Place:
     data = {"name": "digits", "standardize_by": "test", "test_fraction": 0.9}
-    return Place(folder, rounds=4, checkpoint={"every": 2}, data=data, algorithm={"name": "dp-sgd", **algorithm})
+    small = {"rounds": 4, "checkpoint": {"every": 2}, "data": data, "model": {"name": "mlp", "hidden": [2]}}
+    return Place(folder, **small, algorithm={"name": "dp-sgd", **algorithm})
 
 
 def read_privacy(run: Path) -> Privacy:
@@ -38,8 +39,8 @@ def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_p
     whole = models(place.simulate("whole"))
     place.simulate("stopped", rounds=2)
     assert models(place.simulate("stopped", resume="")) == whole
-    assert models(place.simulate("timed", clock={"gradient_s": 0.01})) == whole
-    ranks = place.on_ranks("ranks")
+    assert models(place.simulate("timed", clock={"gradient_s": 0.01}, checkpoint={})) == whole
+    ranks = place.on_ranks("ranks", wire="shared-memory")
     torch.testing.assert_close([*map(load, models(ranks))], [*map(load, whole)], rtol=0, atol=1e-6)
     assert read_privacy(ranks) == read_privacy(tmp_path / "whole") == read_privacy(tmp_path / "stopped")
     predicted = dry_run(prepare_main_method(place.experiment()), 0)[0].bytes_sent

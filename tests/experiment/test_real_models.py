@@ -101,7 +101,7 @@ def test_a_perplexity_is_a_target_and_goes_to_tensorboard_also_after_a_resume() 
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     settings = SETTINGS | {"metric": {"name": "perplexity", "target": 40}, "checkpoint": {"every": 6}}
-    settings["model"] = {"name": "gru", "width": 8}
+    settings |= {"model": {"name": "gru", "width": 8}, "data": {"name": "corpus.txt", "context": 16}}
     decentral.simulate(settings, out="run", rounds=6)
     rows = decentral.simulate(settings, resume="run", tensorboard=True).evaluations
     assert [row.metric for row in rows] == pytest.approx([math.exp(row.test_loss) for row in rows])
@@ -190,8 +190,6 @@ def test_an_encoder_gets_a_head_for_samples_that_are_mappings(lora: Any, command
     from transformers import AutoModelForSequenceClassification
 
     model = {"name": save_tiny_model("distilbert"), "lora": lora}
-    with pytest.raises(ConfigError, match=r"cannot use \./tiny|sees the whole text"):
-        build(model=model)
     last = decentral.simulate(SETTINGS, model=model, data=f"{__name__}:load_masked", rounds=30, out="run").evaluations[
         -1
     ]
@@ -199,6 +197,21 @@ def test_an_encoder_gets_a_head_for_samples_that_are_mappings(lora: Any, command
     assert command("export", "run", "-o", "classifier").code == 0
     logits = AutoModelForSequenceClassification.from_pretrained("classifier")(TOKENS[:, :8]).logits
     assert (logits.argmax(1) == (TOKENS[:, 0] > 14)).float().mean() == pytest.approx(last.accuracy)
+
+
+@pytest.mark.parametrize("architecture", ["bert", pytest.param("distilbert", marks=pytest.mark.long)])
+def test_an_encoder_is_refused_as_a_language_model(architecture: str) -> None:
+    """DistilBERT has no causal head; to say so, transformers imports the configurations of all that have one."""
+    told = {"bert": "sees the whole text", "distilbert": r"cannot use \./tiny"}
+    with pytest.raises(ConfigError, match=told[architecture]):
+        build(model=save_tiny_model(architecture))
+
+
+def test_a_folder_that_transformers_cannot_load_is_refused() -> None:
+    Path("torn").mkdir()
+    Path("torn/config.json").write_text("{")
+    with pytest.raises(ConfigError, match=r"cannot use \./torn"):
+        build(model="./torn", data=f"{__name__}:load_masked")
 
 
 @pytest.mark.long

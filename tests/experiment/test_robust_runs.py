@@ -83,8 +83,8 @@ def test_resumed_runs_and_ranks_agree_and_leave_out_the_liar(algorithm: dict[str
     whole = place.simulate("whole")
     place.simulate("stopped", rounds=2)
     assert_same(whole, place.simulate("stopped", resume=""))
-    place.on_ranks("ranks", rounds=2)
-    ranks = place.on_ranks("ranks", resume="")
+    place.on_ranks("ranks", wire="shared-memory", rounds=2)
+    ranks = place.on_ranks("ranks", resume="", wire="shared-memory")
     assert_same(whole, ranks)
     assert len({*models(whole)}) > 1
     last, ready = metrics(whole)[-1], prepare_main_method(place.experiment())
@@ -134,7 +134,7 @@ def test_a_wrapped_loop_is_the_simulator_and_takes_no_attack(algorithm: dict[str
     ready = prepare(algorithm)
     assert same(in_ordinary_loops(ready, algorithm, 3, "shared-memory"), train(ready))
     with pytest.raises(ConfigError, match="found an attack"):
-        in_ordinary_loops(ready, {**algorithm, "attack": NOISE}, 1)
+        in_ordinary_loops(ready, {**algorithm, "attack": NOISE}, 1, "shared-memory")
 
 
 @for_each(

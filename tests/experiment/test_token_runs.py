@@ -28,6 +28,8 @@ WALK: dict[str, Any] = {
     "rounds": 6,
     "evaluate_every": 3,
 }
+BARE: dict[str, Any] = {"model": "linear", "diagnostics": []}
+"""For runs whose scores are beside the point."""
 
 
 def ran(ready: PreparedRun) -> tuple[list[torch.Tensor], list[Evaluation]]:
@@ -72,7 +74,7 @@ FORETOLD += [{"name": "sa-srrw", "visits": 4, "tokens": 2, "route": "seeded"}]
 @ignore(STARVING_DECAY)
 @pytest.mark.long_except("algorithm3", "algorithm4", "algorithm5")
 def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Path) -> None:
-    ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": algorithm})
+    ready, _ = prepared(tmp_path, DIGITS, WALK, BARE, {"algorithm": algorithm})
     _, seen = ran(ready)
     foretold = [6 * bytes_per_round(ready, node) for node in range(4)]
     assert foretold == pytest.approx(seen[-1].bytes_sent)
@@ -94,13 +96,13 @@ def test_the_memory_of_a_node_is_known_before_the_run(counts_at: str, tmp_path: 
 
 def test_virtual_seconds_are_in_the_record(tmp_path: Path) -> None:
     clock = {"gradient_s": [1.0, 1.0, 1.0, 5.0], "latency_s": 0.5, "rate_bit_s": None}
-    ready, _ = prepared(tmp_path, DIGITS, WALK, {"clock": clock})
+    ready, _ = prepared(tmp_path, DIGITS, WALK, BARE, {"clock": clock})
     models, seen = ran(ready)
     path = ready.algorithm.chain.simulate_path(ready.task.seed, 0, 61)  # type: ignore[union-attr]
     walked = sum(5.0 if node == 3 else 1.0 for node in path[:-1]) + 0.5 * (path[1:] != path[:-1]).sum()
     notices = 6 * 3 * 0.5  # the news of each round's end goes two hops on a ring of four, and comes back over the last
     assert walked <= seen[-1].seconds <= walked + notices
-    untimed, _ = prepared(tmp_path, DIGITS, WALK)
+    untimed, _ = prepared(tmp_path, DIGITS, WALK, BARE)
     assert all(torch.equal(one, other) for one, other in zip(models, ran(untimed)[0], strict=True))
 
 
@@ -174,7 +176,7 @@ def test_labels_say_how_many_walk_and_how(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("name", "refused"), [("mcgd", True), ("token-gossip", False)])
 def test_what_nodes_saw_last_is_not_averaged_for_export(name: str, refused: bool, tmp_path: Path) -> None:
-    tree = {**DIGITS, **WALK, "rounds": 1, "algorithm": name}
+    tree = {**DIGITS, **WALK, **BARE, "rounds": 1, "algorithm": name}
     (tmp_path / "walk.yaml").write_text(yaml.safe_dump(tree))
     experiment, run = load_experiment(tmp_path / "walk.yaml").experiment, tmp_path / "run"
     simulate_main_method(prepare_main_method(experiment), run, "", lambda *_: None)

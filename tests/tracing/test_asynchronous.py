@@ -13,8 +13,8 @@ from tests.tracing.test_files import NODES, check_schema, check_shares, complete
 
 pytestmark = pytest.mark.timeout(60)
 
-STEPS = 8
-WHOLE: dict[str, Any] = {"rounds": STEPS, "evaluate_every": 4}
+STEPS = 5
+WHOLE: dict[str, Any] = {"rounds": STEPS, "evaluate_every": 3}
 PUSHING = [("gloo", "swift"), ("shared-memory", "async-gradient-push")]
 
 

@@ -111,7 +111,7 @@ def test_a_hub_has_the_others_statistics_in_folders_without_a_copy(tmp_path: Pat
 @pytest.mark.filterwarnings("ignore:model running_statistics")
 def test_real_ranks_keep_the_averaged_model_that_they_evaluated(tmp_path: Path) -> None:
     """They may add up in another order than an export does, and no machine need have all nodes' files."""
-    ready = ready_in(tmp_path, {"algorithm": "dsgd", "checkpoint": {}})
+    ready = ready_in(tmp_path, {"algorithm": "dsgd", "checkpoint": {}, "rounds": 2})
     seen: list[Evaluation] = []
     trained = on_ranks(4, lambda world: run_rank(world, ready, epoch=1, run=7, observe=seen.append))
     assert [each.averaged_model is None for each in trained] == [False, True, True, True]

@@ -64,7 +64,7 @@ def test_ranks_that_resume_have_the_statistics_of_an_unbroken_simulation(tmp_pat
     place = build_place(tmp_path, "mcgd")
     whole = place.simulate("whole")
     place.simulate("run", rounds=4)
-    resumed = place.on_ranks("run", resume="")
+    resumed = place.on_ranks("run", resume="", wire="shared-memory")
     for which in ("average", "node=1"):
         first, second = (select_model(load_run_models(run, None), which)[0] for run in (whole, resumed))
         torch.testing.assert_close(first, second, atol=0, rtol=0)

@@ -161,7 +161,7 @@ def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path
     place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm)
     place.on_ranks("run", rounds=5)
     place.simulate("run", resume="", rounds=10)
-    run = place.on_ranks("run", resume="")
+    run = place.on_ranks("run", resume="", wire="shared-memory")
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert [row["free_run"]["steps"] for row in rows] == [[n] * NODES for n in (0, 4, 8, 12, 14)]
     assert [row["seconds"] for row in rows] == sorted(row["seconds"] for row in rows)

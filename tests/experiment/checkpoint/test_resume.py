@@ -250,7 +250,8 @@ class Place:
             simulate_main_method(ready, run, "decentral simulate experiment.yaml", silent, origin)
         return run
 
-    def on_ranks(self, name: str, *, resume: str | None = None, **more: Any) -> Path:
+    def on_ranks(self, name: str, *, resume: str | None = None, wire: str = "gloo", **more: Any) -> Path:
+        """Where the transport is beside the point, the wire "shared-memory" takes half the time."""
         experiment, run = self.experiment(**more), self.folder / name
         run.mkdir(exist_ok=True)
         origin = select_checkpoint(ResumePoint(run, resume or None)) if resume is not None else None
@@ -260,7 +261,7 @@ class Place:
             run_main_method(world, experiment, recording, origin)
 
         with self.enter():
-            on_ranks(NODES, work, 60.0, survive=experiment.transport.survive)
+            on_ranks(NODES, work, 60.0, wire, survive=experiment.transport.survive)
         return run
 
 
@@ -367,10 +368,10 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
 @ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
-    place = Place(tmp_path, **VARIATIONS[name], evaluate_every=14, diagnostics=[])
+    place = Place(tmp_path, **VARIATIONS[name], rounds=9, evaluate_every=9, diagnostics=[], checkpoint={"every": 9})
     whole = models(place.simulate("whole"))
-    place.on_ranks("moved", rounds=5)
-    place.simulate("moved", resume="", rounds=10)
+    place.on_ranks("moved", rounds=4)
+    place.simulate("moved", resume="", rounds=7)
     assert models(place.on_ranks("moved", resume="")) == whole
     clocks = [json.loads((tmp_path / run / "comparison.json").read_text())["clock"] for run in ("whole", "moved")]
     assert clocks == ["none", "none"]  # a third of its seconds is of a simulator

@@ -113,13 +113,14 @@ def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_
         clock={},
         topology="complete",
         diagnostics=[],
-        evaluate_every=24,
-        checkpoint={"every": 14},
+        rounds=6,
+        evaluate_every=12,
+        checkpoint={"every": 6},
     )
     before = read_metrics(place.simulate("run") / "metrics.jsonl")[-1]
     with pytest.warns(Notice, match="not of the same nodes, so nodes resume with models and optimizers alone"):
-        last = read_metrics(place.simulate("run", resume="", nodes=nodes, rounds=24) / "metrics.jsonl")[-1]
-    assert (last.round, len(last.living_nodes)) == (24, nodes)
+        last = read_metrics(place.simulate("run", resume="", nodes=nodes, rounds=12) / "metrics.jsonl")[-1]
+    assert (last.round, len(last.living_nodes)) == (12, nodes)
     assert last.test_loss is not None
     assert last.test_loss < (before.test_loss or 0)
 

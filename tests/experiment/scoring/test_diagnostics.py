@@ -172,7 +172,7 @@ def test_the_bound_is_met_by_the_slowest_direction(tmp_path: Path) -> None:
 
 def test_without_a_graph_nothing_is_bounded(tmp_path: Path) -> None:
     assert build_consensus_bound(None) is None
-    ready = prepared(tmp_path, algorithm="allreduce")
+    ready = prepared(tmp_path, algorithm="allreduce", rounds=1)
     seen: list[Evaluation] = []
     simulate(ready, seen.append)
     assert seen[-1].consensus_bound is None
@@ -180,7 +180,7 @@ def test_without_a_graph_nothing_is_bounded(tmp_path: Path) -> None:
 
 
 def test_diagnostics_can_be_left_out_and_change_no_model(tmp_path: Path) -> None:
-    bare, full = prepared(tmp_path, diagnostics=[]), prepared(tmp_path)
+    bare, full = prepared(tmp_path, rounds=4, diagnostics=[]), prepared(tmp_path, rounds=4)
     seen: list[Evaluation] = []
     with_them, without = simulate(full, lambda _: None), simulate(bare, seen.append)
     assert all(torch.equal(flat_parameters(with_them[node]), flat_parameters(without[node])) for node in range(4))
@@ -190,12 +190,12 @@ def test_diagnostics_can_be_left_out_and_change_no_model(tmp_path: Path) -> None
 
 
 def test_real_ranks_measure_what_the_simulator_does(tmp_path: Path) -> None:
-    ready = prepared(tmp_path)
+    ready = prepared(tmp_path, rounds=2, evaluate_every=1)
     simulated: list[Evaluation] = []
     real: list[Evaluation] = []
     simulate(ready, simulated.append)
     on_ranks(4, lambda world: run_rank(world, ready, epoch=1, run=7, observe=real.append))
-    assert [row.round for row in real] == [0, 3, 6]
+    assert [row.round for row in real] == [0, 1, 2]
     for row, other in zip(simulated, real, strict=True):
         for key in ("heterogeneity", "gradient_diversity", "disagreement", "consensus_bound", "consensus_distance"):
             assert getattr(row, key) == pytest.approx(getattr(other, key), rel=1e-4, abs=1e-9), key

@@ -61,7 +61,7 @@ def test_ranks_measure_the_same_and_no_model_changes(tmp_path: Path, monkeypatch
     ready, simulated, real, bare = prepared(tmp_path, **settings), *(list[Evaluation]() for _ in range(3))
     simulate(ready, simulated.append)
     simulate(prepared(tmp_path, **settings | {"diagnostics": []}), bare.append)
-    on_ranks(3, lambda world: run_rank(world, ready, epoch=1, run=7, observe=real.append))
+    on_ranks(3, lambda world: run_rank(world, ready, epoch=1, run=7, observe=real.append), wire="shared-memory")
     for key in ("hessian_trace", "consensus_sharpness"):
         assert abs(getattr(real[-1], key)) > 1e-6
         assert getattr(real[-1], key) == pytest.approx(getattr(simulated[-1], key), rel=1e-9)

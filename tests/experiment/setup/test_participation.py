@@ -121,7 +121,7 @@ def test_meter_and_loss_are_of_the_present_nodes(name: str, tmp_path: Path) -> N
 def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 12})
     place.simulate("parts", rounds=6)
-    resumed, whole = place.on_ranks("parts", resume="round-5"), place.simulate("whole")
+    resumed, whole = place.on_ranks("parts", resume="round-5", wire="shared-memory"), place.simulate("whole")
     assert models(resumed) == models(whole)
     for key in ("loss", "bytes_sent", "node_test_loss"):  # gloo sums the averaged model in an order of its own
         assert [row[key] for row in metrics(resumed)] == [row[key] for row in metrics(whole)]

@@ -100,7 +100,7 @@ def run_each(ready: list[PreparedRun], observe: Callable[[Evaluation], None]) ->
     def work(world: World) -> torch.Tensor:
         return flat_parameters(run_rank(world, ready[world.rank], epoch=1, run=7, observe=observe)[world.rank])
 
-    return on_ranks(NODES, work)
+    return on_ranks(NODES, work, wire="shared-memory")
 
 
 @pytest.mark.parametrize(
