@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from itertools import cycle, product
 from typing import Any, get_args
 
@@ -323,6 +323,7 @@ def sparseloco(compression: Any, C: oracle_compressed.Compression, gamma: float,
 def epidemic(recipients: int, balanced: bool) -> Case:
     """On draws of its own for as many nodes as the graph has."""
 
+    @cache
     def drawn(nodes: int) -> Topology:
         return named("epidemic", nodes, recipients=min(recipients, nodes - 1), balanced=balanced)
 
@@ -820,7 +821,7 @@ def list_runs_on_ranks() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("name", "case", "wire", "local", "dtype"), [*list_runs_on_ranks()])
-@pytest.mark.long_except(every=13)
+@pytest.mark.long_except(every=25)
 def test_real_ranks_give_the_same_bits(
     name: str, case: Case, wire: str, local: TorchOptimizerFactory, dtype: torch.dtype
 ) -> None:

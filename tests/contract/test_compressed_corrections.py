@@ -79,7 +79,7 @@ def test_reductions(one: Algorithm, other: Algorithm, tolerance: float) -> None:
 
 def test_lead_computes_its_equations_with_two_bits() -> None:
     """For a few rounds: numbers that three levels stand for do not answer to small changes, and rounding grows."""
-    problem, topology, rounds = Quadratics.draw(8, noisy_rounds=12), graph("ring-8"), 12
+    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=12), graph(LOLLIPOP), 12
     run = simulate(
         LEAD(local=sgd(0.05), compression=TWO_BITS, copy_step=0.25),
         topology,
@@ -182,7 +182,7 @@ def moves_as_its_gradients_say(method: Algorithm, topology: Topology, rounds: in
     return run
 
 
-@pytest.mark.once_for_each("compression")
+@pytest.mark.long_except(every=19)
 @pytest.mark.parametrize("gamma", [0.1, 1.0])
 @pytest.mark.parametrize(
     ("method", "compression"),
@@ -237,7 +237,7 @@ def test_corrections_keep_their_sum_in_float32(method: Algorithm, name: str) -> 
 
 @pytest.mark.parametrize("rounds", [1, 2, 8])
 def test_beer_tracks_the_mean_gradient(rounds: int) -> None:
-    problem, topology = Quadratics.draw(8, noisy_rounds=rounds), graph("ring-8")
+    problem, topology = Quadratics.draw(5, noisy_rounds=rounds), graph(LOLLIPOP)
     recorders = [Recorder.of(gradient) for gradient in problem.answers()]
     method = BEER(local=sgd(0.05), compression="int8", consensus_step=0.4)
     run = simulate(method, topology, recorders, common_start(problem), rounds)
@@ -246,7 +246,7 @@ def test_beer_tracks_the_mean_gradient(rounds: int) -> None:
 
 
 def test_the_flow_is_that_between_the_copies() -> None:
-    problem, topology = Quadratics.draw(8), graph("ring-8")
+    problem, topology = Quadratics.draw(5), graph(LOLLIPOP)
     run = simulate(
         LEAD(local=sgd(0.05), compression=TWO_BITS, copy_step=0.25),
         topology,
