@@ -55,6 +55,8 @@ class Outages:
     async def disturb(self, step: Step, peer: Peer) -> Tensor:
         """Run a step whose exchanges lack the neighbors that are cut in this round."""
         due = [edge for edge in self.edges if edge.start == peer.round and peer.node in edge[:2]]
+        if not due:
+            return await step
         lost, exchanges = peer.lost, 0
         cut: set[int] = set()
         answer: Any = None

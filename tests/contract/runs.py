@@ -20,6 +20,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS
 
 Shapes = tuple[tuple[tuple[int, ...], torch.dtype], ...]
+Posting = Post | Exchange | Mix | Gather
 
 
 @dataclass(frozen=True)
@@ -69,8 +70,10 @@ def play(
 
 def peer_at(topology: Topology, node: int, layout: Layout) -> Peer:
     """What an algorithm may know at a node, as a run makes it."""
-    static = topology.schedule.period == 1
-    return Peer(node, topology.nodes, partial(topology.row, node), layout, static=static)
+    if topology.schedule.period != 1:
+        return Peer(node, topology.nodes, partial(topology.row, node), layout, static=False)
+    row = topology.row(node)
+    return Peer(node, topology.nodes, lambda _: row, layout, static=True)
 
 
 def simulate(
@@ -103,7 +106,7 @@ def watched(step: Step, posted: list[Shapes]) -> Step:
                 asked = step.send(answer)
             except StopIteration as done:
                 return cast(Tensor, done.value)
-            if isinstance(asked, Post | Exchange | Mix | Gather):
+            if isinstance(asked, Posting):
                 payload = _payload(asked)
                 posted.append(tuple((tuple(tensor.shape), tensor.dtype) for tensor in payload))
             answer = yield asked
@@ -111,7 +114,7 @@ def watched(step: Step, posted: list[Shapes]) -> Step:
     return cast(Step, watch())
 
 
-def _payload(asked: Post | Exchange | Mix | Gather) -> Payload:
+def _payload(asked: Posting) -> Payload:
     if isinstance(asked, Gather):
         return asked.payload
     return (asked.x,) if isinstance(asked, Mix) else asked.messages.like

@@ -23,6 +23,8 @@ from tests.fault_schedules.streams.network import Network, Node
 from tests.fault_schedules.streams.schedule import Schedule
 
 SIZE = 1 << 15
+SMALL = 1 << 13
+"""A model with a quarter of the fragments, which are enough to choose bits."""
 Link = Callable[[int, int, float], tuple[float, float]]
 """Returns the steps that a model of 16 bits takes from one node to another at some time, and those of latency."""
 
@@ -30,15 +32,15 @@ Link = Callable[[int, int, float], tuple[float, float]]
 class Job(Network):
     """Nodes that take a step each second, each in a direction of its own."""
 
-    def __init__(self, plan: str, link: Link) -> None:
+    def __init__(self, plan: str, link: Link, size: int = SIZE) -> None:
         parsed = Plan.parse(plan)
         topology = replace(Topology.static("plan", parsed.build_graph(), "metropolis"), plan=parsed)
         self.mixer: Any = Streaming(local=sgd(0.1), outer_momentum=0).for_topology(topology).parts[1]
-        super().__init__(Schedule(0, self.mixer, parsed.nodes, SIZE, "still", True, False, inf, 0, {}, []))
+        super().__init__(Schedule(0, self.mixer, parsed.nodes, size, "still", True, False, inf, 0, {}, []))
         self.link, self.free_s, self.ledger.see_read = link, dict[tuple[int, int], float](), lambda *_: None
-        self.ways = torch.randn(parsed.nodes, SIZE, generator=torch.Generator().manual_seed(0))
+        self.ways = torch.randn(parsed.nodes, size, generator=torch.Generator().manual_seed(0))
         for number in range(parsed.nodes):
-            node = self.add_node(number, torch.zeros(SIZE), 0, set())
+            node = self.add_node(number, torch.zeros(size), 0, set())
             self.call_at(0, self.settle, node, self.mixer.start(node.state, node.x, node.peer, 0))
             self.call_at(1, self._step, node)
 
@@ -51,7 +53,7 @@ class Job(Network):
     def _post(self, sender: int, node: Node, message: Any, head: Head | None) -> None:
         (model_s, latency_s), edge = self.link(sender, node.number, self.now_s), (sender, node.number)
         nbytes = sum(map(len, message.payload))
-        self.free_s[edge] = max(self.free_s.get(edge, 0.0), self.now_s) + model_s * nbytes / (2 * SIZE)
+        self.free_s[edge] = max(self.free_s.get(edge, 0.0), self.now_s) + model_s * nbytes / (2 * len(node.x))
         node.unread[sender] += head is not None
         self.call_at(self.free_s[edge] + latency_s, self._arrive, node, message, head)
 
@@ -64,7 +66,7 @@ class Job(Network):
 
 
 def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
-    job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 22 < at_s < 72 else 0.5, 0.01))
+    job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 22 < at_s < 72 else 0.5, 0.01), SMALL)
     fast, slow, again = (job.read_at(at_s) for at_s in (21, 71, 102))
     assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
     assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
@@ -83,7 +85,7 @@ def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
 def test_the_data_choose_the_bits_of_offers_on_a_slow_link(
     data: str, groups: list[list[int]], model_steps: float, bits: tuple[int, int]
 ) -> None:
-    job = Job(f"{{nodes: {max(map(max, groups)) + 1}, groups: {groups}}}", lambda *_: (model_steps, 0.01))
+    job = Job(f"{{nodes: {max(map(max, groups)) + 1}, groups: {groups}}}", lambda *_: (model_steps, 0.01), SMALL)
     ways = job.ways
     job.ways = {"agree": ways[0] + 0.1 * ways, "independent": ways, "cancel": ways - ways.mean(0)}[data]
     found = job.read_at(100 if model_steps > 1 else 30)

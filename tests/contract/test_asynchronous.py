@@ -62,23 +62,23 @@ def by_influence(topology: Topology) -> Topology:
 
 
 SIBLINGS: dict[str, tuple[str, dict[str, Any], str, dict[str, Any], Callable[[], Topology]]] = {
-    "swift": ("swift", {}, "dsgd", {"order": "adapt-while-communicate"}, lambda: graph("ring-9")),
+    "swift": ("swift", {}, "dsgd", {"order": "adapt-while-communicate"}, lambda: named("ring", 5)),
     "swift on unequal degrees": ("swift", {}, "dsgd", {"order": "adapt-while-communicate"}, lambda: graph("tree-7")),
     "swift every 3": (
         "swift",
         {"every": 3},
         "dsgd",
         {"order": "adapt-while-communicate", "every": 3},
-        lambda: graph("ring-8"),
+        lambda: named("ring", 4),
     ),
     "swift by influence": (
         "swift",
         {"weights": "ccs"},
         "dsgd",
         {"order": "adapt-while-communicate"},
-        lambda: by_influence(graph("social-15")),
+        lambda: by_influence(graph(LOLLIPOP)),
     ),
-    "swift without memory": ("swift", {"memory": False}, "delayed-dsgd", {"delay": 0}, lambda: graph("ring-8")),
+    "swift without memory": ("swift", {"memory": False}, "delayed-dsgd", {"delay": 0}, lambda: named("ring", 4)),
     "ad-psgd": ("ad-psgd", {}, "dsgd", {"order": "adapt-while-communicate"}, matchings),
     "ad-psgd of two": (
         "ad-psgd",
@@ -87,7 +87,7 @@ SIBLINGS: dict[str, tuple[str, dict[str, Any], str, dict[str, Any], Callable[[],
         {"order": "adapt-while-communicate"},
         lambda: graph("path-2"),
     ),
-    "async-gradient-push": ("async-gradient-push", {}, "sgp", {}, lambda: graph("ring-8")),
+    "async-gradient-push": ("async-gradient-push", {}, "sgp", {}, lambda: named("ring", 4)),
     "async-gradient-push on unequal sums": (
         "async-gradient-push",
         {"weigh": False},

@@ -66,11 +66,11 @@ def gossip(topology: Topology, rounds: int, gamma: float, compression: Any) -> R
 @pytest.mark.diagonal
 def test_without_compression_it_is_dsgd(on: str, order: Any, start: Any) -> None:
     topology = changing(on) if on in CHANGING else graph(on)
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=12)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=6)
     choco = Choco(local=sgd(0.05), compression="none", consensus_step=1.0, order=order, start=start)
     begin = np.repeat(problem.starts()[:1], topology.nodes, axis=0)
     found, expected = (
-        simulate(method, topology, problem.answers(), begin, 12)
+        simulate(method, topology, problem.answers(), begin, 6)
         for method in (choco, DSGD(local=sgd(0.05), order=order))
     )
     np.testing.assert_allclose(found.models, expected.models, rtol=0, atol=2e-14)

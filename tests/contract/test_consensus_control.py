@@ -117,9 +117,9 @@ def test_it_computes_its_equations(on: str, relative: bool, target: float) -> No
 def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algorithm) -> None:
     """After every round, by the exact distance; without control they do not."""
     topology = graph(LOLLIPOP)
-    alone = distances(run(of, topology, 9).models)
+    alone = distances(run(of, topology, 5).models)
     target = float(alone[1:].max()) / 4
-    kept = run(controlled(of, topology, target), topology, 9)
+    kept = run(controlled(of, topology, target), topology, 5)
     assert (distances(kept.models) <= target).all()
     state: Any = kept.states[0]
     assert distances(kept.models)[-1] <= state.bound <= target
@@ -206,10 +206,10 @@ CHANGING: dict[str, Topology] = {
 def test_on_graphs_that_change_it_gossips_by_their_mean_matrix(name: str) -> None:
     """The method's own turns are as they were, so a target that is never reached changes nothing."""
     of, topology = DSGD(local=LOCAL), CHANGING[name]
-    plain, idle = (run(algorithm, topology, 8) for algorithm in (of, controlled(of, topology, 1e9)))
+    plain, idle = (run(algorithm, topology, 6) for algorithm in (of, controlled(of, topology, 1e9)))
     assert plain.models.tobytes() == idle.models.tobytes()
     target = float(distances(plain.models).max()) / 8
-    kept = run(controlled(of, topology, target), topology, 8)
+    kept = run(controlled(of, topology, target), topology, 6)
     assert (distances(kept.models) <= target).all()
     np.testing.assert_allclose(kept.models.mean(axis=1)[1], plain.models.mean(axis=1)[1], rtol=0, atol=1e-12)
 

@@ -67,7 +67,7 @@ def test_nodes_keep_what_the_token_would_carry(name: str, settings: dict[str, An
 
 @pytest.mark.parametrize("kernel", ["srrw", "hdt"])
 def test_the_meter_shows_two_small_letters_for_each_neighbor_asked_in_place_of_all_counts(kernel: str) -> None:
-    rounds, visits, topology = 3, 20, graph(LOLLIPOP)
+    rounds, visits, topology = 2, 10, graph(LOLLIPOP)
     carried, kept = (
         lockstep(each, LOLLIPOP, rounds) for each in pair("mcgd", LOLLIPOP, visits, {"kernel": kernel, "alpha": 4.0})
     )

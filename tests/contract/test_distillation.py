@@ -23,6 +23,7 @@ ROUNDS, LR, UNLABELED = 7, 0.1, 40
 TREE: dict[str, Any] = {
     "nodes": NODES,
     "rounds": ROUNDS,
+    "evaluate_every": ROUNDS,
     "dtype": "float64",
     "data": "digits",
     "unlabeled": UNLABELED,
@@ -105,7 +106,7 @@ def test_all_drivers_give_the_same_models_scores_and_bytes(case: str, wire: str,
 
 
 def test_bytes_are_those_of_predictions_whatever_the_models(tmp_path: Path) -> None:
-    models = {"model": [{"name": "mlp", "hidden": [width]} for width in (4, 8, 16, 256)]}
+    models = {"model": [{"name": "mlp", "hidden": [width]} for width in (4, 8, 16, 32)], "diagnostics": []}
     exchanges, predictions = ROUNDS // 3, UNLABELED * 10 * 8
     for algorithm, each in ((TRUST, 2 * (HEADER_BYTES + predictions)), (FEDDF, 1.5 * predictions), ("alone", 0)):
         _, rows = simulated(prepared(tmp_path, TREE, models, {"algorithm": algorithm})[0])

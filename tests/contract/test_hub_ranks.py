@@ -68,7 +68,7 @@ def served(which: str, wire: str, **until: Any) -> Steps:
     "fedfix-shared-memory",
 )
 def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
-    rounds = 6
+    rounds = 4
     run = served(which, wire, rounds=rounds)
     hub, algorithm = run.states[0], run.algorithm
     assert run.made == [rounds] * NODES

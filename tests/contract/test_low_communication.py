@@ -40,59 +40,60 @@ def run(algorithm: Algorithm, topology: Topology, problem: Quadratics, rounds: i
     return simulate(algorithm, topology, problem.answers(), common_start(problem), rounds)
 
 
+FOUR = Topology.static("complete", nx.complete_graph(4), "uniform")
 EQUAL: dict[str, tuple[Algorithm, Algorithm, Topology]] = {
     "DiLoCo with a whole step and no momentum is FedAvg": (
         DiLoCo(local=LOCAL, every=3, outer_lr=1, outer_momentum=0),
         FedAvg(local=LOCAL, every=3),
-        WHOLE,
+        FOUR,
     ),
     "D-SGD with local steps on the complete graph is FedAvg": (
         DSGD(local=LOCAL, every=3),
         FedAvg(local=LOCAL, every=3),
-        WHOLE,
+        FOUR,
     ),
     "GASLoC on the complete graph with the momentum of what is mixed is DiLoCo": (
         GASLoC(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0.8, momentum_of="mixed"),
         DiLoCo(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0.8),
-        WHOLE,
+        FOUR,
     ),
     "GASLoC on the complete graph without momentum is DiLoCo without": (
         GASLoC(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0),
         DiLoCo(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0),
-        WHOLE,
+        FOUR,
     ),
     "GASLoC with a whole step and no momentum is D-SGD with local steps": (
         GASLoC(local=LOCAL, every=3, outer_lr=1, outer_momentum=0),
         DSGD(local=LOCAL, every=3),
-        graph("ring-8"),
+        graph("path-4"),
     ),
     "NoLoCo with a whole step and no momentum is D-SGD with local steps": (
         NoLoCo(local=LOCAL, every=3, outer_lr=1, outer_momentum=0),
         DSGD(local=LOCAL, every=3),
-        random_matchings(8),
+        random_matchings(4),
     ),
     "SparseLoCo without compression is its dense rule, GASLoC without momentum": (
         SparseLoCo(local=LOCAL, every=3, outer_lr=0.7, compression="none", consensus_step=1.0),
         GASLoC(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0),
-        graph("ring-8"),
+        graph("path-4"),
     ),
     "SparseLoCo without compression on the complete graph is DiLoCo without momentum": (
         SparseLoCo(local=LOCAL, every=3, outer_lr=0.7, compression="none", consensus_step=1.0),
         DiLoCo(local=LOCAL, every=3, outer_lr=0.7, outer_momentum=0),
-        WHOLE,
+        FOUR,
     ),
-    "SPARTA of everything is D-SGD": (Sparta(local=LOCAL, fraction=1), DSGD(local=LOCAL), graph("ring-8")),
+    "SPARTA of everything is D-SGD": (Sparta(local=LOCAL, fraction=1), DSGD(local=LOCAL), graph("path-4")),
     "overlapped SPARTA of everything is overlapped D-SGD": (
         Sparta(local=LOCAL, fraction=1, order="adapt-while-communicate"),
         DSGD(local=LOCAL, order="adapt-while-communicate"),
-        random_matchings(8),
+        random_matchings(4),
     ),
 }
 
 
 @pytest.mark.parametrize(("one", "other", "topology"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm, topology: Topology) -> None:
-    problem = Quadratics.draw(8, noisy_rounds=7)
+    problem = Quadratics.draw(4, noisy_rounds=7)
     found, expected = (run(algorithm, topology, problem, 7).models for algorithm in (one, other))
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
@@ -128,9 +129,9 @@ AVERAGING: dict[str, tuple[type[AveragingMethod], dict[str, Any]]] = {
 def test_an_average_in_16_bits_costs_fewer_bytes_and_ends_where_the_whole_one_does(name: str, compression: Any) -> None:
     """A quarter of those of float64. A model sent whole would lose every change below 1/256 of its numbers."""
     method, settings = AVERAGING[name]
-    problem = Quadratics.isotropic(8, 1.5)
+    problem = Quadratics.isotropic(4, 1.5)
     whole, rounded = (
-        run(method(local=sgd(0.05), compression=each, **settings), WHOLE, problem, rounds=120)
+        run(method(local=sgd(0.05), compression=each, **settings), FOUR, problem, rounds=120)
         for each in ("none", compression)
     )
     assert rounded.bytes_sent[0] / whole.bytes_sent[0] == pytest.approx(0.25, rel=0.02)

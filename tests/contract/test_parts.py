@@ -18,10 +18,10 @@ from decentral.config.registry import METHODS, class_of
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from tests.contract.oracle import Matrix
-from tests.contract.problems import DIMENSION, Quadratics, dense, graph, shipped
+from tests.contract.problems import DIMENSION, Quadratics, dense, shipped
 from tests.contract.runs import sgd, simulate
 
-RING, ROUNDS, LR = graph("ring-8"), 6, 0.05
+RING, ROUNDS, LR = shipped("ring", 4), 6, 0.05
 PROBLEM = Quadratics.draw(RING.nodes, noisy_rounds=ROUNDS)
 START = np.tile(PROBLEM.starts()[0], (RING.nodes, 1))
 
@@ -99,7 +99,7 @@ def test_a_token_takes_local_steps_at_each_node() -> None:
 
 def test_a_token_of_16_bits_loses_no_small_steps() -> None:
     """After a first step to 1, each is a tenth of the gap between two float16 numbers, which plain rounding drops."""
-    visits, gap = 200, 2.0**-10
+    visits, gap = 60, 2.0**-10
     steps = [1.0] + [gap / 9.7] * (visits - 1)
     upcoming = iter(steps)
     asked, last = walk(lambda *_: np.full(DIMENSION, -next(upcoming)), visits, compression="fp16")

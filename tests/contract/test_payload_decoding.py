@@ -17,6 +17,7 @@ from tests.contract.runs import peer_at, sgd
 from tests.contract.test_algorithms import CASES, HALF, SHARED
 from tests.topology.topologies import named
 
+RING = named("ring", 3)
 COMPRESSING = [
     name for name in CASES if ALGORITHMS[name].survives and "compression" in ALGORITHMS[name].__dataclass_fields__
 ]
@@ -29,7 +30,7 @@ def build_method(name: str, compression: Any) -> Any:
 
 
 def build_peer(layout: Any = LAYOUTS["one block"]) -> Peer:
-    return replace(peer_at(named("ring", 3), 0, layout), seed=KEY.seed, round=KEY.round, survives=True, static=False)
+    return replace(peer_at(RING, 0, layout), seed=KEY.seed, round=KEY.round, survives=True, static=False)
 
 
 def capture_payload(algorithm: Any, peer: Peer) -> Payload:

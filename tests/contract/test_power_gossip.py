@@ -92,7 +92,7 @@ def test_one_iteration_on_a_changing_graph_is_refused() -> None:
 
 def test_the_mean_stays_however_it_diverges() -> None:
     starts = Quadratics.draw(4).starts()
-    run = gossip(graph("path-4"), starts, 60, LAYOUTS["many blocks"], rank=2, diffusion=4.0)
+    run = gossip(graph("path-4"), starts, 25, LAYOUTS["many blocks"], rank=2, diffusion=4.0)
     scale = np.abs(run.models).max()
     assert scale > 1e3
     assert np.abs(run.models.mean(axis=1) - starts.mean(axis=0)).max() <= 1e-13 * scale

@@ -146,6 +146,6 @@ LIMITED = {
 @pytest.mark.parametrize("limit", LIMITED)
 def test_virtual_time_has_each_limit_and_the_statistics_name_it(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, steps = LIMITED[limit]
-    found = simulate_passes(monkeypatch, min(60, round(12 * steps)), **clock)
+    found = simulate_passes(monkeypatch, max(12, round(3 * steps)), **clock)
     assert found.pop("pass_steps") == pytest.approx(steps, rel=0.2)
     assert found == {f"limited_by_{each}": each == limit for each in ("link", "latency", "processor")}

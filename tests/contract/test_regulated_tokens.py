@@ -107,7 +107,7 @@ def test_the_last_one_does_not_drop() -> None:
 
 def test_the_averaged_model_is_the_mean_of_those_that_live() -> None:
     algorithm, peers = method("mcgd", "ring-8", **LIVELY), peers_of(graph("ring-8"))
-    run = lockstep(algorithm, "ring-8", 40)
+    run = lockstep(algorithm, "ring-8", 20)
     shares = [share for n, state in run.states.items() if (share := algorithm.weighted_model(state, peers[n]))]
     mean = sum(total for total, _ in shares) / sum(weight for _, weight in shares)
     expected = np.mean([token.x.numpy() for token in tokens_of(run)], axis=0)

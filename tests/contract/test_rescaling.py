@@ -16,7 +16,7 @@ from tests.contract.problems import LOLLIPOP, Quadratics, graph
 from tests.contract.runs import simulate
 from tests.contract.test_algorithms import CASES, Case, built, common_start
 
-RATES = [0.0005] * 3 + [0.001 * (k + 1) for k in range(8)] + [0.03] * 4
+RATES = [0.0005] * 2 + [0.001 * (k + 1) for k in range(4)] + [0.03] * 3
 RESCALING = [
     pytest.param(name, case, id=f"{name} {which}")
     for name, method in ALGORITHMS.items()

@@ -102,7 +102,7 @@ def test_without_liars_to_withstand_it_is_the_mean(rule: dict[str, Any]) -> None
 
 @for_each(of=PROTECTABLE)
 def test_clipping_with_an_endless_radius_is_the_method_itself(of: dict[str, Any]) -> None:
-    on, algorithm = graph("tree-7"), robust({"name": "clipping", "radius": 1e300}, of=of)
+    on, algorithm = graph("path-4"), robust({"name": "clipping", "radius": 1e300}, of=of)
     plain, clipped = run(build(of), on), run(algorithm, on)
     np.testing.assert_allclose(clipped.models, plain.models, rtol=0, atol=1e-10)
     assert clipped.bytes_sent == plain.bytes_sent

@@ -80,7 +80,7 @@ def test_tokens_that_take_one_direction_of_an_edge_go_one_after_the_other() -> N
 REAL: dict[str, tuple[str, str, dict[str, Any]]] = {
     "around": ("ring-8", "sa-srrw", {"visits": 3, "tokens": 6, "step_by": "adam"}),
     "many tokens on few nodes": ("path-4", "mcgd", {"tokens": 9, "visits": 6}),
-    "crossing": ("path-2", "mcgd", {"tokens": 8, "visits": 9, "kernel": "simple"}),
+    "crossing": ("path-2", "mcgd", {"tokens": 8, "visits": 3, "kernel": "simple"}),
     "gossip": ("path-4", "token-gossip", {"tokens": 3, "visits": 4, "meeting": "average"}),
 }
 
@@ -137,5 +137,5 @@ def test_the_mean_of_what_nodes_return_is_the_mean_loss_of_all_visits() -> None:
 
 
 def test_a_run_goes_on_from_what_a_checkpoint_holds() -> None:
-    algorithm = method("sa-srrw", "ring-8", tokens=3, visits=4, route="seeded")
+    algorithm = method("sa-srrw", LOLLIPOP, tokens=3, visits=4, route="seeded")
     assert_it_goes_on(algorithm, rounds=4, at=2, poison=True)

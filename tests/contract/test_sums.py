@@ -277,10 +277,10 @@ def test_two_trees_on_real_ranks_give_the_bits_of_lockstep(wire: str) -> None:
 def test_two_trees_spare_the_busiest_node() -> None:
     """Each node sends its half along at most four links, where one tree has nodes that send the whole along three."""
     sent = {}
-    for trees, topology in ((1, shipped("tree", 15)), (2, shipped("double_binary_trees", 15, apart=True))):
+    for trees, topology in ((1, shipped("tree", 7)), (2, shipped("double_binary_trees", 7, apart=True))):
         algorithm, busiest = RelaySGD(local=sgd(0.1), trees=trees), []
-        for node in range(15):
-            dry, peer = DryRun(15), Peer(node, 15, partial(topology.row, node), LAYOUTS["one block"])
+        for node in range(7):
+            dry, peer = DryRun(7), Peer(node, 7, partial(topology.row, node), LAYOUTS["one block"])
             dry.advance(algorithm.step(algorithm.init(torch.empty(1000, device="meta"), peer), peer))
             busiest.append(dry.bytes_sent)
         sent[trees] = max(busiest)

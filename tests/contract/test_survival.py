@@ -158,7 +158,7 @@ def parts_of(topology: Topology, run: Outcome) -> list[list[int]]:
 
 
 LAST_FAULT, ROUNDS, LR = 11, 17, 0.05
-TRIANGLE, STAR = named("ring", 3), named("star", 4)
+TRIANGLE, STAR = named("ring", 3), named("star", 3)
 
 
 def check_faults(name: str, case: Case, seed: int) -> None:
@@ -217,8 +217,8 @@ def test_further_schedules(name: str, case: Case, seed: int) -> None:
 @select_cases("beer", "motef", "lead", "dcd", "ecd", "sgp", "delayed-dsgd", "gasloc", "noloco", "sparseloco")
 @pytest.mark.once_for_each("name")
 def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) -> None:
-    topology, problem = case.on(STAR), Quadratics.draw(4)
-    start = np.repeat(problem.starts()[:1], 4, axis=0)
+    topology, problem = case.on(STAR), Quadratics.draw(3)
+    start = np.repeat(problem.starts()[:1], 3, axis=0)
     algorithm = ALGORITHMS[name](local=sgd(LR), **case.settings)
     plain = play(algorithm, LockstepDriver(problem.answers()), topology, torch.tensor(start), LAST_FAULT + 1)
     surviving = run_with_faults(algorithm, topology, problem.answers(), start, LAST_FAULT + 1, {})

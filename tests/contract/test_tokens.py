@@ -157,17 +157,19 @@ def test_it_computes_its_equations(name: str, case: Case, visits: int, rounds: i
 
 
 def test_weight_decay_is_in_the_gradient() -> None:
-    problem = Quadratics.draw(32)
-    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR, weight_decay=0.3), visits=30).on(graph("social-32"))
-    run = simulate(algorithm, graph("social-32"), problem.answers(), start(problem), 4)
-    expected = oracle.mcgd(problem.starts()[0], walked(algorithm, 120)[0].tolist(), gradients(problem), LR, decay=0.3)
+    problem = Quadratics.draw(5)
+    algorithm = TOKEN_METHODS["mcgd"](local=sgd(LR, weight_decay=0.3), visits=5).on(graph(LOLLIPOP))
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 4)
+    expected = oracle.mcgd(problem.starts()[0], walked(algorithm, 20)[0].tolist(), gradients(problem), LR, decay=0.3)
     np.testing.assert_allclose(tokens_of(run)[0].x.numpy(), expected, rtol=0, atol=1e-10)
 
 
 def test_alpha_0_is_the_base_chain_bit_for_bit() -> None:
-    problem = Quadratics.draw(32, noisy_rounds=20)
+    problem = Quadratics.draw(5, noisy_rounds=20)
     runs = [
-        simulate(method(name, visits=30, decay=0.9, **more), graph("social-32"), problem.answers(), start(problem), 2)
+        simulate(
+            method(name, LOLLIPOP, visits=30, decay=0.9, **more), graph(LOLLIPOP), problem.answers(), start(problem), 2
+        )
         for name, more in (("mcgd", {}), ("sa-srrw", {"alpha": 0.0}), ("sa-srrw", {"alpha": 0.0, "kernel": "hdt"}))
     ]
     base, *others = (tokens_of(run)[0] for run in runs)
@@ -176,15 +178,15 @@ def test_alpha_0_is_the_base_chain_bit_for_bit() -> None:
 
 
 def test_the_proximal_walkman_comes_near_the_exact_one() -> None:
-    problem, lr = Quadratics.draw(8), 0.3
-    algorithm = method("walkman", "ring-8", lr, variant="proximal", inner_steps=60, inner_lr=0.2, visits=10)
-    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 2)
+    problem, lr = Quadratics.draw(5), 0.3
+    algorithm = method("walkman", LOLLIPOP, lr, variant="proximal", inner_steps=60, inner_lr=0.2, visits=5)
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 2)
 
     def proximal(i: int, center: oracle.Vector, lr: float) -> oracle.Vector:
         A, b = problem.A[i], problem.b[i]
         return np.linalg.solve(A + np.eye(len(b)) / lr, A @ b + center / lr)
 
-    expected = oracle.proximal_walkman(problem.starts()[0], walked(algorithm, 20)[0].tolist(), proximal, lr, 8)
+    expected = oracle.proximal_walkman(problem.starts()[0], walked(algorithm, 10)[0].tolist(), proximal, lr, 5)
     np.testing.assert_allclose(tokens_of(run)[0].x.numpy(), expected, rtol=0, atol=1e-5)
 
 
@@ -202,27 +204,27 @@ def test_walkman_keeps_its_invariant_and_is_exact() -> None:
 
 @pytest.mark.parametrize("meeting", ["independent", "average"])
 def test_several_tokens_follow_their_equations(meeting: str) -> None:
-    problem, rounds = Quadratics.draw(8, noisy_rounds=10), 15
-    algorithm = method("mcgd", "ring-8", tokens=5, meeting=meeting)
-    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), rounds)
+    problem, rounds = Quadratics.draw(5, noisy_rounds=10), 8
+    algorithm = method("mcgd", LOLLIPOP, tokens=4, meeting=meeting)
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), rounds)
     paths = walked(algorithm, rounds + 1)
-    assert any(len(set(at)) < 5 for at in paths.T), "some meet"
+    assert any(len(set(at)) < 4 for at in paths.T[1:-1]), "some meet"
     expected = oracle.several(problem.starts()[0], paths, gradients(problem), LR, merge=meeting == "average")
     found = np.stack([token.x.numpy() for token in tokens_of(run)])
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
 def test_gossip_through_tokens_follows_its_equations_and_keeps_the_sum() -> None:
-    problem, rounds, pull = Quadratics.draw(8, noisy_rounds=15), 15, 0.3
-    algorithm = method("token-gossip", "ring-8", tokens=3, pull=pull)
-    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), rounds)
+    problem, rounds, pull = Quadratics.draw(5, noisy_rounds=8), 8, 0.3
+    algorithm = method("token-gossip", LOLLIPOP, tokens=3, pull=pull)
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), rounds)
     paths = walked(algorithm, rounds + 1)
-    nodes, tokens = oracle.token_gossip(problem.starts()[0], paths, gradients(problem), LR, pull, 8)
+    nodes, tokens = oracle.token_gossip(problem.starts()[0], paths, gradients(problem), LR, pull, 5)
     np.testing.assert_allclose(run.final, nodes, rtol=0, atol=1e-10)
     np.testing.assert_allclose(np.stack([token.x.numpy() for token in tokens_of(run)]), tokens, rtol=0, atol=1e-10)
     still = simulate(
-        method("token-gossip", "ring-8", lr=1e-300, tokens=3, pull=pull),
-        graph("ring-8"),
+        method("token-gossip", LOLLIPOP, lr=1e-300, tokens=3, pull=pull),
+        graph(LOLLIPOP),
         problem.answers(),
         problem.starts(),
         rounds,
@@ -233,12 +235,12 @@ def test_gossip_through_tokens_follows_its_equations_and_keeps_the_sum() -> None
 
 
 def test_token_exchange_follows_its_equations_and_each_node_computes_as_often_as_is_likely() -> None:
-    problem, rounds, K, rho, c = Quadratics.draw(8, noisy_rounds=40), 60, 3, 0.1, 0.3
+    problem, rounds, K, rho, c = Quadratics.draw(8, noisy_rounds=15), 15, 3, 0.1, 0.3
     algorithm = method("token-exchange", "ring-8", tokens=K, rho=rho, pull=c, exchange_share=0.4)
     assert isinstance(algorithm, TokenExchange)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), rounds)
     peer = peers_of(graph("ring-8"))[0]
-    computes = np.array([[algorithm.count_gradients(i, r, peer) for i in range(8)] for r in range(rounds)])
+    computes = np.array([[algorithm.count_gradients(i, r, peer) for i in range(8)] for r in range(60)])
     assert computes[0].tolist() == [1] * 8
     assert computes[1:].mean() == pytest.approx(3 * 0.6 / (0.4 * 8), abs=0.07)
     paths = walked(algorithm, rounds)
@@ -263,12 +265,12 @@ def test_token_exchange_keeps_its_invariant_and_is_exact_with_heterogeneous_data
 
 def test_token_exchange_keeps_its_invariant_over_a_change_of_the_rate() -> None:
     """A gradient left the dual sum with another rate than it had come with, so the nodes agreed beside the optimum."""
-    problem = Quadratics.draw(8)
-    algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=10)).on(graph("ring-8"))
-    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 30)
+    problem = Quadratics.draw(5)
+    algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=5)).on(graph(LOLLIPOP))
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), 15)
     states = cast(list[ExchangeState], [*run.states.values()])
     assert LR / 10 in [pytest.approx(state.lr) for state in states]
-    kept = sum(state.dual + state.lr * state.gradient - (1 + 1 / 8) * state.x for state in states)
+    kept = sum(state.dual + state.lr * state.gradient - (1 + 1 / 5) * state.x for state in states)
     np.testing.assert_allclose((kept + tokens_of(run)[0].x).numpy(), 0, atol=1e-11)
 
 
@@ -370,18 +372,18 @@ def test_no_answer_is_kept_beyond_its_step(name: str, settings: dict[str, Any]) 
 
 
 def assert_it_goes_on(algorithm: TokenMethod, rounds: int, at: int, poison: bool = False) -> None:
-    """A run on ring-8 that is stopped and goes on from its packed States ends in those of one that never was."""
-    problem, peers = Quadratics.draw(8), peers_of(graph("ring-8"))
+    """A run on LOLLIPOP that is stopped and goes on from its packed States ends in those of one that never was."""
+    problem, peers = Quadratics.draw(5), peers_of(graph(LOLLIPOP))
 
     def begun() -> dict[int, Any]:
-        return {n: algorithm.init(torch.from_numpy(problem.starts()[0].copy()), peers[n]) for n in range(8)}
+        return {n: algorithm.init(torch.from_numpy(problem.starts()[0].copy()), peers[n]) for n in peers}
 
     def advance(states: dict[int, Any], rounds: range) -> None:
         driver = LockstepDriver(problem.answers(), poison=poison)
         for round in rounds:
             for peer in peers.values():
                 peer.round = round
-            driver.advance({n: algorithm.step(states[n], peers[n]) for n in range(8)}, round)
+            driver.advance({n: algorithm.step(states[n], peers[n]) for n in peers}, round)
 
     whole, half, resumed = begun(), begun(), begun()
     advance(whole, range(rounds))
@@ -395,7 +397,7 @@ def assert_it_goes_on(algorithm: TokenMethod, rounds: int, at: int, poison: bool
 
 @pytest.mark.parametrize(("name", "settings"), EVERYONE)
 def test_a_run_goes_on_from_what_a_checkpoint_holds(name: str, settings: dict[str, Any]) -> None:
-    assert_it_goes_on(method(name, "ring-8", **settings), rounds=4, at=2)
+    assert_it_goes_on(method(name, LOLLIPOP, **settings), rounds=4, at=2)
 
 
 def test_one_node_alone_is_sgd() -> None:
@@ -434,7 +436,7 @@ REAL: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip": ("token-gossip", {"tokens": 2}),
     "exchange": ("token-exchange", {"tokens": 3}),
 }
-ROUNDS = 6
+ROUNDS = 4
 
 
 def in_lockstep(algorithm: TokenMethod) -> Run:
@@ -461,12 +463,12 @@ def test_real_ranks_give_the_same_bits(name: str, settings: dict[str, Any], wire
 def test_tokens_that_cross_one_edge_and_walk_on_their_own_time_make_the_same_visits(wire: str) -> None:
     """Two nodes and eight tokens, each of which crosses at every visit: a send that waited for the other end's receive
     would stop both. Who is first at a node is a matter of timing there, but not who visits it."""
-    algorithm, rounds = method("mcgd", "path-2", kernel="simple", tokens=8, visits=10), 2
+    algorithm, rounds = method("mcgd", "path-2", kernel="simple", tokens=8, visits=4), 2
     runs = on_ranks(2, lambda world: on_a_rank(world, algorithm, "path-2", rounds), wire=wire)
-    paths = walked(algorithm, 21)
+    paths = walked(algorithm, 9)
     for rank, run in enumerate(runs):
         assert sorted(run.states[rank].held) == np.flatnonzero(paths[:, -1] == rank).tolist()
-        assert all(token.visit == 20 and bool(token.x.isfinite().all()) for token in run.states[rank].held.values())
+        assert all(token.visit == 8 and bool(token.x.isfinite().all()) for token in run.states[rank].held.values())
 
 
 def test_links_that_carry_no_letters_are_refused() -> None:

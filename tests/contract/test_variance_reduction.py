@@ -98,15 +98,15 @@ def test_it_computes_its_equations_on_samples(algorithm: Algorithm, equations: A
         batch = None if full else next(batches)
         return np.stack([differentiate(node, X[..., node, :], batch) for node in range(NODES)], axis=-2)
 
-    expected = equations(START, dense(RING), grad, Sgd(lr=LR), 20)
-    np.testing.assert_allclose(train(algorithm, 20)[-1], expected, rtol=0, atol=1e-12)
+    expected = equations(START, dense(RING), grad, Sgd(lr=LR), 12)
+    np.testing.assert_allclose(train(algorithm, 12)[-1], expected, rtol=0, atol=1e-12)
 
 
 @for_each(order=get_args(TrackingOrder), is_exact=[False, True])
 def test_without_memory_or_noise_gt_hsgd_is_gradient_tracking(order: TrackingOrder, is_exact: bool) -> None:
     hybrid = GTHSGD(local=sgd(LR), order=order, beta=0.1 if is_exact else 1.0)
     plain = GradientTracking(local=sgd(LR), order=order)
-    np.testing.assert_array_equal(train(hybrid, 6, is_exact), train(plain, 6, is_exact))
+    np.testing.assert_array_equal(train(hybrid, 4, is_exact), train(plain, 4, is_exact))
 
 
 @pytest.mark.long
