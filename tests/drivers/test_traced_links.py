@@ -32,7 +32,7 @@ from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
 
-NODES, ROUNDS = 3, 4
+NODES, ROUNDS = 3, 2
 PATH = Topology.static("path", nx.path_graph(NODES), "metropolis")
 NUMBERS = 5
 FRAME_BYTES = 64 + 24

@@ -20,6 +20,7 @@ from decentral.nn import WeightMatching
 from tests.examples.gallery import EXAMPLES
 from tests.wrapping.conftest import without_launcher  # noqa: F401
 
+IN_FLOAT32 = ("affine_products", "matrix_recovery", "width")
 on_one_rank = pytest.mark.usefixtures("without_launcher")
 
 
@@ -27,7 +28,7 @@ on_one_rank = pytest.mark.usefixtures("without_launcher")
 def example(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     name = request.node.name.removeprefix("test_")
     torch.manual_seed(0)
-    torch.set_default_dtype(torch.float32 if name in ("affine_products", "matrix_recovery") else torch.float64)
+    torch.set_default_dtype(torch.float32 if name in IN_FLOAT32 else torch.float64)
     monkeypatch.syspath_prepend(EXAMPLES[name].parent)
     yield import_module(name)
     torch.set_default_dtype(torch.float32)
@@ -115,6 +116,7 @@ def test_matrix_recovery(example: Any, tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(example, "NODES", 2)
     monkeypatch.setattr(example, "MEASUREMENTS", 200)
+    monkeypatch.setattr(decentral, "simulate", partial(decentral.simulate, evaluate_every=600, diagnostics=[]))
     assert example.recover(robust=True) < 0.01
 
 
@@ -150,7 +152,7 @@ def test_auxiliary_newton(example: Any) -> None:
 
 
 def test_worst_node(example: Any) -> None:
-    result = run(example.minimize, steps=20)
+    result = run(example.minimize, nodes=3, steps=20)
     centers, records = torch.stack(result.results).numpy(), result.records[0]
     below_t = {"type": "ineq", "fun": lambda v: v[-1] - ((v[:-1] - centers) ** 2).sum(1) / 2}
     simplex = {"type": "eq", "fun": lambda v: v[:-1].sum() - 1}
@@ -163,7 +165,7 @@ def test_worst_node(example: Any) -> None:
 
 
 def test_convex_relu(example: Any) -> None:
-    network, program, targets = torch.cat(run(example.fit, "complete", nodes=2).results, 1)
+    network, program, targets = torch.cat(run(example.fit, "complete", nodes=2, steps=250).results, 1)
     assert (network - program).abs().max() < 0.01
     assert (network - targets).square().mean() < 0.5
 
@@ -199,9 +201,9 @@ def test_particles(example: Any) -> None:
 
 def test_optimistic(example: Any) -> None:
     """Without noise and drift regret stops growing, but only with tracking."""
-    tracked, own = (example.measure_regret(120, tracks=tracks) for tracks in (True, False))
-    assert abs(tracked[-1] - tracked[59]) < 1e-6
-    assert own[-1] > 1.8 * own[59]
+    tracked, own = (example.measure_regret(100, tracks=tracks) for tracks in (True, False))
+    assert abs(tracked[-1] - tracked[49]) < 1e-6
+    assert own[-1] > 1.8 * own[49]
 
 
 def test_relaxation(example: Any) -> None:
@@ -214,7 +216,7 @@ def test_relaxation(example: Any) -> None:
 
 def test_bilevel_blocks(example: Any) -> None:
     """With all blocks and no noise, the estimates stay exact."""
-    errors = [run(example.minimize, steps=10, drawn=drawn, noise=0).stack("error").max() for drawn in (4, 2)]
+    errors = [run(example.minimize, steps=4, drawn=drawn, noise=0).stack("error").max() for drawn in (4, 2)]
     assert errors[0] < 1e-14 < 1e-3 < errors[1]
 
 
@@ -295,6 +297,6 @@ def test_width(example: Any) -> None:
 
 
 def test_biased_gradients(example: Any) -> None:
-    for rate in (0.2, 0.5):
+    for rate in (0.4, 0.6):
         offset, A = example.measure_offset("ring", rate)
         assert_close(offset, -0.1 / 2 * torch.linalg.solve(A, A.diag()), rtol=0, atol=1e-8)

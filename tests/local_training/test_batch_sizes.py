@@ -126,7 +126,7 @@ def test_a_node_with_few_samples_takes_the_agreed_rate(place: Place) -> None:
 @for_each(case=[("SGD", "dsgd", 0.25), ("Adam", "dsgd", 0.5), ("SGD", "qg-dadam", 0.5)])
 def test_the_rate_of_a_fixed_size(place: Place, case: tuple[str, str, float]) -> None:
     name, algorithm, factor = case
-    plain, common = {"name": f"torch.optim.{name}"}, {"algorithm": algorithm, "rounds": 2}
+    plain, common = {"name": f"torch.optim.{name}"}, {"algorithm": algorithm, "rounds": 2, "nodes": 2}
     with pytest.warns(Notice, match=rf"batch size / 16\), which is lr \* {factor}"):
         scaled = prepare(place, optimizer=plain | {"lr": 0.1, "batch_scaling": {"reference": 16}}, **common)
     assert torch.equal(run(scaled)[1], run(prepare(place, optimizer=plain | {"lr": 0.1 * factor}, **common))[1])

@@ -36,7 +36,7 @@ def test_all_parts_act_at_once_and_resume(tmp_path: Path) -> None:
 
 
 def test_sparsity_that_cannot_be_matched_is_refused(tmp_path: Path) -> None:
-    place = Place(tmp_path, rounds=1)
+    place = Place(tmp_path, rounds=1, checkpoint={}, diagnostics=[])
     for kind in ("core", "mask"):
         with pytest.raises(ConfigError, match=f": {kind}"):
             place.simulate(kind, sparsity=SECTIONS[kind], weight_matching="mixing")
@@ -67,14 +67,14 @@ def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str
 
 def test_penalties_see_the_dense_weights(tmp_path: Path) -> None:
     """At the start these are at the penalties' minimum, and the pruned ones are not."""
-    place = Place(tmp_path, rounds=1, sparsity="dpf")
+    place = Place(tmp_path, rounds=1, sparsity="dpf", checkpoint={}, diagnostics=[])
     penalties = [{"name": name, "strength": 1} for name in ("spectral", "wasserstein")]
     runs = place.simulate("plain"), place.simulate("penalized", regularizers=penalties)
     torch.testing.assert_close(*(load_model(run, None, "average")[0] for run in runs))
 
 
 def test_a_result_opens_without_the_file_of_its_schedule(tmp_path: Path) -> None:
-    result = RunResult(build_place(tmp_path, "schedule").simulate("run", rounds=2))
+    result = RunResult(build_place(tmp_path, "schedule").simulate("run", rounds=2, diagnostics=[]))
     (tmp_path / "rates.txt").unlink()
     assert result.graph is not None
     torch.testing.assert_close(result.model().state_dict(), load_model(result.folder, None, "average")[0])

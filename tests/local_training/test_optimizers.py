@@ -57,6 +57,7 @@ class Tagged(torch.optim.SGD):
 
 def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path: Path) -> None:
     place = Place(tmp_path, **FOUR_ROUNDS, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
+    place.changes |= {"diagnostics": []}
     with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
         place.simulate("stopped", rounds=2)
     with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):

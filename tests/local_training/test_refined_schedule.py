@@ -90,6 +90,7 @@ def test_a_file_is_stretched_and_warmed_up(tmp_path: Path) -> None:
 @ignore(LATER_CHECKPOINTS)
 def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
     place, path = Place(tmp_path, **FOUR_ROUNDS, optimizer={"schedule": "rates.txt"}), tmp_path / "rates.txt"
+    place.changes |= {"diagnostics": []}
     Schedule((0.5, 1, 0)).save(path)
     whole, before = models(place.simulate("run")), compute_fingerprints(prepare_main_method(place.experiment()))
     Schedule((0.5, 1, 0)).save(path, "a new comment")

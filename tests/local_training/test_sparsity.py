@@ -86,7 +86,7 @@ def test_masked_gossip_follows_its_equations_and_keeps_the_mean(topology: str, t
         return mask
 
     place = Place(tmp_path, **EIGHT_ROUNDS, nodes=4, topology=topology, dtype="float64", optimizer={"lr": 0.5})
-    run = place.simulate(topology, sparsity=SECTIONS["mask"] | {"ramp": 0, "consensus_step": 0.4})
+    run = place.simulate(topology, sparsity=SECTIONS["mask"] | {"ramp": 0, "consensus_step": 0.4}, diagnostics=[])
     plain = prepare_main_method(place.experiment())
     objectives = [plain.task.build_objective(node) for node in range(4)]
     mixing = np.array([[plain.build_peer(i).row().weights.get(j, 0) for j in range(4)] for i in range(4)])
@@ -107,7 +107,8 @@ def test_masked_gossip_follows_its_equations_and_keeps_the_mean(topology: str, t
 def test_the_meter_counts_the_kept_values_and_their_indices(values: tuple[str, int], tmp_path: Path) -> None:
     place = Place(tmp_path, sparsity=SECTIONS["mask"], rounds=1, algorithm={"name": "dsgd", "compression": values[0]})
     size = HEADER_BYTES + 166 * values[1] + 166 + 22  # an index has a byte and a bit
-    assert metrics(place.simulate(values[0]))[-1]["bytes_sent"] == [2 * (size + -size % 8)] * 3
+    run = place.simulate(values[0], checkpoint={}, diagnostics=[])
+    assert metrics(run)[-1]["bytes_sent"] == [2 * (size + -size % 8)] * 3
 
 
 def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path) -> None:
@@ -122,7 +123,7 @@ def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path)
 @ignore(BATCH_NORM)
 def test_only_steps_of_the_core_update_its_running_statistics(tmp_path: Path) -> None:
     place = Place(tmp_path, sparsity=SECTIONS["core"], model="resumed_code:normed", rounds=7, evaluate_every=7)
-    run = place.simulate("run", checkpoint={})
+    run = place.simulate("run", checkpoint={}, diagnostics=[])
     assert load_file(run / "models/node-0.safetensors")["2.num_batches_tracked"] == 7 // 3
 
 

@@ -27,7 +27,7 @@ def build(case: str, parameters: Any, **changes: Any) -> Optimizer:
 
 
 def draw(seed: int = 0) -> nn.Sequential:
-    torch.manual_seed(seed)
+    torch.default_generator.manual_seed(seed)  # torch.manual_seed formats a traceback for each kind of GPU
     return nn.Sequential(nn.Conv1d(2, 4, 3), nn.Flatten(), nn.Tanh(), nn.Linear(8, 3))
 
 

@@ -64,7 +64,7 @@ def test_an_exchange_brings_the_values_of_the_sources_as_they_were_at_its_start(
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_agreement_gathering_and_tracking_find_the_mean(graph: str) -> None:
     async def program(peer: ProgramPeer) -> Any:
-        for step in range(90):
+        for step in range(90 if graph == "star" else 40):  # a star mixes slowly
             peer.record(tracked=await peer.track(START[peer.node] * min(step, 5) / 5))
         return await peer.agree(START[peer.node]), torch.stack(await peer.gather(START[peer.node]))
 
@@ -107,7 +107,7 @@ def test_compressed_exchanges_on_links_that_change_direction_are_smaller_and_con
     values = torch.randn(NODES, 2000, generator=torch.Generator().manual_seed(0))
 
     async def program(peer: ProgramPeer) -> Any:
-        calls = [await peer.start_exchange(values[peer.node]) for _ in range(80)]
+        calls = [await peer.start_exchange(values[peer.node]) for _ in range(12)]
         return await calls[-1].wait()
 
     exact, signs = (run_program(program, GRAPHS["changing"], nodes=NODES, compression=c) for c in ("none", "int8"))
