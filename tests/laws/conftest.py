@@ -1,3 +1,3 @@
 """Fixtures that the laws share with the tests of `wrap`."""
 
-from tests.wrapping.conftest import _short_pauses, looks_often  # noqa: F401
+from tests.wrapping.conftest import _short_pauses, _untrimmed_heap, looks_often  # noqa: F401

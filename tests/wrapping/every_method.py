@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
+from functools import cache
 from typing import Any
 from unittest.mock import DEFAULT, patch
 
@@ -63,6 +64,12 @@ CASES: dict[str, dict[str, Any]] = {
 """Arguments of `wrap`."""
 
 
+@cache
+def _draw_minibatch(seed: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+    inputs = torch.randn(16, 12, generator=torch.Generator().manual_seed(seed)).to(dtype)
+    return inputs, inputs.sum(1, keepdim=True)
+
+
 @dataclass
 class Loop:
     """A user's loop on one rank, which fits a sum: the best weights are all 1."""
@@ -92,10 +99,9 @@ class Loop:
     def train(self, steps: Iterable[int], after_step: Callable[[], object] = lambda: None) -> Tensor:
         """Take the steps of these numbers, and return the weights."""
         for step in steps:
-            generator = torch.Generator().manual_seed(100 * step + self.wrapped.world.rank)
-            inputs = torch.randn(16, 12, generator=generator).to(self.weights.dtype)
+            inputs, sums = _draw_minibatch(100 * step + self.wrapped.world.rank, next(self.model.parameters()).dtype)
             self.optimizer.zero_grad()
-            (self.model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+            (self.model(inputs) - sums).square().mean().backward()
             self.optimizer.step()
             after_step()
         return self.weights
