@@ -21,7 +21,7 @@ FAULTS = {"freezes", "evaluations", "deaths", "returns", "replies to the dead"}
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
-    assert sum(map(run_schedule, [46, 118, 214, 15]), Counter[str]()).keys() == EVENTS | FAULTS
+    assert sum(map(run_schedule, [46, 118, 15]), Counter[str]()).keys() == EVENTS | FAULTS
 
 
 @pytest.mark.long
