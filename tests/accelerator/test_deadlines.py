@@ -139,6 +139,7 @@ def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
 def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ignore_headers(monkeypatch)
     monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)
+    monkeypatch.setattr(transfer_watch, "LOOK_S", 0.01)
     errors, has_ended, together = [], Event(), Barrier(2)
     skipped_s = [0.0]
     monkeypatch.setattr(transfer_watch, "monotonic", lambda: monotonic() + skipped_s[0])
@@ -153,7 +154,7 @@ def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: 
         loop = Loop(world, algorithm, timeout_s=PATIENCE_S)
         together.wait(PATIENCE_S)
         began = monotonic()
-        while world.rank == 1 and not has_ended.wait(0.05) and monotonic() < began + PATIENCE_S / 2:
+        while world.rank == 1 and not has_ended.wait(0.01) and monotonic() < began + PATIENCE_S / 2:
             skipped_s[0] += PATIENCE_S
         loop.step()
         loop.session.close()
