@@ -16,6 +16,8 @@ from tests.forking.site.sitecustomize import SERVER_VARIABLE
 HERE = Path(__file__).parent
 ADDRESS_VARIABLE = "DECENTRAL_TESTS_FORK_ADDRESS"
 """By which workers learn the server's address; only the chosen tests have it in SERVER_VARIABLE."""
+MODULES_OF_LONG_TESTS = ("sklearn.datasets",)
+"""Only their scripts import these, and each module of the server makes all forks and exits slower."""
 
 
 @contextmanager
@@ -50,7 +52,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if can_fork() and ADDRESS_VARIABLE not in os.environ:
         stack = ExitStack()
         config.add_cleanup(stack.close)
-        os.environ[ADDRESS_VARIABLE] = stack.enter_context(run_server())
+        further = () if config.getoption("markexpr") == "not long" else MODULES_OF_LONG_TESTS
+        os.environ[ADDRESS_VARIABLE] = stack.enter_context(run_server(*further))
 
 
 @pytest.hookimpl(wrapper=True)

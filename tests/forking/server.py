@@ -27,16 +27,18 @@ from types import CodeType, ModuleType
 
 PRELOADED = (
     "torch._dynamo",  # by every optimizer
+    "torch.distributed.checkpoint",  # by the `state_dict` of a wrapped model
     "torch.distributed.run",
-    "sklearn.datasets",
+    "encodings.idna",  # by every name of a host
     "decentral.cli.main",
     "decentral.compression.fusion.kernels",
     "decentral.experiment.jobs.train",
     "decentral.integrations.loop.api",
     "decentral.integrations.loop.session",
     "decentral.runtime.launch.supervision.script_job",
+    "decentral.runtime.transport.openers",
 )
-TORN_DOWN = ("__main__", "decentral", "torch.distributed.distributed_c10d")
+TORN_DOWN = ("sys", "builtins", "__main__", "decentral", "torch.distributed.distributed_c10d")
 """Preloaded modules that may hold links, groups and threads, whose end at the exit is part of what is tested."""
 ENTERED_NAMESPACES = ("net", "uts", "ipc", "mnt")
 SHARED_NAMESPACES = ("pid", "user", "time")
@@ -78,31 +80,46 @@ class Child:
 
 
 def preload(further: list[str]) -> None:
+    gc.disable()  # imports leave little garbage, and the searches for it would take seconds
     atexit.register(spare_modules, spared := [])  # before all others, so that it runs after them
     # torch imports Triton if it is installed. Spared at the exit, it would end each process's output with its "leaks".
     sys.modules["triton"] = None
     for name in (*PRELOADED, *further):
         importlib.import_module(name)
     del sys.modules["triton"]
-    registry = importlib.import_module("decentral.config.registry")
-    for method in registry.METHODS:
-        registry.class_of(method)
-    # pydantic builds the schema of an experiment at its first use.
-    importlib.import_module("decentral.config.loading").validate_sections(algorithm={"name": "streaming"})
-    importlib.import_module("decentral.interface.fused").warm_up(sys.modules["torch"].float32)
+    warm_up()
     # Tests have more ranks than cores, where a rank that waits actively only takes time from the others.
     importlib.import_module("decentral.runtime.transport.media.active_waiting").ACTIVE_S = 0
     spared += [name for name in sys.modules if not name.startswith(TORN_DOWN)]
     for finalizer in gc.get_objects():
         if type(finalizer) is weakref.finalize:  # torch has one for each of its libraries of operators
             finalizer.atexit = False
-    gc.collect()
     gc.freeze()  # or the collector of each forked process would write to all pages, and so copy them
+    gc.enable()
+
+
+def warm_up() -> None:
+    """Build what most processes would build at its first use: pydantic's schemas, numba's loops, and the versions."""
+    import torch
+
+    from decentral.config.loading import validate_sections
+    from decentral.config.registry import METHODS, class_of
+    from decentral.config.resolved_methods import resolve_methods
+    from decentral.experiment.results.run_folder import collect_versions
+    from decentral.interface import fused
+
+    for method in METHODS:
+        class_of(method)
+    for method in ("dsgd", "streaming"):
+        resolve_methods(validate_sections(algorithm={"name": method}))
+    class_of("dsgd")(local=None).build_mixer()
+    fused.warm_up(torch.float32)
+    collect_versions()
 
 
 def spare_modules(names: list[str]) -> None:
     """Keep Python from tearing down these modules at its exit, which would take longer than most programs."""
-    modules = [sys.modules.pop(name, None) for name in names if name.partition(".")[0] not in sys.stdlib_module_names]
+    modules = [sys.modules.pop(name, None) for name in names]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
 
 
