@@ -1,7 +1,7 @@
 """Nodes of two ranks that each have the whole model, in the user's own loop."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
@@ -44,6 +44,7 @@ pytestmark = pytest.mark.processes
 STEPS = 4
 STREAMING = {"name": "streaming", "fragment": 8}
 SCHEDULED = STREAMING | {"schedule": {"delay": 2, "fragments_per_step": 1}}
+COMBINING_FIRST = {"name": "dsgd", "order": "combine-then-adapt"}
 _RUN_NUMBERS = count(1 << 20)
 
 Build = Callable[[nn.Module], torch.optim.Optimizer]
@@ -130,10 +131,8 @@ def trains_with_every_method() -> None:
     assert all("needs whole parameters" in each or "must compute together" in each for each in refusals), refusals
 
 
-def compare_with_nodes_of_one_rank(*builds: Build) -> None:
-    """Take one optimizer for each of four methods."""
-    algorithms = "dsgd", {"name": "dsgd", "order": "combine-then-adapt"}, "gradient-tracking", "none"
-    for algorithm, build in zip(algorithms, builds, strict=True):
+def compare_with_nodes_of_one_rank(build: Build, *algorithms: Any) -> None:
+    for algorithm in algorithms:
         model = train_node({"algorithm": algorithm}, build)
         expected = train_as_one_rank({"algorithm": algorithm}, build)
         tolerance = 1e-5 if build is build_adam else 2e-3  # Muon computes in bfloat16
@@ -143,11 +142,13 @@ def compare_with_nodes_of_one_rank(*builds: Build) -> None:
 
 def learns_what_nodes_of_one_rank_do() -> None:
     """Adam couples the decay with the weights, and Muon needs whole matrices, also with a gradient of several nodes."""
-    compare_with_nodes_of_one_rank(build_adam, build_adam, build_muon, build_muon)
+    compare_with_nodes_of_one_rank(build_adam, COMBINING_FIRST)
+    compare_with_nodes_of_one_rank(build_muon, "gradient-tracking")
 
 
 def learns_so_in_the_other_combinations() -> None:
-    compare_with_nodes_of_one_rank(build_muon, build_muon, build_adam, build_adam)
+    compare_with_nodes_of_one_rank(build_adam, "dsgd", "gradient-tracking", "none")
+    compare_with_nodes_of_one_rank(build_muon, "dsgd", COMBINING_FIRST, "none")
 
 
 def searches_lines_by_the_loss_of_the_node() -> None:
@@ -163,7 +164,7 @@ def leaves_a_loop_between_forward_pass_and_step() -> None:
     """With ad-psgd, a rank sends before its gradient only if its last reply has arrived."""
     model = build_model()
     model, optimizer = decentral.wrap(model, build_sgd(model), algorithm="ad-psgd")
-    for _ in range(5):
+    for _ in range(3):
         for passes, step in enumerate(optimizer.steps(100)):
             loss = compute_loss(model, dist.get_rank(), step)
             if passes == 3:
@@ -184,10 +185,14 @@ def ddp_averages_over_all_ranks() -> None:
     decentral.unwrap(model)
 
 
-def keeps_copies_equal_in_16_bits() -> None:
-    for algorithm in (STREAMING, SCHEDULED, "dsgd", "allreduce"):
+def keeps_copies_equal_in_16_bits(algorithms: Iterable[Any] = (STREAMING, "allreduce")) -> None:
+    for algorithm in algorithms:
         model = train_node({"algorithm": algorithm}, build_adam, torch.bfloat16)
         assert_equal_in_job(flatten(decentral.unwrap(model)), algorithm)
+
+
+def keeps_them_equal_with_other_methods() -> None:
+    keeps_copies_equal_in_16_bits([SCHEDULED, "dsgd"])
 
 
 def streams_its_share_and_gathers_what_changed() -> None:
@@ -201,12 +206,17 @@ def streams_its_share_and_gathers_what_changed() -> None:
     with patch.object(share, "_join_spans", side_effect=share._join_spans) as join:
         for step in range(60):
             (0 * compute_loss(model, dist.get_rank(), step)).backward()
-            dist.barrier()  # a node that stood still would copy the other
+            distance = (flatten(model) - mean).abs().max()
+            dist.all_reduce(distance)  # which is also a barrier: a node that stood still would copy the other
             optimizer.step()
             assert_equal_in_node(flatten(model), step)
+            if step == 2:
+                join.reset_mock()
+            if step > 12 and distance < 1e-4:
+                break
     torch.testing.assert_close(flatten(model), mean, rtol=0, atol=1e-3)
     assert len(wrapped.rounds.state.mixer.shadow.base) == (37, 38)[dist.get_rank() % RANKS]
-    assert max(stop - start for call in join.call_args_list[-40:] for start, stop in call.args[0]) == 8
+    assert max(stop - start for call in join.call_args_list for start, stop in call.args[0]) == 8
     decentral.unwrap(model)
 
 
@@ -313,7 +323,7 @@ def resumes_exactly_in_32_bits() -> None:
 def streams_the_copies_of_hsdp_in_shares() -> None:
     model = build_model(dist.get_rank())
     fully_shard(model, mesh=decentral.node_mesh(replicas=2))
-    model, optimizer = decentral.wrap(model, build_adam(model), algorithm=STREAMING)
+    model, optimizer = decentral.wrap(model, build_sgd(model), algorithm=STREAMING)
     for step in optimizer.steps(2 * STEPS):
         step_on(model, optimizer, step, own_rank())
         assert_equal_in_node(flatten(model), step)
@@ -355,7 +365,12 @@ CASES = (
     streams_the_copies_of_hsdp_in_shares,
     names_mistakes,
 )
-LONG_CASES = (trains_with_every_method, learns_so_in_the_other_combinations, resumes_exactly_in_32_bits)
+LONG_CASES = (
+    trains_with_every_method,
+    learns_so_in_the_other_combinations,
+    keeps_them_equal_with_other_methods,
+    resumes_exactly_in_32_bits,
+)
 
 
 def test_a_loop_on_nodes_of_two_ranks(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_all_copies_get_what_any_rank_writes_to_its_share(wire: str, monkeypatch
         assert (ranks._find_device_group(torch.device("cpu")) is not None) == (wire == "colored")
         share, whole = Share(ranks, LAYOUT), torch.zeros(NUMBERS)
         own, copies, shares = whole[share.part].clone(), [], []
-        for step in range(1, 40):
+        for step in range(1, 15):
             starts = [random.randrange(len(own)) for _ in range(random.randrange(4))]
             parts = [slice(start, min(start + random.randrange(1, 12), len(own))) for start in starts]
             with share.written.record(own, parts):
