@@ -41,7 +41,8 @@ for epoch in range(5):
         optimizer.step()
         if not Path("hurry").exists():
             print("step", step, flush=True)
-            time.sleep(0.1 if step < 40 else 0.7)  # time for a return
+            if step >= 25 or decentral.stats(optimizer)["living_neighbors"] == 2:
+                time.sleep(0.1 if step < 40 else 0.7)  # time for the loss of power, and for a return
     with decentral.evaluate_averaged(model):
         average = model.weight.tolist()[0]
 Path("average").write_text(repr(average))
@@ -101,7 +102,7 @@ def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateH
     hosts, supervise = create_hosts(3), (*DECENTRAL, "supervise", "train.py")
     hosts.write("train.py", SCRIPT.replace('"survive": True', '"survive": True, "patience_s": 2'))
     commands = hosts.start_ranks(supervise, **VARIABLES)
-    commands[0].wait_for("step 5\n", PATIENCE_S)
+    commands[0].wait_for("step 2\n", PATIENCE_S)
     hosts.power_off(0)
     commands[1].wait_for("step 25\n", PATIENCE_S)
     hosts.plug(0)

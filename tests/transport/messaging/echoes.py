@@ -47,7 +47,7 @@ class Echoes:
             return [(sender, (NUMBER,))]  # which is dropped
         counts = self.read if kind else self.confirmed
         assert int(payload[0]) == counts[sender]
-        assert not kind or payload[1].eq(counts[sender] % 256).all()
+        assert not kind or (payload[1].numpy() == counts[sender] % 256).all()
         counts[sender] += 1
         return [(sender, (payload[0].clone(),))] if kind else self._fill(sender)
 

@@ -22,7 +22,10 @@ def wait_until(holds: Callable[[], object]) -> None:
 
 def connect_sockets() -> tuple[socket.socket, socket.socket]:
     with socket.create_server((LOOPBACK, 0)) as listener:
-        return socket.create_connection(listener.getsockname()), listener.accept()[0]
+        ends = socket.create_connection(listener.getsockname()), listener.accept()[0]
+    for end in ends:  # as on the connections of a job; otherwise each request waits for a delayed acknowledgment
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return ends
 
 
 def connect_ends(connections: int = 1) -> tuple[StreamEnd, StreamEnd]:
