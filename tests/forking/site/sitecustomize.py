@@ -1,16 +1,14 @@
 """Let the fork server run the program of this Python process, which waits for it as a proxy.
 
-Python imports this file before the program. It imports little, since every forked process pays for that: `signal` and
-`socket` would add half to the start of Python, so it takes the built-in modules behind them.
+Python imports this file before the program. It imports little, since every forked process pays for that.
 """
 
-import _signal as signal
-import _socket as socket
 import marshal
 import os
-import struct
+import signal
+import socket
 import sys
-from contextlib import closing, suppress
+from contextlib import suppress
 
 SERVER_VARIABLE = "DECENTRAL_TESTS_FORK_SERVER"
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -53,8 +51,7 @@ def request_fork(connection: socket.socket, program: list[str]) -> int | None:
         "environment": dict(os.environ),
         "descriptors": descriptors,
     }
-    files = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(descriptors)}i", *descriptors)
-    connection.sendmsg([marshal.dumps(request)], [files])
+    socket.send_fds(connection, [marshal.dumps(request)], descriptors)
     if not (answer := connection.recv(16)):
         return None
     for descriptor in descriptors:  # or a pipe that the forked process closes would stay open
@@ -95,7 +92,7 @@ def run_as_proxy() -> None:
     address, program, parent = os.environ.get(SERVER_VARIABLE), find_program(), os.getppid()
     if address is None or program is None:
         return
-    with closing(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)) as connection:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         if connection.connect_ex(address) == 0 and (pid := request_fork(connection, program)) is not None:
             exit_with(wait_for_exit_code(connection, pid, parent))
 
