@@ -60,6 +60,18 @@ def test_kernels_give_the_bits_of_torch_and_write_nothing_else(bits: int, dtype:
         assert norm == pytest.approx(expected_norm, rel=1e-5)
 
 
+def test_a_pass_may_encode_short_and_wide_blocks() -> None:
+    """The mean magnitude of 1 bit is of the numbers that exist, which end in the third part of a wide block."""
+    values = draw(400)
+    messages = {bits: torch.zeros(CODES[bits].count_bytes(400), dtype=torch.uint8) for bits in (1, 16)}
+    fused = begin_pass(values)
+    for bits, message in messages.items():
+        fused.encode(bits, message, values)
+    fused.run()
+    for bits, message in messages.items():
+        assert torch.equal(message, CODES[bits].pack(values))
+
+
 def test_several_threads_give_the_bits_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fused_pass, "LEAST_THREAD_NUMBERS", 256)
     values = draw(4099)

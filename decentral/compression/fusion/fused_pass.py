@@ -96,7 +96,7 @@ def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
 def compile_in_background() -> Iterator[None]:
     """Within the context, this thread does not wait for a kernel: another one compiles it, and torch stands in.
 
-    Compiling takes a tenth of a second. Some kernels are first needed in the middle of a run, as when a node returns.
+    Compiling takes up to 0.1 s. Some kernels are first needed in the middle of a run, as when a node returns.
     """
     _thread.must_not_wait = True
     try:

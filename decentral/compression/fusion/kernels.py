@@ -1,27 +1,31 @@
 """Compiles the operations of a `FusedPass` to one loop of machine code, by LLVM. Such a loop is called a kernel.
 
-Each turn of the loop takes 64 or 256 numbers of every vector through all operations. These numbers stay in registers,
-so each vector is read and written once at most. A kernel does not hold the GIL, so any thread may run it while the
-training goes on.
+Each turn of the loop takes 64 or 256 numbers of every vector through all operations. These numbers stay in registers or
+on the stack, so each vector is read and written once at most. A kernel does not hold the GIL, so any thread may run it
+while the training goes on.
+
+A turn of 256 numbers is an inner loop over four parts of 64, since LLVM's time grows with the length of its vectors.
+Only encoding at 16 bits needs all 256 at once. It ends a stage, and the operations after it have another inner loop.
 """
 
 import ctypes
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import reduce
+from itertools import pairwise
 from operator import add
 from threading import Lock, Thread, main_thread
 from typing import Any, NamedTuple, TypeAlias
 
 from llvmlite import ir
 
-from decentral.compression.block_levels import WIDE_BLOCK, count_block
+from decentral.compression.block_levels import BLOCK, WIDE_BLOCK, count_block
 from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
-from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
+from decentral.compression.fusion.level_codes import BlockAddresses, read_part, write_block
 from decentral.compression.fusion.machine_code import load_function
 
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
-_MASKS = [-1] * WIDE_BLOCK + [0] * WIDE_BLOCK  # ones and then zeros, of which a mask is a slice
+_MASKS = ir.Constant.literal_array([INT32(-1)] * WIDE_BLOCK + [INT32(0)] * WIDE_BLOCK)  # a mask is a slice of these
 _SUMS = 8  # lanes of the sum of squares
 _CACHE_LINE = 64
 _PREFETCH_BYTES = 1536  # how far ahead a vector is loaded into the cache
@@ -84,6 +88,12 @@ def _compile(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
     return Kernel(_SIGNATURE(address), length)
 
 
+def _split_stages(operations: tuple[Operation, ...]) -> list[range]:
+    """Return the indices of each stage's operations."""
+    ends = [i + 1 for i, (name, _, bits) in enumerate(operations) if name == "encode" and count_block(bits) > BLOCK]
+    return [range(*bounds) for bounds in pairwise(sorted({0, *ends, len(operations)}))]
+
+
 class _LoopWriter:
     """Emits the LLVM instructions of a kernel. Its methods run once, at compile time.
 
@@ -97,12 +107,13 @@ class _LoopWriter:
         self._length = length
         self._itemsize = itemsize
         self._element = FLOAT32 if itemsize == 4 else FLOAT64
-        self._zeros = Lanes.of_constants(self._builder, self._element, [0.0] * length)
-        masks = ir.Constant(ir.ArrayType(INT32, len(_MASKS)), _MASKS)
-        self._masks = ir.GlobalVariable(function.module, masks.type, "masks")
-        self._masks.initializer = masks
+        self._zeros = Lanes.of_constants(self._builder, self._element, [0.0] * BLOCK)
+        self._masks = ir.GlobalVariable(function.module, _MASKS.type, "masks")
+        self._masks.initializer = _MASKS
         self._masks.global_constant = True
-        self._values: dict[int, Lanes] = {}  # by vector, as far as they are loaded or computed
+        self._values: dict[int, Lanes] = {}  # by vector, as far as this stage has loaded or computed them
+        self._kept: dict[int, Any] = {}  # by vector, where an earlier stage has left its numbers on the stack
+        self._wide_block: Any = None  # where this stage leaves the numbers that are encoded after it
         self._written: set[int] = set()
 
     def write(self, operations: tuple[Operation, ...]) -> None:
@@ -110,18 +121,21 @@ class _LoopWriter:
         builder = self._builder
         vectors = 1 + max(place for _, places, _ in operations for place in (-1, *places))
         arguments = [self._read_arguments(index, vectors) for index in range(len(operations))]
-        self._squares = [Lanes.of_constants(builder, FLOAT32, [0.0] * _SUMS)]
-        with self._repeat(self._first, self._stop, self._squares) as turn:
-            self._turn = turn
-            for (name, places, bits), (factor, message, messages) in zip(operations, arguments, strict=True):
-                self._bits = bits
-                self._factor = factor
-                self._message = message
-                self._messages = messages
-                getattr(self, f"_{name}")(*places)
-            for vector in sorted(self._written):
-                self._values[vector].store(self._locate_vector(vector))
-        builder.ret(builder.extract_element(self._squares[0].fold(add).convert(FLOAT64).value, INT32(0)))
+        zeros = Lanes.of_constants(builder, FLOAT32, [0.0] * _SUMS)
+        total = [zeros]
+        with self._repeat(self._first, self._stop, total) as self._turn:
+            self._squares = [zeros]  # of this turn
+            for stage in _split_stages(operations):
+                with self._repeat_for_parts() as self._part:
+                    for index in stage:
+                        name, places, self._bits = operations[index]
+                        self._factor, self._message, self._messages = arguments[index]
+                        getattr(self, f"_{name}")(*places)
+                    self._store_values({place for _, places, _ in operations[stage.stop :] for place in places})
+                if self._wide_block is not None:
+                    self._write_wide_block()
+            total[0] += self._squares[0]
+        builder.ret(builder.extract_element(total[0].fold(add).convert(FLOAT64).value, INT32(0)))
 
     def _zero_(self, target: int) -> None:
         self._set(target, self._zeros)
@@ -136,58 +150,87 @@ class _LoopWriter:
         self._set(target, self._get(source).multiply_add(self._factor, self._get(target)))
 
     def _measure_norm(self, source: int) -> None:
-        values = (self._get(source).convert(FLOAT32).view(INT32) & self._load_mask(0, self._length)).view(FLOAT32)
-        self._squares[0] += reduce(add, (values * values).split(_SUMS))
+        values = (self._get(source).convert(FLOAT32).view(INT32) & self._load_mask(BLOCK)).view(FLOAT32)
+        self._squares[0] = reduce(add, (values * values).split(_SUMS), self._squares[0])
 
     def _encode(self, source: int, reference: int | None = None) -> None:
         values = self._get(source) if reference is None else self._get(source) - self._get(reference)
-        length = count_block(self._bits)
-        present = Lanes(self._builder, self._builder.bitcast(self._count, ir.VectorType(INT64, 1))).convert(FLOAT32)
-        for index, block in enumerate(values.convert(FLOAT32).split(length)):
-            mask = self._load_mask(index * length, length)
-            count = (present - index * length).minimum(length)
-            write_block(block, mask, count, self._bits, self._locate_block(self._message, index))
+        if count_block(self._bits) == BLOCK:
+            self._write_block(values.convert(FLOAT32))
+        else:
+            self._wide_block = self._keep(values.convert(FLOAT32))
 
     def _add_decoded_(self, target: int) -> None:
-        total = self._get(target).split(count_block(self._bits))
+        total = [self._get(target)]
         with self._repeat(INT64(0), self._messages, total) as message:
-            for index in range(len(total)):
-                decoded, _ = self._read(message, index)
-                total[index] += decoded.convert(self._element) * self._factor
-        self._set(target, self._join(total))
+            decoded, _ = self._read(message)
+            total[0] += decoded.convert(self._element) * self._factor
+        self._set(target, total[0])
 
     def _add_differences_(self, target: int) -> None:
-        total = self._get(target).split(count_block(self._bits))
-        minuends = [self._read(INT64(0), index) for index in range(len(total))]
+        total = [self._get(target)]
+        minuend, scale = self._read(INT64(0))
         with self._repeat(INT64(1), self._messages, total) as message:
-            for index, (minuend, scale) in enumerate(minuends):
-                subtrahend, other_scale = self._read(message, index)
-                if self._bits == 16:
-                    difference = minuend - subtrahend
-                    difference = difference.fill(0).where(abs(difference) <= (scale + other_scale) * 2, difference)
-                    total[index] += difference.convert(self._element) * self._factor
-                else:
-                    total[index] += minuend.convert(self._element) * self._factor
-                    total[index] -= subtrahend.convert(self._element) * self._factor
-        self._set(target, self._join(total))
+            subtrahend, other_scale = self._read(message)
+            if self._bits == 16:
+                difference = minuend - subtrahend
+                difference = difference.fill(0).where(abs(difference) <= (scale + other_scale) * 2, difference)
+                total[0] += difference.convert(self._element) * self._factor
+            else:
+                total[0] += minuend.convert(self._element) * self._factor
+                total[0] -= subtrahend.convert(self._element) * self._factor
+        self._set(target, total[0])
 
     def _get(self, vector: int) -> Lanes:
-        """Return this turn's numbers of a vector, which are loaded at their first use. A temporary begins as zeros."""
-        if vector >= 0 and vector not in self._values:
+        """Return this part's numbers of a vector, which are loaded at their first use. A temporary begins as zeros."""
+        if vector in self._values:
+            return self._values[vector]
+        if vector in self._kept:
+            address = self._locate_on_stack(self._kept[vector])
+        elif vector >= 0:
             address = self._locate_vector(vector)
-            self._values[vector] = Lanes.load(self._builder, address, self._element, self._length)
             self._prefetch(address)
-        return self._values.get(vector, self._zeros)
+        else:
+            return self._zeros
+        self._values[vector] = Lanes.load(self._builder, address, self._element, BLOCK)
+        return self._values[vector]
 
     def _set(self, vector: int, values: Lanes) -> None:
         self._values[vector] = values
         if vector >= 0:
             self._written.add(vector)
 
-    def _read(self, message: Any, block: int) -> tuple[Lanes, Lanes]:
-        """Return the numbers and the scale of a block of the operation's `message`-th message."""
+    def _store_values(self, needed_later: set[int]) -> None:
+        """End a stage: leave on the stack the vectors that later stages use, and write the others if they changed."""
+        for vector, values in sorted(self._values.items()):
+            if vector in needed_later:
+                self._kept[vector] = self._keep(values)
+            elif vector in self._written:
+                values.store(self._locate_vector(vector))
+        self._values.clear()
+
+    def _keep(self, values: Lanes) -> Any:
+        """Store this part's numbers in a new array on the stack, which has room for all parts; return the array."""
+        with self._builder.goto_entry_block():
+            array = self._builder.alloca(values.value.type, self._length // BLOCK)
+        values.store(self._locate_on_stack(array))
+        return array
+
+    def _write_wide_block(self) -> None:
+        self._part = INT64(0)
+        self._write_block(Lanes.load(self._builder, self._locate_on_stack(self._wide_block), FLOAT32, WIDE_BLOCK))
+        self._wide_block = None
+
+    def _write_block(self, values: Lanes) -> None:
+        """Encode the block that begins with this part."""
+        present = Lanes(self._builder, self._builder.bitcast(self._count_present(), ir.VectorType(INT64, 1)))
+        count = present.convert(FLOAT32).minimum(len(values))
+        write_block(values, self._load_mask(len(values)), count, self._bits, self._locate_codes(self._message))
+
+    def _read(self, message: Any) -> tuple[Lanes, Lanes]:
+        """Return this part's numbers of the operation's `message`-th message, and their scale."""
         place = self._builder.add(self._message, self._builder.mul(message, INT64(2)))
-        return read_block(self._builder, self._bits, self._locate_block(place, block))
+        return read_part(self._builder, self._bits, self._locate_codes(place))
 
     def _prefetch(self, address: Any) -> None:
         """Begin to load what a later turn reads of a vector: a turn is too long for the processor to look ahead."""
@@ -195,32 +238,39 @@ class _LoopWriter:
         pointer = INT8.as_pointer()
         signature = ir.FunctionType(ir.VoidType(), [pointer, INT32, INT32, INT32])
         prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], signature)
-        for offset in range(0, self._length * self._itemsize, _CACHE_LINE):
+        for offset in range(0, BLOCK * self._itemsize, _CACHE_LINE):
             line = builder.inttoptr(builder.add(address, INT64(_PREFETCH_BYTES + offset)), pointer)
             builder.call(prefetch, [line, INT32(0), INT32(3), INT32(1)])  # to read, into all caches, as data
 
-    def _load_mask(self, first: int, length: int) -> Lanes:
-        """Return a mask of int32 for `length` lanes from `first` on: all ones before the vectors' end, then zeros."""
+    def _count_present(self) -> Any:
+        """Return how many numbers of the turn exist from this part on; negative if the vectors end before it."""
+        return self._builder.sub(self._count, self._builder.mul(self._part, INT64(BLOCK)))
+
+    def _load_mask(self, length: int) -> Lanes:
+        """Return a mask of int32 for `length` lanes from this part on: all ones before the vectors' end, then zeros."""
         builder = self._builder
-        index = builder.sub(INT64(WIDE_BLOCK + first), self._count)
+        index = builder.sub(INT64(WIDE_BLOCK), self._count_present())
         address = builder.add(builder.ptrtoint(self._masks, INT64), builder.mul(index, INT64(4)))
         return Lanes.load(builder, address, INT32, length)
 
+    def _locate_on_stack(self, array: Any) -> Any:
+        return self._builder.ptrtoint(self._builder.gep(array, [self._part]), INT64)
+
     def _locate_vector(self, vector: int) -> Any:
-        return self._locate(INT64(vector), self._length * self._itemsize, 0)
+        return self._locate(INT64(vector), BLOCK, BLOCK * self._itemsize)
 
-    def _locate_block(self, place: Any, block: int) -> BlockAddresses:
-        length = count_block(self._bits)
-        blocks = self._length // length
-        nbytes = length * self._bits // 8
-        codes = self._locate(self._builder.add(place, INT64(1)), blocks * nbytes, block * nbytes)
-        return BlockAddresses(self._locate(place, blocks * 2, block * 2), codes)
+    def _locate_codes(self, place: Any) -> BlockAddresses:
+        codes = self._locate(self._builder.add(place, INT64(1)), BLOCK, BLOCK * self._bits // 8)
+        return BlockAddresses(self._locate(place, count_block(self._bits), 2), codes)
 
-    def _locate(self, place: Any, turn_bytes: int, offset: int) -> Any:
-        """Return `addresses[place] + turn * turn_bytes + offset`."""
+    def _locate(self, place: Any, numbers: int, nbytes: int) -> Any:
+        """Return this part's address in the memory at `addresses[place]`, which has `nbytes` for so many numbers."""
         builder = self._builder
         start = builder.load(builder.gep(builder.inttoptr(self._addresses, INT64.as_pointer()), [place]), align=1)
-        return builder.add(start, builder.add(builder.mul(self._turn, INT64(turn_bytes)), INT64(offset)))
+        index = self._turn
+        if numbers < self._length:
+            index = builder.add(builder.mul(index, INT64(self._length // numbers)), self._part)
+        return builder.add(start, builder.mul(index, INT64(nbytes)))
 
     def _read_arguments(self, operation: int, vectors: int) -> tuple[Lanes, Any, Any]:
         """Return an operation's factor, the place of its first message's address, and the number of its messages."""
@@ -229,15 +279,9 @@ class _LoopWriter:
         place, count = (builder.fptosi(builder.extract_element(numbers.value, INT32(i)), INT64) for i in (1, 2))
         return numbers.pick([0]).convert(self._element), builder.add(place, INT64(vectors)), count
 
-    def _join(self, blocks: list[Lanes]) -> Lanes:
-        """Concatenate blocks, whose number is a power of two."""
-        if len(blocks) == 1:
-            return blocks[0]
-        half = len(blocks) // 2
-        low = self._join(blocks[:half])
-        high = self._join(blocks[half:])
-        order = Lanes.of_constants(self._builder, INT32, range(2 * len(low)))
-        return Lanes(self._builder, self._builder.shuffle_vector(low.value, high.value, order.value))
+    def _repeat_for_parts(self) -> AbstractContextManager[Any]:
+        parts = self._length // BLOCK
+        return self._repeat(INT64(0), INT64(parts), self._squares) if parts > 1 else nullcontext(INT64(0))
 
     @contextmanager
     def _repeat(self, first: Any, stop: Any, carried: list[Lanes]) -> Iterator[Any]:

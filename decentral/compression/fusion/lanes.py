@@ -8,6 +8,7 @@ Nothing is fused or reordered unless it is written so. Therefore all machines co
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, TypeAlias
 
 from llvmlite import ir
@@ -58,7 +59,7 @@ class Lanes:
 
     def pick(self, lanes: Sequence[int]) -> "Lanes":
         """Return a vector of the lanes with the given indices, which may repeat."""
-        order = ir.Constant(ir.VectorType(INT32, len(lanes)), list(lanes))
+        order = _build_indices(*lanes)
         return Lanes(self.builder, self.builder.shuffle_vector(self.value, self.value, order))
 
     def split(self, length: int) -> list["Lanes"]:
@@ -169,3 +170,8 @@ class Lanes:
         signature = ir.FunctionType(kind, [kind] * (1 + len(others)))
         function = module.globals.get(name) or ir.Function(module, signature, name)
         return Lanes(self.builder, self.builder.call(function, [self.value, *map(self._match, others)]))
+
+
+@cache  # kernels use the same few again and again, and building them takes longer than all their instructions
+def _build_indices(*lanes: int) -> Any:
+    return ir.Constant(ir.VectorType(INT32, len(lanes)), list(lanes))

@@ -1,4 +1,4 @@
-"""Emits the instructions of a kernel that write and read one block of a message of `BlockLevels`.
+"""Emits the instructions of a kernel that write and read the blocks of a message of `BlockLevels`.
 
 `block_levels.py` describes the format, and has the same arithmetic in torch. Both must give the same bits.
 """
@@ -6,7 +6,7 @@
 from operator import add
 from typing import Any, NamedTuple
 
-from decentral.compression.block_levels import LEAST_SCALE, MOST_SCALE, OFFSETS, TWO_BIT_UNIT, count_block
+from decentral.compression.block_levels import BLOCK, LEAST_SCALE, MOST_SCALE, OFFSETS, TWO_BIT_UNIT
 from decentral.compression.fusion.lanes import FLOAT32, INT8, INT16, INT32, Lanes
 
 _NAN = 0x7FC00000
@@ -44,16 +44,15 @@ def write_block(values: Lanes, mask: Lanes, count: Lanes, bits: int, at: BlockAd
     _pack(codes & mask if bits < 8 else codes, bits).store(at.codes)
 
 
-def read_block(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lanes]:
-    """Emit the instructions that decode the block at `at`; return its numbers and its scale, as float32."""
+def read_part(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lanes]:
+    """Emit the instructions that decode 64 numbers of a block; return them and their scale, as float32."""
     scale = (Lanes.load(builder, at.scale, INT16).convert(INT32) << 16).view(FLOAT32)
-    length = count_block(bits)
     if bits >= 8:
-        codes = Lanes.load(builder, at.codes, INT16 if bits == 16 else INT8, length).convert(INT32)
+        codes = Lanes.load(builder, at.codes, INT16 if bits == 16 else INT8, BLOCK).convert(INT32)
     else:
-        words = Lanes.load(builder, at.codes, INT32, length * bits // 32)
-        shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(length)])
-        word_of_lane = words.pick([lane * bits // 32 for lane in range(length)])
+        words = Lanes.load(builder, at.codes, INT32, BLOCK * bits // 32)
+        shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(BLOCK)])
+        word_of_lane = words.pick([lane * bits // 32 for lane in range(BLOCK)])
         codes = (word_of_lane >> shifts) & ((1 << bits) - 1)
     return (codes.convert(FLOAT32) - OFFSETS[bits]) * scale, scale
 

@@ -1,6 +1,6 @@
 """Turns a module of LLVM into machine code for this processor, and keeps the code on disk for later processes.
 
-A node that streams needs dozens of kernels, and each takes a tenth of a second to compile. The files are beside
+A node that streams needs dozens of kernels, and each takes up to a tenth of a second to compile. The files are beside
 Python's own compiled files. Where that folder is not writable, each process compiles for itself.
 """
 
