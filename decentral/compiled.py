@@ -1,4 +1,8 @@
-"""Compile plain loops over NumPy arrays with numba."""
+"""Compile plain loops over NumPy arrays with numba.
+
+A first run waits for the compiler, whose time grows with each loop, slice and `view` of a function and of all that it
+calls. A function is also compiled anew for each constant that a compiled caller passes, and for read-only arrays.
+"""
 
 from collections.abc import Callable
 from functools import cached_property, update_wrapper
@@ -15,22 +19,24 @@ def jit(function: F) -> F:
     return cast(F, _CompiledFunction(function))
 
 
-class _CompiledFunction:
+def subroutine(function: F) -> F:
+    """Like `jit`, for a function that only compiled ones call. It compiles faster, as it has no entry for Python."""
+    return cast(F, _Subroutine(function))
+
+
+class _Subroutine:
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
-        update_wrapper(self, function)
-
-    def __call__(self, *args: Any) -> Any:
-        return self._compiled(*args)
 
     @cached_property
     def _compiled(self) -> Any:
         import numba
 
+        options = {"nogil": True, "no_cfunc_wrapper": True, "no_cpython_wrapper": not callable(self)}
         try:
-            return numba.njit(nogil=True, cache=True)(self._function)
+            return numba.njit(cache=True, **options)(self._function)
         except RuntimeError:  # no writable cache folder
-            return numba.njit(nogil=True)(self._function)
+            return numba.njit(**options)(self._function)
 
     @property
     def _numba_type_(self) -> Any:
@@ -38,3 +44,12 @@ class _CompiledFunction:
         import numba
 
         return numba.typeof(self._compiled)
+
+
+class _CompiledFunction(_Subroutine):
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        update_wrapper(self, function)
+
+    def __call__(self, *args: Any) -> Any:
+        return self._compiled(*args)

@@ -13,13 +13,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unsendable, load_difference, magnitude_key, update_target
+from decentral.compiled import jit, subroutine
+from decentral.compression.compiled_passes import load_difference, magnitude_key
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels, is_on_gpu
 from decentral.compression.random_key import RandomKey
 from decentral.interface.fused import add_bfloat16, add_differences_, is_fusible
-from decentral.interface.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK, view_as_bits, view_as_float, widen_bfloat16
 
 
 @dataclass(frozen=True)
@@ -135,86 +135,77 @@ class Float16(Cast):
 @jit
 def _to_bfloat16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
     u = np.empty(CHUNK, x.dtype)
-    single = np.empty(CHUNK, np.float32)
-    bits = single.view(np.uint32)
     unsendable = 0
     for start in range(0, x.size, CHUNK):
-        size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        unsendable += count_unsendable(u[:size], limit)
-        part = out[start : start + size]
-        for i in range(size):
-            single[i] = u[i]
-        for i in range(size):
-            odd = np.uint32((bits[i] >> np.uint32(16)) & np.uint32(1))
-            part[i] = np.uint32(bits[i] + np.uint32(0x7FFF) + odd) >> np.uint32(16)
+        part = out[start : start + CHUNK]
+        unsendable += load_difference(u[: part.size], x, reference, start, limit)
+        for i in range(part.size):
+            part[i] = _round_to_bfloat16(np.float32(u[i]))
         if target.size:
-            for i in range(size):
-                bits[i] = np.uint32(part[i]) << np.uint32(16)
-            update_target(target, start, step, single[:size], True)
+            for i in range(part.size):
+                target[np.uintp(start + i)] += step * widen_bfloat16(part[i])
     return unsendable
 
 
 @jit
 def _from_bfloat16(patterns: Any, target: Any, weight: Any, adding: Any) -> None:
-    single = np.empty(CHUNK, np.float32)
-    bits = single.view(np.uint32)
-    for start in range(0, target.size, CHUNK):
-        part = patterns[start : min(start + CHUNK, target.size)]
-        for i in range(part.size):
-            bits[i] = np.uint32(part[i]) << np.uint32(16)
-        update_target(target, start, weight, single[: part.size], adding)
+    if adding:
+        for i in range(target.size):
+            target[i] += weight * widen_bfloat16(patterns[i])
+    else:
+        for i in range(target.size):
+            target[i] = widen_bfloat16(patterns[i])
+
+
+@subroutine
+def _round_to_bfloat16(single: Any) -> Any:
+    bits = view_as_bits(single)
+    odd = np.uint32((bits >> np.uint32(16)) & np.uint32(1))
+    return np.uint16(np.uint32(bits + np.uint32(0x7FFF) + odd) >> np.uint32(16))
 
 
 @jit
 def _to_float16(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
     u = np.empty(CHUNK, x.dtype)
-    single = np.empty(CHUNK, np.float32)
-    bits = single.view(np.uint32)
-    shifted = np.empty(CHUNK, np.float32)
-    moved = shifted.view(np.uint32)
     unsendable = 0
     for start in range(0, x.size, CHUNK):
-        size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        unsendable += count_unsendable(u[:size], limit)
-        part = out[start : start + size]
-        for i in range(size):
-            single[i] = u[i]
-        for i in range(size):  # rounds subnormals: their unit, 2^-24, is an ulp of 0.5
-            shifted[i] = abs(single[i]) + np.float32(0.5)
-        for i in range(size):
-            magnitude = np.uint32(bits[i] & np.uint32(0x7FFFFFFF))
-            odd = np.uint32((magnitude >> np.uint32(13)) & np.uint32(1))
-            normal = np.uint32(magnitude + np.uint32(0xC8000FFF) + odd) >> np.uint32(13)
-            subnormal = np.uint32(moved[i] - np.uint32(0x3F000000))
-            small = magnitude < np.uint32(0x38800000)
-            part[i] = (subnormal if small else normal) | np.uint32((bits[i] >> np.uint32(16)) & np.uint32(0x8000))
+        part = out[start : start + CHUNK]
+        unsendable += load_difference(u[: part.size], x, reference, start, limit)
+        for i in range(part.size):
+            part[i] = _round_to_float16(np.float32(u[i]))
         if target.size:
-            _widen(single[:size], part)
-            update_target(target, start, step, single[:size], True)
+            for i in range(part.size):
+                target[np.uintp(start + i)] += step * _widen(part[i])
     return unsendable
 
 
 @jit
 def _from_float16(patterns: Any, target: Any, weight: Any, adding: Any) -> None:
-    single = np.empty(CHUNK, np.float32)
-    for start in range(0, target.size, CHUNK):
-        part = patterns[start : min(start + CHUNK, target.size)]
-        _widen(single[: part.size], part)
-        update_target(target, start, weight, single[: part.size], adding)
+    if adding:
+        for i in range(target.size):
+            target[i] += weight * _widen(patterns[i])
+    else:
+        for i in range(target.size):
+            target[i] = _widen(patterns[i])
 
 
-@jit
-def _widen(single: Any, patterns: Any) -> None:
+@subroutine
+def _round_to_float16(single: Any) -> Any:
+    magnitude = view_as_bits(abs(single))
+    odd = np.uint32((magnitude >> np.uint32(13)) & np.uint32(1))
+    normal = np.uint32(magnitude + np.uint32(0xC8000FFF) + odd) >> np.uint32(13)
+    # The sum rounds subnormals: their unit, 2^-24, is an ulp of 0.5.
+    subnormal = np.uint32(view_as_bits(abs(single) + np.float32(0.5)) - np.uint32(0x3F000000))
+    sign = np.uint32((view_as_bits(single) >> np.uint32(16)) & np.uint32(0x8000))
+    return np.uint16((subnormal if magnitude < np.uint32(0x38800000) else normal) | sign)
+
+
+@subroutine
+def _widen(pattern: Any) -> Any:
     """Convert float16 to float32: shift exponent and significand, then multiply by the difference of the biases."""
-    bits = single.view(np.uint32)
-    for i in range(single.size):
-        pattern = np.uint32(patterns[i])
-        sign = np.uint32((pattern & np.uint32(0x8000)) << np.uint32(16))
-        bits[i] = np.uint32((pattern & np.uint32(0x7FFF)) << np.uint32(13)) | sign
-    for i in range(single.size):
-        single[i] *= np.float32(2.0**112)
+    sign = np.uint32((pattern & np.uint32(0x8000)) << np.uint32(16))
+    magnitude = np.uint32((pattern & np.uint32(0x7FFF)) << np.uint32(13))
+    return view_as_float(np.uint32(magnitude | sign)) * np.float32(2.0**112)
 
 
 @jit

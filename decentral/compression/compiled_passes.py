@@ -2,6 +2,9 @@
 
 Each vector is read and written once, and an absent vector is an empty array. All machines compute the same bits, since
 multiply-adds are not fused and sums are not reordered.
+
+A number's key is the bits of its magnitude, as an unsigned integer; keys are ordered as magnitudes, with NaN last.
+Indices with an offset are made unsigned, since a loop is not vectorized if one may be negative.
 """
 
 from typing import Any
@@ -11,21 +14,38 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
+from decentral.interface.fused_loops import view_as_float
 
 LANES = 64
 """Number of partial sums (lanes) of a sum. The order within and between lanes is fixed, for reproducible bits."""
 
 
 @intrinsic  # type: ignore[untyped-decorator]
-def mask_at_least(typing_context: Any, keys: Any, start: Any, threshold: Any) -> Any:  # noqa: ARG001  numba's signature
-    """Compare 64 unsigned numbers: bit j of the result is set if `keys[start + j] >= threshold`."""
+def _mask_signs(_typing: Any, values: Any, _start: Any) -> Any:
+    """Collect 64 signs: bit j of the result is the sign bit of `values[start + j]`."""
 
     def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> Any:
-        loaded = _load_block(context, builder, keys, *arguments[:2])
-        return builder.bitcast(builder.icmp_unsigned(">=", loaded, _repeat(builder, arguments[2])), ir.IntType(64))
+        integers = ir.VectorType(ir.IntType(values.dtype.bitwidth), 64)
+        bits = builder.bitcast(_load_block(context, builder, values, *arguments), integers)
+        return builder.bitcast(builder.icmp_signed("<", bits, integers(None)), ir.IntType(64))
 
-    return types.uint64(keys, types.intp, keys.dtype), generate
+    return types.uint64(values, types.intp), generate
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def flip_32_signs(_typing: Any, values: Any, _start: Any, _word: Any) -> Any:
+    """Flip the sign of `values[start + j]` if bit j of the word is set, for each j below 32."""
+
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
+        width = values.dtype.bitwidth
+        integers = ir.VectorType(ir.IntType(width), 32)
+        word = _repeat(builder, builder.zext(arguments[2], integers.element), 32)
+        signs = builder.shl(builder.lshr(word, integers([*range(32)])), integers([width - 1] * 32))
+        address = builder.bitcast(_locate(context, builder, values, *arguments[:2]), integers.as_pointer())
+        builder.store(builder.xor(builder.load(address, align=1), signs), address, align=1)
+
+    return types.void(values, types.intp, types.uint32), generate
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -69,11 +89,11 @@ def _load_block(context: Any, builder: Any, kind: Any, array: Any, start: Any) -
     return builder.load(address, align=kind.dtype.bitwidth // 8)
 
 
-def _repeat(builder: Any, number: Any) -> Any:
-    """Emit a vector of 64 times a number."""
-    undefined = ir.Constant(ir.VectorType(number.type, 64), ir.Undefined)
+def _repeat(builder: Any, number: Any, count: int = 64) -> Any:
+    """Emit a vector of `count` times a number."""
+    undefined = ir.Constant(ir.VectorType(number.type, count), ir.Undefined)
     first = builder.insert_element(undefined, number, ir.IntType(32)(0))
-    return builder.shuffle_vector(first, undefined, ir.Constant(ir.VectorType(ir.IntType(32), 64), [0] * 64))
+    return builder.shuffle_vector(first, undefined, ir.Constant(ir.VectorType(ir.IntType(32), count), [0] * count))
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -86,17 +106,34 @@ def trailing_zeros(typing_context: Any, word: Any) -> Any:  # noqa: ARG001  numb
     return types.int64(types.uint64), generate
 
 
-@jit
-def load_difference(out: Any, x: Any, reference: Any, start: Any) -> None:
-    """Compute `out <- (x - reference)[start : start + out.size]`."""
-    a = x[start : start + out.size]
+@subroutine
+def load_difference(out: Any, x: Any, reference: Any, start: Any, limit: Any) -> Any:
+    """Compute `out <- (x - reference)[start : start + out.size]`.
+
+    Returns:
+        How many of these numbers a message cannot hold, such as NaN: those with keys of `limit[0]` or more.
+    """
+    number = limit.dtype.type  # counting is fastest in integers as wide as the floats
+    bound = view_as_float(limit[0])
+    sendable = number(0)
     if reference.size:
-        b = reference[start : start + out.size]
         for i in range(out.size):
-            out[i] = a[i] - b[i]
+            place = np.uintp(start + i)
+            out[i] = value = x[place] - reference[place]
+            sendable = number(sendable + number(abs(value) < bound))
     else:
         for i in range(out.size):
-            out[i] = a[i]
+            out[i] = value = x[np.uintp(start + i)]
+            sendable = number(sendable + number(abs(value) < bound))
+    return out.size - np.intp(sendable)
+
+
+@subroutine
+def add_to_target(target: Any, start: Any, weight: Any, values: Any) -> None:
+    """Compute `target[start:] += weight * values`. Do nothing if the target is empty."""
+    if target.size:
+        for i in range(values.size):
+            target[np.uintp(start + i)] += weight * values[i]
 
 
 @jit
@@ -104,64 +141,39 @@ def update_target(target: Any, start: Any, weight: Any, values: Any, adding: Any
     """Compute `target[start:] += weight * values` if `adding`, else `<- values`. Do nothing if the target is empty."""
     if target.size == 0:
         return
-    part = target[start : start + values.size]
     if adding:
         for i in range(values.size):
-            part[i] += weight * values[i]
+            target[np.uintp(start + i)] += weight * values[i]
     else:
         for i in range(values.size):
-            part[i] = values[i]
+            target[np.uintp(start + i)] = values[i]
 
 
-@jit
-def largest_key(values: Any, like: Any) -> Any:
-    """Return the largest key: the bits of |value| as an unsigned integer of the dtype of `like`, ordered as |value|."""
-    number = like.dtype.type
-    bits = values.view(like.dtype)
-    magnitude = number(~number(0) >> number(1))
-    top = number(0)
-    for i in range(bits.size):
-        top = max(top, number(bits[i] & magnitude))
-    return top
-
-
-@jit
-def count_unsendable(values: Any, limit: Any) -> Any:
-    """Count the values that a message cannot hold, such as NaN: those with keys of `limit[0]` or more."""
-    count = 0
-    if largest_key(values, limit) >= limit[0]:
-        number = limit.dtype.type
-        bits = values.view(limit.dtype)
-        for i in range(bits.size):
-            count += number(bits[i] & (~number(0) >> number(1))) >= limit[0]
-    return count
-
-
-@jit
+@subroutine
 def add_magnitudes(lanes: Any, values: Any) -> None:
     """Add |values| to `lanes: (LANES,)` float64, number i to lane i mod LANES."""
     whole = values.size - values.size % LANES
     for start in range(0, whole, LANES):
         for lane in range(LANES):
-            lanes[lane] += abs(np.float64(values[start + lane]))
-    for i in range(whole, values.size):
-        lanes[i - whole] += abs(np.float64(values[i]))
+            lanes[lane] += abs(np.float64(values[np.uintp(start + lane)]))
+    for lane in range(values.size - whole):
+        lanes[lane] += abs(np.float64(values[np.uintp(whole + lane)]))
 
 
-@jit
+@subroutine
 def add_squares(lanes: Any, values: Any) -> None:
     """Add values^2 to `lanes: (LANES,)` float64, number i to lane i mod LANES."""
     whole = values.size - values.size % LANES
     for start in range(0, whole, LANES):
         for lane in range(LANES):
-            value = np.float64(values[start + lane])
+            value = np.float64(values[np.uintp(start + lane)])
             lanes[lane] += value * value
-    for i in range(whole, values.size):
-        value = np.float64(values[i])
-        lanes[i - whole] += value * value
+    for lane in range(values.size - whole):
+        value = np.float64(values[np.uintp(whole + lane)])
+        lanes[lane] += value * value
 
 
-@jit
+@subroutine
 def drain_lanes(lanes: Any) -> Any:
     """Return the sum of the lanes, and reset them to zero."""
     total = 0.0
@@ -171,31 +183,23 @@ def drain_lanes(lanes: Any) -> Any:
     return total
 
 
-@jit
-def pack_signs(words: Any, values: Any, size: Any, like: Any) -> None:
-    """Pack the sign bits of the first `size` values, 64 to a word, and set the rest of `values: (CHUNK,)` to zero."""
+@subroutine
+def pack_signs(words: Any, start: Any, values: Any, size: Any) -> None:
+    """Pack the sign bits of the first `size` of `values: (CHUNK,)` into the words, and set the other values to zero.
+
+    They become the bits from `start` on, which is a multiple of 64.
+    """
     for i in range(size, values.size):
-        values[i] = 0
-    number = like.dtype.type
-    bits = values.view(like.dtype)
-    top = number(number(1) << number(8 * like.itemsize - 1))
-    for i in range(words.size):
-        words[i] = mask_at_least(bits, 64 * i, top)
+        values[np.uintp(i)] = 0
+    for i in range(0, size, 64):
+        words[(start + i) >> 6] = _mask_signs(values, i)
 
 
-@jit
-def apply_signs(values: Any, words: Any, like: Any) -> None:
-    """Set the sign of each value from the bits of the words; `like` has the unsigned dtype of the values' width."""
-    number = like.dtype.type
-    bits = values.view(like.dtype)
-    halves = words.view(np.uint32)
-    width = number(8 * like.itemsize - 1)
-    magnitude = number(~number(0) >> number(1))
-    for h in range((values.size + 31) // 32):
-        word = number(halves[h])
-        part = bits[32 * h : min(32 * h + 32, values.size)]
-        for i in range(part.size):
-            part[i] = number(part[i] & magnitude) | number(number(word >> number(i)) << width)
+@subroutine
+def apply_signs(words: Any, start: Any, values: Any, size: Any) -> None:
+    """Give the signs that `pack_signs` packed to the first `size` of `values: (CHUNK,)`, which are magnitudes."""
+    for i in range(0, size, 32):
+        flip_32_signs(values, i, np.uint32(words[(start + i) >> 6] >> np.uint64(i & 32)))
 
 
 def infinity_key(number: Any) -> np.ndarray[Any, Any]:

@@ -18,8 +18,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import infinity_key, load_difference, update_target
+from decentral.compiled import jit, subroutine
+from decentral.compression.compiled_passes import add_to_target, infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.message_checks import read_scales, read_words
 from decentral.compression.qsgd import compute_norms, compute_omega
@@ -98,7 +98,7 @@ class LevelQuantizer(Compressor):
             return int(unsendable)
         words = np.zeros(-(-self._code_bytes // 8), np.uint64)
         grouping = (self._ends, self._units, scales)
-        _encode(*source, *grouping, words, self.levels, self.bits, *halves(key.node_stream))
+        _encode(*source, *grouping, words, limit, self.levels, self.bits, *halves(key.node_stream))
         out[: self._code_bytes] = words.view(np.uint8)[: self._code_bytes]
         out[self._code_bytes :] = scales.view(np.uint8)
         return 0
@@ -124,6 +124,7 @@ def _encode(
     units: Any,
     scales: Any,
     words: Any,
+    limit: Any,
     levels: Any,
     bits: Any,
     low: Any,
@@ -137,20 +138,20 @@ def _encode(
             scales[group] = worth = 0
         inverse = levels / np.float64(scales[group]) if scales[group] > 0 else 0.0
         for start in range(begin, ends[group], CHUNK):
-            size = min(CHUNK, ends[group] - start)
-            load_difference(u[:size], x, reference, start)
-            for i in range(size):
+            chunk = u[: ends[group] - start]
+            load_difference(chunk, x, reference, start, limit)
+            for i in range(chunk.size):
                 noise = random_bits(low, high, np.uint32(start + i)) * 2.0**-32
-                level = min(np.int64(abs(np.float64(u[i])) * inverse + noise), levels)
-                if u[i] < 0:
+                level = min(np.int64(abs(np.float64(chunk[i])) * inverse + noise), levels)
+                if chunk[i] < 0:
                     level = -level
                 _write(words, (start + i) * bits, np.uint64(level + levels), bits)
-                u[i] = x.dtype.type(level) * worth
-            update_target(target, start, step, u[:size], True)
+                chunk[i] = x.dtype.type(level) * worth
+            add_to_target(target, start, step, chunk)
         begin = ends[group]
 
 
-@jit
+@subroutine
 def _write(words: Any, place: Any, code: Any, bits: Any) -> None:
     """Set the bits from `place` on, which are zero, to a code."""
     word = place >> 6
@@ -160,7 +161,7 @@ def _write(words: Any, place: Any, code: Any, bits: Any) -> None:
         words[word + 1] |= code >> np.uint64(64 - shift)
 
 
-@jit
+@subroutine
 def _read(words: Any, place: Any, bits: Any) -> Any:
     word = place >> 6
     shift = place & 63

@@ -122,7 +122,7 @@ class LowRank(Compressor):
         for piece in self.slices:
             target = sink.target[piece.start : piece.start + piece.size]
             if piece.rank:
-                _multiply(*piece.factors(parts), target.reshape(piece.rows, piece.columns), *sink[1:])
+                _multiply(*piece.factors(parts), target, *sink[1:])
             else:
                 numbers = parts[piece.message_start : piece.message_start + piece.message_size]
                 update_target(target, 0, sink.weight, numbers, sink.adding)
@@ -159,13 +159,15 @@ def _orthonormalize(rows: Array) -> Array:
 
 @jit
 def _multiply(p: Any, q: Any, target: Any, weight: Any, adding: Any) -> None:
-    """Compute `target += weight * P Q^T`, or `<- P Q^T`, with products added in ascending order of the columns."""
-    values = np.empty(target.shape[1], p.dtype)
-    for i in range(target.shape[0]):
-        row = target[i]
-        for j in range(row.size):
-            values[j] = p[0, i] * q[0, j]
-        for k in range(1, p.shape[0]):
-            for j in range(row.size):
-                values[j] += p[k, i] * q[k, j]
-        update_target(row, 0, weight, values, adding)
+    """Compute `target += weight * P Q^T`, or `<- P Q^T`, for a flat target; products are added column by column."""
+    rank, columns = q.shape
+    row = np.empty(columns, p.dtype)
+    for i in range(p.shape[1]):
+        factor = p[0, i]
+        for j in range(columns):
+            row[j] = factor * q[0, j]
+        for k in range(1, rank):
+            factor = p[k, i]
+            for j in range(columns):
+                row[j] += factor * q[k, j]
+        update_target(target, i * columns, weight, row, adding)

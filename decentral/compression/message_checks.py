@@ -15,7 +15,7 @@ def read_numbers(part: Array, space: Space, what: str = "numbers") -> Array:
 
 def read_scales(part: Array, space: Space) -> Array:
     """Return numbers that are finite and not negative, which negative zero is."""
-    scales = np.frombuffer(part.tobytes(), space.number_type)  # a copy is aligned
+    scales: Array = part.copy().view(space.number_type)  # a copy is aligned
     if (wrong := ~np.isfinite(scales) | np.signbit(scales)).any():
         raise MalformedMessageError(f"found the scale {scales[wrong][0]}; required: finite and not negative")
     return scales

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
 from decentral.compression.compiled_passes import (
+    add_to_target,
     apply_signs,
-    count_unsendable,
     infinity_key,
     load_difference,
     pack_signs,
@@ -24,7 +24,7 @@ from decentral.compression.compiled_passes import (
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.message_checks import read_words
 from decentral.compression.random_key import RandomKey, halves, random_bits
-from decentral.interface.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK, view_as_bits, view_as_float
 
 
 class Parts(NamedTuple):
@@ -82,29 +82,22 @@ def _encode(
 ) -> Any:
     u = np.empty(CHUNK, x.dtype)
     number = limit.dtype.type
-    bits = u.view(limit.dtype)
-    magnitude = ~number(0) >> number(1)
-    mantissa = number(52 if limit.itemsize == 8 else 23)
+    mantissa = number(52 if u.itemsize == 8 else 23)
+    topmost = (limit[0] >> mantissa) - number(1)
     unsendable = 0
     for start in range(0, x.size, CHUNK):
-        size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        unsendable += count_unsendable(u[:size], limit)
-        part = exponents[start : start + size]
-        topmost = (limit[0] >> mantissa) - number(1)
-        for i in range(size):
+        chunk = u[: x.size - start]
+        unsendable += load_difference(chunk, x, reference, start, limit)
+        for i in range(chunk.size):
             # as many random bits as the significand's 23; in float64 only the upper 32 of 52
-            noise = random_bits(low, high, np.uint32(start + i))
-            if limit.itemsize == 8:
-                carried = (bits[i] & magnitude) + (number(noise) << number(20))
-            else:
-                carried = (bits[i] & magnitude) + number(noise >> np.uint32(9))
-            part[i] = min(carried >> mantissa, topmost)
-        signs = words[start // 64 : (start + size + 63) // 64]
-        pack_signs(signs, u, size, limit)
+            noise = number(random_bits(low, high, np.uint32(start + i)))
+            added = noise << number(20) if u.itemsize == 8 else noise >> number(9)
+            carried = number(view_as_bits(abs(chunk[i])) + added)
+            exponents[np.uintp(start + i)] = min(number(carried >> mantissa), number(topmost))
+        pack_signs(words, start, u, chunk.size)
         if target.size:
-            _decode_values(u[:size], part, signs, limit)
-            update_target(target, start, step, u[:size], True)
+            _decode_values(exponents, words, limit, start, u, chunk.size)
+            add_to_target(target, start, step, chunk)
     return unsendable
 
 
@@ -112,16 +105,15 @@ def _encode(
 def _decode(exponents: Any, words: Any, like: Any, values: Any, target: Any, weight: Any, adding: Any) -> None:
     for start in range(0, target.size, CHUNK):
         size = min(CHUNK, target.size - start)
-        _decode_values(
-            values[:size], exponents[start : start + size], words[start // 64 : (start + size + 63) // 64], like
-        )
+        _decode_values(exponents, words, like, start, values, size)
         update_target(target, start, weight, values[:size], adding)
 
 
-@jit
-def _decode_values(values: Any, exponents: Any, words: Any, like: Any) -> None:
-    bits = values.view(like.dtype)
-    mantissa = like.dtype.type(52 if like.itemsize == 8 else 23)
-    for i in range(values.size):
-        bits[i] = like.dtype.type(exponents[i]) << mantissa
-    apply_signs(values, words, like)
+@subroutine
+def _decode_values(exponents: Any, words: Any, like: Any, start: Any, values: Any, size: Any) -> None:
+    """Decode `size` numbers, from `start` on, into `values: (CHUNK,)`; `like` has the unsigned dtype of their width."""
+    number = like.dtype.type
+    mantissa = number(52 if like.itemsize == 8 else 23)
+    for i in range(size):
+        values[i] = view_as_float(number(number(exponents[np.uintp(start + i)]) << mantissa))
+    apply_signs(words, start, values, size)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import LANES, add_squares, count_unsendable, drain_lanes, load_difference
+from decentral.compression.compiled_passes import LANES, add_squares, drain_lanes, load_difference
 from decentral.interface.fused_loops import CHUNK
 
 
@@ -33,20 +33,19 @@ def compute_norms(x: Any, reference: Any, ends: Any, by_maximum: Any, norms: Any
         norms: zeros, one for each group, which receive the result.
         limit: what `infinity_key` returns for the type of x.
     """
-    chunk = np.empty(CHUNK, x.dtype)
+    u = np.empty(CHUNK, x.dtype)
     lanes = np.zeros(LANES)
     unsendable = 0
     begin = 0
     for group in range(ends.size):
         for start in range(begin, ends[group], CHUNK):
-            size = min(CHUNK, ends[group] - start)
-            load_difference(chunk[:size], x, reference, start)
-            unsendable += count_unsendable(chunk[:size], limit)
+            chunk = u[: ends[group] - start]
+            unsendable += load_difference(chunk, x, reference, start, limit)
             if by_maximum:
-                for i in range(size):
+                for i in range(chunk.size):
                     norms[group] = max(norms[group], abs(chunk[i]))
             else:
-                add_squares(lanes, chunk[:size])
+                add_squares(lanes, chunk)
         if not by_maximum:
             norms[group] = np.sqrt(drain_lanes(lanes))
         begin = ends[group]

@@ -19,20 +19,14 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import (
-    count_unsendable,
-    infinity_key,
-    largest_key,
-    load_difference,
-    update_target,
-)
+from decentral.compiled import jit, subroutine
+from decentral.compression.compiled_passes import infinity_key, load_difference
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.message_checks import check_padding, read_scales
 from decentral.compression.qsgd import compute_norms, compute_omega
 from decentral.compression.random_key import RandomKey, halves, random_bits_16
-from decentral.interface.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK, view_as_bits, view_as_float
 
 
 class Parts(NamedTuple):
@@ -159,41 +153,41 @@ def _encode(
     high: Any,
 ) -> Any:
     u = np.empty(CHUNK, x.dtype)
-    ints = np.empty(CHUNK, np.int32)
-    largest = np.empty(1, limit.dtype)  # the bits of a block's largest magnitude
+    ints = np.empty(CHUNK + 3, np.int32)
     unsendable = 0
     for block in range(scales.size):
         begin = block * span
         end = min((block + 1) * span, x.size)
         if by_maximum:
-            largest[0] = 0
+            largest = limit.dtype.type(0)  # the key of the block's largest magnitude
             for start in range(begin, end, CHUNK):
                 size = min(CHUNK, end - start)
-                load_difference(u[:size], x, reference, start)
-                key = largest_key(u[:size], limit)
-                if key >= limit[0]:
-                    unsendable += count_unsendable(u[:size], limit)
-                largest[0] = max(largest[0], key)
-            scales[block] = largest.view(x.dtype)[0]
+                unsendable += load_difference(u[:size], x, reference, start, limit)
+                for i in range(size):
+                    largest = max(largest, view_as_bits(abs(u[i])))
+            scales[block] = view_as_float(largest)
         inverse = _invert_scale(scales, block, levels)
         worth = unit * scales[block]
         for start in range(begin, end, CHUNK):
             size = min(CHUNK, end - start)
             if not (by_maximum and end - begin <= CHUNK):
-                load_difference(u[:size], x, reference, start)
+                load_difference(u[:size], x, reference, start, limit)
             if stochastic:
-                _round_at_random(ints[:size], u, inverse, low, high, start)
+                for i in range(size):  # in a loop without float64, twice as many are drawn at a time
+                    ints[i] = random_bits_16(low, high, np.uint32(start + i))
+                for i in range(size):
+                    ints[i] = _round_at_random(u[i] * inverse, ints[i])
             else:
-                _round_to_nearest(ints[:size], u, inverse)
-            pack(codes[start * bits // 8 :], ints[:size], bits)
+                for i in range(size):
+                    ints[i] = np.int32(np.rint(u[i] * inverse))
+            pack(codes[start * bits >> 3 :], ints, size, bits)
             if target.size:
                 for i in range(size):
-                    u[i] = x.dtype.type(ints[i]) * worth
-                update_target(target, start, step, u[:size], True)
+                    target[np.uintp(start + i)] += step * (x.dtype.type(ints[i]) * worth)
     return unsendable
 
 
-@jit
+@subroutine
 def _invert_scale(scales: Any, block: Any, levels: Any) -> Any:
     """Return s / N, slightly reduced so that no level exceeds s. If that would overflow, return 0 and set N to 0."""
     number = scales.dtype.type
@@ -204,66 +198,47 @@ def _invert_scale(scales: Any, block: Any, levels: Any) -> Any:
     return number(levels) / scale * number(1 - 2.0**-22)
 
 
-@jit
-def _round_at_random(ints: Any, values: Any, inverse: Any, low: Any, high: Any, start: Any) -> None:
-    """Compute floor(t + r) as the integer part of t + (128 + r), where float32 leaves 16 bits for r."""
-    raised = np.empty(CHUNK, np.float32)
-    bits = raised.view(np.uint32)
-    for i in range(ints.size):
-        bits[i] = np.uint32(0x43000000) | random_bits_16(low, high, np.uint32(start + i))
-    for i in range(ints.size):
-        ints[i] = np.int32(values[i] * inverse + raised[i]) - np.int32(128)
+@subroutine
+def _round_at_random(value: Any, noise: Any) -> Any:
+    """Compute floor(t + r) as the integer part of t + (128 + r), where float32 leaves 16 bits for r: the noise."""
+    raised = view_as_float(np.uint32(np.uint32(0x43000000) | noise))
+    return np.int32(value + raised) - np.int32(128)
 
 
-@jit
-def _round_to_nearest(ints: Any, values: Any, inverse: Any) -> None:
-    for i in range(ints.size):
-        ints[i] = np.int32(np.rint(values[i] * inverse))
-
-
-@jit
-def pack(codes: Any, ints: Any, bits: Any) -> None:
-    """Pack signed integers of 2, 4 or 8 bits, lowest bits first; the last byte is padded with zeros."""
-    per = 8 // bits
+@subroutine
+def pack(codes: Any, ints: Any, size: Any, bits: Any) -> None:
+    """Pack `size` signed integers of 2, 4 or 8 bits, lowest bits first; `ints` must have room for three more."""
+    ints[size] = ints[size + 1] = ints[size + 2] = 0  # they pad the last byte
     mask = np.uint8((1 << bits) - 1)
-    whole = ints.size // per
+    nbytes = (size * bits + 7) >> 3
     if bits == 8:
-        for i in range(whole):
+        for i in range(nbytes):
             codes[i] = np.uint8(ints[i])
     elif bits == 4:
-        for i in range(whole):
+        for i in range(nbytes):
             codes[i] = (np.uint8(ints[2 * i]) & mask) | (np.uint8(ints[2 * i + 1]) << np.uint8(4))
     else:
-        for i in range(whole):
+        for i in range(nbytes):
             low = (np.uint8(ints[4 * i]) & mask) | ((np.uint8(ints[4 * i + 1]) & mask) << np.uint8(2))
             high = (np.uint8(ints[4 * i + 2]) & mask) | ((np.uint8(ints[4 * i + 3]) & mask) << np.uint8(2))
             codes[i] = low | (high << np.uint8(4))
-    if whole * per < ints.size:
-        last = np.uint8(0)
-        for i in range(whole * per, ints.size):
-            last |= np.uint8((np.uint8(ints[i]) & mask) << np.uint8(bits * (i - whole * per)))
-        codes[whole] = last
 
 
-@jit
-def unpack(ints: Any, codes: Any, bits: Any) -> None:
-    """Unpack the integers that `pack` packed."""
-    per = 8 // bits
-    whole = ints.size // per
+@subroutine
+def unpack(ints: Any, codes: Any, size: Any, bits: Any) -> None:
+    """Unpack `size` integers that `pack` packed, and the padding of their last byte."""
+    nbytes = (size * bits + 7) >> 3
     if bits == 8:
-        for i in range(whole):
+        for i in range(nbytes):
             ints[i] = np.int8(codes[i])
     elif bits == 4:
-        for i in range(whole):
+        for i in range(nbytes):
             ints[2 * i] = np.int8(codes[i] << np.uint8(4)) >> np.int8(4)
             ints[2 * i + 1] = np.int8(codes[i]) >> np.int8(4)
     else:
-        for i in range(whole):
+        for i in range(nbytes):
             for j in range(4):
                 ints[4 * i + j] = np.int8(codes[i] << np.uint8(6 - 2 * j)) >> np.int8(6)
-    for i in range(whole * per, ints.size):
-        shift = 8 - bits * (i - whole * per + 1)
-        ints[i] = np.int8(codes[whole] << np.uint8(shift)) >> np.int8(8 - bits)
 
 
 @jit
@@ -286,13 +261,16 @@ def _has_lowest(codes: Any, bits: Any) -> Any:
 @jit
 def _decode(codes: Any, scales: Any, unit: Any, bits: Any, span: Any, target: Any, weight: Any, adding: Any) -> None:
     ints = np.empty(CHUNK, np.int8)
-    values = np.empty(CHUNK, scales.dtype)
+    number = scales.dtype.type
     for block in range(scales.size):
         end = min((block + 1) * span, target.size)
         worth = unit * scales[block]
         for start in range(block * span, end, CHUNK):
             size = min(CHUNK, end - start)
-            unpack(ints[:size], codes[start * bits // 8 :], bits)
-            for i in range(size):
-                values[i] = scales.dtype.type(ints[i]) * worth
-            update_target(target, start, weight, values[:size], adding)
+            unpack(ints, codes[start * bits >> 3 :], size, bits)
+            if adding:
+                for i in range(size):
+                    target[np.uintp(start + i)] += weight * (number(ints[i]) * worth)
+            else:
+                for i in range(size):
+                    target[np.uintp(start + i)] = number(ints[i]) * worth

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import infinity_key
 from decentral.compression.compressor import Array, MalformedMessageError, Source, Space
 from decentral.compression.random_key import RandomKey, halves, random_bits, split_stream
 from decentral.compression.sparse import Part, Selector
@@ -60,8 +59,7 @@ class RandomK(Selector):
     def select(self, source: Source, key: RandomKey) -> Selection:
         indices = self._draw_indices(self._stream(key))
         values = np.empty(self.count, self.space.number_type)
-        limit = infinity_key(self.space.number_type)
-        return Selection(indices, values, int(_pick(source.x, source.reference, indices, values, limit)))
+        return Selection(indices, values, int(_pick(source.x, source.reference, indices, values)))
 
     def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
         out[:] = np.array([self._stream(key)], np.uint64).view(np.uint8)
@@ -113,13 +111,11 @@ def _draw(indices: Any, size: Any, low: Any, high: Any) -> None:
 
 
 @jit
-def _pick(x: Any, reference: Any, indices: Any, values: Any, limit: Any) -> Any:
+def _pick(x: Any, reference: Any, indices: Any, values: Any) -> Any:
     """Copy the numbers at the indices to `values`, and return how many numbers are not finite."""
-    bits = x.view(limit.dtype)
-    magnitude = ~(limit.dtype.type(1) << limit.dtype.type(8 * limit.itemsize - 1))
     unsendable = 0
     for i in range(x.size):
-        unsendable += (bits[i] & magnitude) >= limit[0]
+        unsendable += not np.isfinite(x[i])
     beyond = 0
     for i in range(indices.size):
         place = indices[i]

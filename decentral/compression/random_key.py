@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
 from decentral.interface.peer import Peer
 
 _MASK = (1 << 64) - 1
@@ -75,7 +75,7 @@ def random_bits_16(low: Any, high: Any, index: Any) -> Any:
     return _hash(low, high, index) >> np.uint32(16)
 
 
-@jit
+@subroutine
 def _hash(low: Any, high: Any, index: Any) -> Any:
     x = np.uint32(index + low)
     x = np.uint32((x ^ (x >> np.uint32(16))) * np.uint32(0x7FEB352D))

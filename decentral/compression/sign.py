@@ -18,7 +18,6 @@ from decentral.compression.compiled_passes import (
     LANES,
     add_magnitudes,
     apply_signs,
-    count_unsendable,
     drain_lanes,
     infinity_key,
     load_difference,
@@ -87,7 +86,7 @@ class Sign(Compressor):
         out[: self._bit_bytes] = words.view(np.uint8)[: self._bit_bytes]
         out[self._bit_bytes :] = scales.view(np.uint8)
         if source.target.size:
-            _decode(words, scales, self.tensor_ends, limit, source.target, source.step, True)
+            _decode(words, scales, self.tensor_ends, source.target, source.step, True)
         return 0
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
@@ -95,7 +94,7 @@ class Sign(Compressor):
         return Parts(words, read_scales(message[self._bit_bytes :], self.space))
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
-        _decode(*parts, self.tensor_ends, infinity_key(self.space.number_type), *sink)
+        _decode(*parts, self.tensor_ends, *sink)
 
 
 @jit
@@ -107,9 +106,8 @@ def _encode(x: Any, reference: Any, ends: Any, words: Any, scales: Any, limit: A
     begin = 0
     for start in range(0, x.size, CHUNK):
         size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        unsendable += count_unsendable(u[:size], limit)
-        pack_signs(words[start // 64 : (start + size + 63) // 64], u, size, limit)
+        unsendable += load_difference(u[:size], x, reference, start, limit)
+        pack_signs(words, start, u, size)
         done = 0
         while done < size:  # a chunk may hold the ends of several tensors
             upto = min(size, ends[tensor] - start)
@@ -123,7 +121,7 @@ def _encode(x: Any, reference: Any, ends: Any, words: Any, scales: Any, limit: A
 
 
 @jit
-def _decode(words: Any, scales: Any, ends: Any, like: Any, target: Any, weight: Any, adding: Any) -> None:
+def _decode(words: Any, scales: Any, ends: Any, target: Any, weight: Any, adding: Any) -> None:
     values = np.empty(CHUNK, scales.dtype)
     tensor = 0
     for start in range(0, target.size, CHUNK):
@@ -131,9 +129,11 @@ def _decode(words: Any, scales: Any, ends: Any, like: Any, target: Any, weight: 
         done = 0
         while done < size:
             upto = min(size, ends[tensor] - start)
-            values[done:upto] = scales[tensor]
+            scale = scales[tensor]
+            for i in range(done, upto):
+                values[np.uintp(i)] = scale
             done = upto
             if start + done == ends[tensor]:
                 tensor += 1
-        apply_signs(values[:size], words[start // 64 : (start + size + 63) // 64], like)
+        apply_signs(words, start, values, size)
         update_target(target, start, weight, values[:size], adding)

@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference, update_target
+from decentral.compiled import jit, subroutine
+from decentral.compression.compiled_passes import flip_32_signs, infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.message_checks import read_numbers
 from decentral.compression.random_k import check_stream
@@ -70,7 +70,7 @@ class Sketch(Compressor):
         unsendable = unsendable or int(np.count_nonzero(~np.isfinite(sums)))
         out[-8:] = np.array([key.shared_stream], np.uint64).view(np.uint8)
         if not unsendable and source.target.size:
-            _decode_sums(sums, infinity_key(self.space.number_type), source.target, source.step, True, *stream)
+            _decode_sums(sums, source.target, source.step, True, *stream)
         return unsendable
 
     def _parse(self, message: Array, key: RandomKey) -> Array:
@@ -78,52 +78,47 @@ class Sketch(Compressor):
         return read_numbers(message[:-8], self.space, "sums")
 
     def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:
-        _decode_sums(parts, infinity_key(self.space.number_type), *sink, *halves(key.shared_stream))
+        _decode_sums(parts, *sink, *halves(key.shared_stream))
 
 
 @jit
 def _encode_sums(x: Any, reference: Any, sums: Any, limit: Any, low: Any, high: Any) -> Any:
     u = np.empty(CHUNK, x.dtype)
     unsendable = 0
-    word = 0
+    word = np.int64(0)  # for a bare 0, `_flip_signs` would be compiled once more
     for first in range(0, x.size, sums.size):
         row = min(sums.size, x.size - first)
         for start in range(0, row, CHUNK):
             size = min(CHUNK, row - start)
-            load_difference(u[:size], x, reference, first + start)
-            unsendable += count_unsendable(u[:size], limit)
-            word = _flip_signs(u[:size], limit, low, high, word)
-            part = sums[start : start + size]
+            unsendable += load_difference(u[:size], x, reference, first + start, limit)
+            word = _flip_signs(u, size, low, high, word)
             for i in range(size):
-                part[i] += u[i]
+                sums[np.uintp(start + i)] += u[i]
     return unsendable
 
 
 @jit
-def _decode_sums(sums: Any, like: Any, target: Any, weight: Any, adding: Any, low: Any, high: Any) -> None:
+def _decode_sums(sums: Any, target: Any, weight: Any, adding: Any, low: Any, high: Any) -> None:
     u = np.empty(CHUNK, sums.dtype)
-    word = 0
+    word = np.int64(0)
     for first in range(0, target.size, sums.size):
         row = min(sums.size, target.size - first)
         for start in range(0, row, CHUNK):
             size = min(CHUNK, row - start)
-            part = sums[start : start + size]
             for i in range(size):
-                u[i] = part[i]
-            word = _flip_signs(u[:size], like, low, high, word)
+                u[i] = sums[np.uintp(start + i)]
+            word = _flip_signs(u, size, low, high, word)
             update_target(target, first + start, weight, u[:size], adding)
 
 
-@jit
-def _flip_signs(values: Any, like: Any, low: Any, high: Any, word: Any) -> Any:
-    """Flip signs by the stream's bits, from its 32-bit number `word` on, and return the index of the next number."""
-    bits = values.view(like.dtype)
-    number = like.dtype.type
-    width = number(8 * like.itemsize - 1)
-    for begin in range(0, values.size, 32):
-        drawn_bits = number(random_bits(low, high, np.uint32(word)))
+@subroutine
+def _flip_signs(values: Any, size: Any, low: Any, high: Any, word: Any) -> Any:
+    """Flip the signs of the first `size` of `values: (CHUNK,)` by the stream's bits, from its 32-bit number `word` on.
+
+    Returns:
+        The index of the stream's next number.
+    """
+    for begin in range(0, size, 32):
+        flip_32_signs(values, begin, random_bits(low, high, np.uint32(word)))
         word += 1
-        part = bits[begin : min(begin + 32, values.size)]
-        for i in range(part.size):
-            part[i] ^= number(number(drawn_bits >> number(i)) << width)
     return word

@@ -13,13 +13,14 @@ from typing import Any
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference
+from decentral.compression.compiled_passes import infinity_key, load_difference
 from decentral.compression.compressor import Array, MalformedMessageError, Source, Space
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.compression.random_key import RandomKey
 from decentral.compression.sparse import Part, Selector
 from decentral.compression.top_k_selection import Selection, select_largest
+from decentral.interface.fused_loops import view_as_bits
 
 
 class EliasFanoSelector(Selector):
@@ -167,16 +168,13 @@ def _select(x: Any, reference: Any, block: Any, keep: Any, indices: Any, values:
     u = np.empty(block, x.dtype)
     keys = np.empty(block, limit.dtype)
     one = limit.dtype.type(1)
-    bits = u.view(limit.dtype)
-    magnitude = limit.dtype.type(~limit.dtype.type(0) >> one)
     unsendable = 0
     sent = 0
     for start in range(0, x.size, block):
         size = min(block, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        unsendable += count_unsendable(u[:size], limit)
+        unsendable += load_difference(u[:size], x, reference, start, limit)
         for i in range(size):  # above 0, which marks chosen numbers
-            keys[i] = (bits[i] & magnitude) + one
+            keys[i] = view_as_bits(abs(u[i])) + one
         count = min(keep, indices.size - sent)
         for n in range(count):
             top = one

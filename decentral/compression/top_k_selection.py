@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import load_difference, mask_differences, prefetch_block, trailing_zeros
+from decentral.compression.compiled_passes import mask_differences, prefetch_block, trailing_zeros
 from decentral.compression.compressor import Array, Source
 from decentral.compression.random_key import random_bits
-from decentral.interface.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK, view_as_bits
 
 SAMPLE_SIZE = 8192
 _DIGIT = 11
@@ -55,7 +55,9 @@ def select_largest(source: Source, k: int, mask: Array) -> Selection:
         threshold[0], above = _find_kth_largest(keys, k)
         return _gather_candidates(source, threshold, k, k - above, mask)[0]
     if count > k:
-        _keep_largest(selection.indices, selection.values, count, k, mask)
+        keys = selection.values[:count].view(mask.dtype) & mask
+        threshold[0], above = _find_kth_largest(keys, k)
+        _keep_largest(selection.indices, selection.values, keys, threshold[0], k - above)
     return Selection(selection.indices[:k], selection.values[:k], 0)
 
 
@@ -70,26 +72,20 @@ def _gather_candidates(
 
 @jit
 def _sample_keys(x: Any, reference: Any, keys: Any, mask: Any) -> None:
-    value = np.empty(1, x.dtype)
-    bits = value.view(mask.dtype)
     for i in range(keys.size):
         # One from each stretch, at a random offset: a constant stride could coincide with the width of a layer.
         begin = i * x.size // keys.size
         stretch = (i + 1) * x.size // keys.size - begin
         place = begin + np.int64(random_bits(np.uint32(0), np.uint32(0), np.uint32(i))) % stretch
-        value[0] = x[place] - reference[place] if reference.size else x[place]
-        keys[i] = bits[0] & mask[0]
+        value = x[place] - reference[place] if reference.size else x[place]
+        keys[i] = view_as_bits(value) & mask[0]
 
 
 @jit
 def _compute_keys(x: Any, reference: Any, keys: Any, mask: Any) -> None:
-    u = np.empty(CHUNK, x.dtype)
-    bits = u.view(mask.dtype)
-    for start in range(0, x.size, CHUNK):
-        size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        for i in range(size):
-            keys[start + i] = bits[i] & mask[0]
+    key_bits = mask[0]
+    for i in range(x.size):
+        keys[i] = view_as_bits(x[i] - reference[i] if reference.size else x[i]) & key_bits
 
 
 @jit
@@ -104,7 +100,8 @@ def _find_kth_largest(keys: Any, k: Any) -> Any:
     while shift > 0:
         width = min(_DIGIT, shift)
         shift -= width
-        counts[:] = 0
+        for i in range(counts.size):
+            counts[i] = 0
         low = number(shift)
         digit = number((1 << width) - 1)
         for i in range(keys.size):
@@ -125,10 +122,7 @@ def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indice
     """Gather numbers with keys above the threshold, and up to `ties` at it; the count includes those without room."""
     number = mask.dtype.type
     zeros = np.zeros(64, x.dtype)
-    rest = np.zeros(64, x.dtype)
     words = np.empty(CHUNK // 64, np.uint64)
-    value = np.empty(1, x.dtype)
-    bits = value.view(mask.dtype)
     room = indices.size
     count = 0
     unsendable = 0
@@ -138,14 +132,12 @@ def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indice
     whole = x.size - x.size % 64
     other = reference if reference.size else zeros
     stride = 1 if reference.size else 0
-    load_difference(rest[: x.size - whole], x, reference, whole)
     for start in range(0, x.size, CHUNK):
         stop = min(start + CHUNK, x.size)
         for begin in range(start, min(stop, whole), 64):
             words[(begin - start) >> 6] = mask_differences(x, begin, other, stride * begin, key_bits, least)
-        if stop > whole:
-            inside = (np.uint64(1) << np.uint64(stop - whole)) - np.uint64(1)
-            words[(whole - start) >> 6] = mask_differences(rest, 0, zeros, 0, key_bits, least) & inside
+        if stop > whole:  # the last few numbers are all looked at
+            words[(whole - start) >> 6] = (np.uint64(1) << np.uint64(stop - whole)) - np.uint64(1)
         for begin in range(start, stop, 64):
             word = words[(begin - start) >> 6]
             prefetch_block(x, begin + CHUNK)  # the next chunk travels from memory meanwhile
@@ -153,30 +145,24 @@ def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indice
             while word:
                 i = begin + trailing_zeros(word)
                 word &= word - np.uint64(1)
-                value[0] = x[i] - other[stride * i]
-                key = bits[0] & key_bits
+                value = x[i] - other[stride * i]
+                key = view_as_bits(value) & key_bits
                 unsendable += key >= infinity
-                if key == least:
-                    if ties == 0:
+                if key <= least:
+                    if key < least or ties == 0:
                         continue
                     ties -= 1
                 if count < room:
-                    indices[count], values[count] = i, value[0]
+                    indices[count], values[count] = i, value
                 count += 1
     return count, unsendable
 
 
 @jit
-def _keep_largest(indices: Any, values: Any, count: Any, k: Any, mask: Any) -> None:
-    """Move the k numbers with the largest keys, of the first `count`, to the front, in order."""
-    keys = np.empty(count, mask.dtype)
-    bits = values.view(mask.dtype)
-    for i in range(count):
-        keys[i] = bits[i] & mask[0]
-    least, above = _find_kth_largest(keys, k)
-    ties = k - above
+def _keep_largest(indices: Any, values: Any, keys: Any, least: Any, ties: Any) -> None:
+    """Move the numbers with keys above `least`, and up to `ties` at it, to the front, in order."""
     kept = 0
-    for i in range(count):  # writes always, since a branch would often be mispredicted
+    for i in range(keys.size):  # writes always, since a branch would often be mispredicted
         taken = keys[i] > least
         if keys[i] == least and ties > 0:
             taken = True

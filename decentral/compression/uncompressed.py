@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import count_unsendable, infinity_key, load_difference, update_target
+from decentral.compression.compiled_passes import add_to_target, infinity_key, load_difference, update_target
 from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.message_checks import read_numbers
@@ -48,21 +48,14 @@ class Identity(Compressor):
         return read_numbers(message, self.space)
 
     def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
-        _decode(parts, *sink)
+        update_target(sink.target, 0, sink.weight, parts, sink.adding)
 
 
 @jit
 def _copy(x: Any, reference: Any, target: Any, step: Any, out: Any, limit: Any) -> Any:
     unsendable = 0
     for start in range(0, x.size, CHUNK):
-        u = out[start : min(start + CHUNK, x.size)]
-        load_difference(u, x, reference, start)
-        unsendable += count_unsendable(u, limit)
-        update_target(target, start, step, u, True)
+        u = out[start : start + CHUNK]
+        unsendable += load_difference(u, x, reference, start, limit)
+        add_to_target(target, start, step, u)
     return unsendable
-
-
-@jit
-def _decode(numbers: Any, target: Any, weight: Any, adding: Any) -> None:
-    for start in range(0, target.size, CHUNK):
-        update_target(target, start, weight, numbers[start : min(start + CHUNK, target.size)], adding)

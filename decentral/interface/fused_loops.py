@@ -2,13 +2,12 @@
 
 from typing import Any
 
-import numba
 import numpy as np
 from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
 
 CHUNK = 1 << 10
 """Numbers processed at a time: a chunk fits into the core's own cache."""
@@ -19,14 +18,17 @@ _LINE_BYTES = 64
 
 
 @intrinsic  # type: ignore[untyped-decorator]
-def _pointer_at(typing_context: Any, address: Any, like: Any) -> Any:  # noqa: ARG001  numba's signature
-    """Convert an address to a pointer to the dtype of `like`, so one compilation serves any number of vectors."""
+def _pointer_at(_typing: Any, _address: Any, like: Any, _start: Any) -> Any:
+    """Point to number `start` of the vector at an address, which has the dtype of `like`.
+
+    Vectors are given by their addresses, so that one compilation serves any number of them.
+    """
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         pointer = context.get_value_type(signature.return_type)
-        return builder.inttoptr(arguments[0], pointer)
+        return builder.gep(builder.inttoptr(arguments[0], pointer), [arguments[2]])
 
-    return types.CPointer(like.dtype)(types.uintp, like), generate
+    return types.CPointer(like.dtype)(types.uintp, like, types.intp), generate
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -52,7 +54,7 @@ def _fence(typing_context: Any) -> Any:  # noqa: ARG001  numba's signature
     return types.void(), generate
 
 
-@jit
+@subroutine
 def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
     """Do the work of `sum_into` for two or three vectors, past the cache; return how many numbers are done."""
     staged = np.empty(_STREAMED_CHUNK, out.dtype)
@@ -61,14 +63,14 @@ def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
     s = weights[0]
     v = weights[1]
     w = weights[2] if last == 2 else out.dtype.type(0)
-    for offset in range(0, done * out.itemsize, staged.nbytes):
-        a = _pointer_at(addresses[0] + np.uintp(offset), out)
-        b = _pointer_at(addresses[1] + np.uintp(offset), out)
-        c = _pointer_at(addresses[2 if last == 2 else 0] + np.uintp(offset), out)
+    for start in range(0, done, _STREAMED_CHUNK):
+        a = _pointer_at(addresses[0], out, start)
+        b = _pointer_at(addresses[1], out, start)
+        c = _pointer_at(addresses[2 if last == 2 else 0], out, start)
         for i in range(staged.size):
             staged[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
         for line in range(0, staged.nbytes, _LINE_BYTES):
-            _stream_line(out.ctypes.data + np.uintp(offset + line), staged.ctypes.data + np.uintp(line))
+            _stream_line(out.ctypes.data + np.uintp(start * out.itemsize + line), staged.ctypes.data + np.uintp(line))
     _fence()
     return done
 
@@ -76,7 +78,7 @@ def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
 @jit
 def sum_into(out: Any, weights: Any, addresses: Any) -> None:
     count = addresses.size
-    partial_sums = np.empty(CHUNK, out.dtype)
+    total = np.empty(CHUNK, out.dtype)
     staged = np.empty(CHUNK, out.dtype)
     is_in_place = out.ctypes.data in addresses
     s = weights[0]
@@ -84,30 +86,28 @@ def sum_into(out: Any, weights: Any, addresses: Any) -> None:
     is_large = out.nbytes >= STREAMED_BYTES and out.ctypes.data % _LINE_BYTES == 0
     done = _stream_sum(out, weights, addresses) if is_large and 2 <= count <= 3 and not is_in_place else 0
     for start in range(done, out.size, CHUNK):
-        stop = min(start + CHUNK, out.size)
+        final = out[start : start + CHUNK]
         # A loop that writes what it reads through another pointer is not vectorized.
-        target = staged[: stop - start] if is_in_place else out[start:stop]
-        total = partial_sums[: stop - start]
-        a = numba.carray(_pointer_at(addresses[0], out), out.size)[start:stop]
+        target = staged if is_in_place else final
+        a = _pointer_at(addresses[0], out, start)
         for k in range(1, max(2, count), 2):  # two vectors at a time; a missing one is `a`, whose term is 0
-            b = numba.carray(_pointer_at(addresses[k if k < count else 0], out), out.size)[start:stop]
-            c = numba.carray(_pointer_at(addresses[k + 1 if k + 1 < count else 0], out), out.size)[start:stop]
+            b = _pointer_at(addresses[k if k < count else 0], out, start)
+            c = _pointer_at(addresses[k + 1 if k + 1 < count else 0], out, start)
             v = weights[k] if k < count else zero
             w = weights[k + 1] if k + 1 < count else zero
             if count <= 3:
-                for i in range(total.size):
+                for i in range(final.size):
                     target[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
             elif k == 1:
-                for i in range(total.size):
+                for i in range(final.size):
                     total[i] = v * (a[i] - b[i]) + w * (a[i] - c[i])
             elif k + 2 < count:
-                for i in range(total.size):
+                for i in range(final.size):
                     total[i] = (total[i] + v * (a[i] - b[i])) + w * (a[i] - c[i])
             else:
-                for i in range(total.size):
+                for i in range(final.size):
                     target[i] = s * a[i] - ((total[i] + v * (a[i] - b[i])) + w * (a[i] - c[i]))
         if is_in_place:
-            final = out[start:stop]
             for i in range(final.size):
                 final[i] = target[i]
 
@@ -132,34 +132,41 @@ def add_weighted_differences(total: Any, own: Any, weights: Any, addresses: Any)
         target = total[start:stop]
         mine = own[start:stop]
         for k in range(addresses.size):
-            part = numba.carray(_pointer_at(addresses[k], own), own.size)[start:stop]
+            part = _pointer_at(addresses[k], own, start)
             weight = weights[k]
             for i in range(target.size):
                 target[i] += weight * (part[i] - mine[i])
 
 
 @intrinsic  # type: ignore[untyped-decorator]
-def _view_as_float32(typing_context: Any, bits: Any) -> Any:  # noqa: ARG001  numba's signature
-    """Return the float32 that has these 32 bits."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:  # noqa: ARG001
-        return builder.bitcast(arguments[0], context.get_value_type(types.float32))
-
-    return types.float32(types.uint32), generate
+def view_as_float(_typing: Any, bits: Any) -> Any:
+    """Return the float32 or float64 that has the bits of an integer of that width."""
+    return {32: types.float32, 64: types.float64}[bits.bitwidth](bits), _generate_view
 
 
-@jit
-def _widen_bfloat16(pattern: Any) -> Any:
-    return _view_as_float32(np.uint32(np.uint32(pattern) << np.uint32(16)))
+@intrinsic  # type: ignore[untyped-decorator]
+def view_as_bits(_typing: Any, value: Any) -> Any:
+    """Return the bits of a float32 or float64, as an unsigned integer of that width."""
+    return {32: types.uint32, 64: types.uint64}[value.bitwidth](value), _generate_view
 
 
-@jit
+def _generate_view(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+    return builder.bitcast(arguments[0], context.get_value_type(signature.return_type))
+
+
+@subroutine
+def widen_bfloat16(pattern: Any) -> Any:
+    """Convert the bits of a bfloat16 to float32."""
+    return view_as_float(np.uint32(np.uint32(pattern) << np.uint32(16)))
+
+
+@subroutine
 def _widen_float16(pattern: Any) -> Any:
     """Shift exponent and significand, then multiply by the difference of the biases; infinity and NaN stay such."""
     magnitude = np.uint32(np.uint32(pattern & np.uint16(0x7FFF)) << np.uint32(13))
     sign = np.uint32(np.uint32(pattern & np.uint16(0x8000)) << np.uint32(16))
     magnitude = np.uint32(magnitude | np.uint32(0x7F800000)) if magnitude >= np.uint32(0x0F800000) else magnitude
-    return _view_as_float32(np.uint32(magnitude | sign)) * np.float32(2.0**112)
+    return view_as_float(np.uint32(magnitude | sign)) * np.float32(2.0**112)
 
 
 @jit
@@ -169,11 +176,11 @@ def add_16_bit_differences(x: Any, weights: Any, addresses: Any, own: Any, is_bf
         target = x[start : start + CHUNK]
         mine = own[start : start + CHUNK]
         for k in range(addresses.size):
-            part = numba.carray(_pointer_at(addresses[k], own), x.size)[start : start + CHUNK]
+            part = _pointer_at(addresses[k], own, start)
             weight = weights[k]
             if is_bfloat16:
                 for i in range(target.size):
-                    target[i] += weight * (number(_widen_bfloat16(part[i])) - number(_widen_bfloat16(mine[i])))
+                    target[i] += weight * (number(widen_bfloat16(part[i])) - number(widen_bfloat16(mine[i])))
             else:
                 for i in range(target.size):
                     target[i] += weight * (number(_widen_float16(part[i])) - number(_widen_float16(mine[i])))

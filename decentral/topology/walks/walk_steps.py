@@ -18,7 +18,7 @@ from math import exp, inf, log
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.compiled import jit
+from decentral.compiled import jit, subroutine
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
@@ -47,7 +47,7 @@ def excess(count: float, log_target: float) -> float:
     return log(count) - log_target
 
 
-@jit
+@subroutine
 def acceptance(log_rate: float) -> float:
     """Return min(1, r) from log r."""
     return 1.0 if log_rate >= 0 else exp(log_rate)
@@ -103,7 +103,7 @@ def propose(widths: Floats, u: float) -> tuple[int, float]:
     return STAY, 0.0
 
 
-@jit
+@subroutine
 def _sum(widths: Floats) -> float:
     total = 0.0
     for width in widths:
@@ -111,7 +111,7 @@ def _sum(widths: Floats) -> float:
     return total
 
 
-@jit
+@subroutine
 def _hop_non_backtracking(places: Integers, previous: int, u: float) -> int:
     """Choose uniformly among the neighbors except the previous one; go back from a dead end."""
     k, back = len(places), -1
@@ -124,7 +124,7 @@ def _hop_non_backtracking(places: Integers, previous: int, u: float) -> int:
     return chosen if chosen < back else chosen + 1
 
 
-@jit
+@subroutine
 def _hop_self_repellent(
     alpha: float, places: Integers, own: int, widths: Floats, log_rates: Floats, excesses: Floats, u: float
 ) -> int:
@@ -146,7 +146,7 @@ def _hop_self_repellent(
     return chosen if chosen != STAY and left < going[chosen] else STAY
 
 
-@jit
+@subroutine
 def _tilt(alpha: float, excess: float, largest: float) -> float:
     """Return (x / mu)^-alpha over the largest; a place of weight 0 may exceed the largest, and must not overflow."""
     return exp(min(0.0, -alpha * excess - largest))
@@ -172,7 +172,8 @@ def simulate_path(
     excesses = np.empty(len(counts))
     for i in range(len(counts)):
         excesses[i] = excess(counts[i], log_target[i])
-    previous, node = NO_NODE, int(draw_uniform(key, 0) * len(counts))
+    previous = int(NO_NODE)  # for the bare constant, `hop` would be compiled once more
+    node = int(draw_uniform(key, 0) * len(counts))
     for visit in range(len(path)):
         if visit > 0:
             a, b = starts[node], starts[node + 1]
@@ -251,5 +252,5 @@ def simulate_sa_srrw(
             mark += 1
         s, e = starts[node], starts[node + 1]
         u = draw_uniform(key, visit + 1)
-        chosen = hop(SELF_REPELLENT, alpha, neighbors[s:e], node, NO_NODE, widths[s:e], log_rates[s:e], excesses, u)
+        chosen = _hop_self_repellent(alpha, neighbors[s:e], node, widths[s:e], log_rates[s:e], excesses, u)
         node = node if chosen == STAY else neighbors[s + chosen]
