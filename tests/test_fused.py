@@ -50,6 +50,7 @@ def test_a_sum_is_rounded_as_numpy_rounds_it(dtype: torch.dtype, size: int, coun
 
 
 @for_each(count=[2, 3], dtype=DTYPES)
+@pytest.mark.long_except("compiled")
 def test_a_sum_that_is_written_past_the_cache_has_the_same_bits(dtype: torch.dtype, count: int) -> None:
     size, weights = STREAMED_BYTES // dtype.itemsize + 133, [0.5, 0.2, 0.3][:count]
     vectors = [torch.linspace(-j, 1, size, dtype=dtype) for j in range(count)]
