@@ -55,7 +55,7 @@ def select_largest(source: Source, k: int, mask: Array) -> Selection:
         threshold[0], above = _find_kth_largest(keys, k)
         return _gather_candidates(source, threshold, k, k - above, mask)[0]
     if count > k:
-        keys = selection.values[:count].view(mask.dtype) & mask
+        keys = np.bitwise_and(selection.values[:count].view(mask.dtype), mask)
         threshold[0], above = _find_kth_largest(keys, k)
         _keep_largest(selection.indices, selection.values, keys, threshold[0], k - above)
     return Selection(selection.indices[:k], selection.values[:k], 0)
