@@ -216,14 +216,13 @@ def test_an_all_reduce_that_one_node_leaves_out_ends_within_the_timeout() -> Non
     done = Event()
 
     def work(world: World) -> str:
-        driver = rank_driver(world, GRAPHS["pair"])
+        driver = rank_driver(world, GRAPHS["path"], timeout_s=1.0)
         driver.gather({world.rank: [0.0]})
-        driver._collectives._run = replace(driver._collectives._run, timeout_s=0.1)
 
         async def step() -> Tensor:
             return await AllReduce(torch.zeros(5))
 
-        if world.rank == 1:
+        if world.rank == 3:
             done.wait(PATIENCE_S)
             return ""
         try:
@@ -232,10 +231,11 @@ def test_an_all_reduce_that_one_node_leaves_out_ends_within_the_timeout() -> Non
             driver.close()
             assert monotonic() - began < PATIENCE_S / 2
         finally:
-            done.set()
+            if world.rank == 0:
+                done.set()
         return said
 
-    said = on_ranks(2, work)[0]
+    said = on_ranks(4, work)[0]
     assert said.startswith("node 0 waited ")
     assert "for all nodes in round 2" in said
     assert said.endswith("(AllReduce, 20 bytes, gloo)")

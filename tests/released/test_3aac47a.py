@@ -78,14 +78,12 @@ def test_the_training_loop_runs(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "ranks", [pytest.param(1, marks=pytest.mark.unforked), pytest.param(2, marks=pytest.mark.long)]
-)
-def test_the_training_loop_runs_under_torchrun(ranks: int) -> None:
-    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
-    done = subprocess.run([*torchrun, RELEASED / "uses_api.py"], capture_output=True, text=True, timeout=110)
+@pytest.mark.unforked
+def test_the_training_loop_runs_under_torchrun() -> None:
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", str(RELEASED / "uses_api.py")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
-    assert_trained(done.stdout, ranks)
+    assert_trained(done.stdout, ranks=2)
 
 
 @dataclass(frozen=True, kw_only=True)
