@@ -25,6 +25,8 @@ def subroutine(function: F) -> F:
 
 
 class _Subroutine:
+    """It cannot be called from Python, where a function without an entry would crash the process."""
+
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
 
