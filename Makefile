@@ -5,20 +5,23 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS := 1
 export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile all modules again
 
-.PHONY: run test collect test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
+.PHONY: run test test-quick test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
 
 run: $(VENV)/compiled
 	@echo "decentral is made for networks such as this one, in which one of four nodes"
 	@echo "has a slow link. On a fast network it gains nothing over DDP."
 	@$(BIN)/decentral speedup unequal_links
 
-test: $(VENV)/installed
-	$(MAKE) --no-print-directory -j 2 lint collect
+test: $(VENV)/tests-compiled
+	$(MAKE) --no-print-directory -j 2 lint test-quick
+
+test-quick: $(VENV)/tests-compiled
 	$(BIN)/pytest -n 2 --dist worksteal --durations 10
 
-# Compiles what the tests import, on the core that the linters leave free. pytest reports any errors afterwards.
-collect: $(VENV)/installed
-	$(BIN)/pytest --collect-only > /dev/null || true
+# Compiles once what each worker and rank would compile for itself. The tests report any errors afterwards.
+$(VENV)/tests-compiled: $(VENV)/installed
+	$(BIN)/pytest --collect-only > /dev/null & $(BIN)/python -m tests.warm_up; wait
+	touch $@
 
 # Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
 # Jobs on hosts mostly wait, so there are more workers than cores.
@@ -79,10 +82,11 @@ docs: $(VENV)/installed
 	$(BIN)/pip install --quiet --disable-pip-version-check -c launch/constraints.txt -e '.[docs]'
 	$(BIN)/sphinx-build --quiet --fail-on-warning --nitpicky docs build/docs
 
+# Beside the tests, mypy takes the time in which they wait.
 lint: $(VENV)/installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	nice -n 19 $(BIN)/mypy
 
 $(VENV)/installed: EXTRAS := dev
 $(RELEASE)/installed: EXTRAS := dev,gpu,integrations
