@@ -1,7 +1,6 @@
 """Options and hooks of all tests."""
 
 import gc
-import logging
 import os
 import shutil
 import signal
@@ -15,7 +14,7 @@ from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
 from decentral.runtime.transport.media import active_waiting
 from tests.combinations import is_long, mark_long_cases
 
-pytest_plugins = ["tests.forking.plugin"]
+pytest_plugins = ["tests.event_log", "tests.forking.plugin", "tests.own_cores"]
 
 LONG_TIMEOUT_S = 900
 """The least for a long test. It only ends a hang: on a slow core beside another test, some need eight minutes."""
@@ -48,15 +47,6 @@ def keep_files_in_memory(folder: str = "/dev/shm") -> None:
         return
     if shutil.disk_usage(folder).free > 4e9:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", folder)
-
-
-@pytest.fixture(autouse=True)
-def _unconfigured_logging(request: pytest.FixtureRequest) -> Generator[None, None, None]:
-    """Let events be printed, as for a user who has no handlers, unless the test reads pytest's."""
-    with pytest.MonkeyPatch.context() as patch:
-        if "caplog" not in request.fixturenames:
-            patch.setattr(logging.getLogger("decentral"), "hasHandlers", lambda: False)
-        yield
 
 
 @pytest.fixture(autouse=True)

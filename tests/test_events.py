@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from decentral.runtime.events import disable_logging, log_membership
+from tests.event_log import EventLog
 
 LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
 BACK = "node 2 is back, with its own model"
@@ -42,9 +43,9 @@ def test_an_event_is_told_once(setup: str, expected: list[str]) -> None:
     assert done.stderr.splitlines() == expected
 
 
-def test_an_unknown_line_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unknown_line_is_a_warning(event_log: EventLog) -> None:
     log_membership("something new")
-    assert [(record.levelname, vars(record)["event"]) for record in caplog.records] == [("WARNING", "membership")]
+    assert [(record.levelname, vars(record)["event"]) for record in event_log.records] == [("WARNING", "membership")]
 
 
 def test_logging_works_again_after_a_launch() -> None:

@@ -17,6 +17,7 @@ from decentral.experiment.results.run_folder import MetricsWriter
 from decentral.experiment.run import _skip_failed_evaluations
 from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.runtime.drivers.lockstep import LockstepDriver
+from tests.event_log import EventLog
 from tests.experiment.scoring.test_diagnostics import evaluated, prepared, scattered
 from tests.results.test_summary import row
 
@@ -97,7 +98,7 @@ def test_the_best_node_lives() -> None:
 
 @pytest.mark.parametrize(("node", "lines"), [(0, ["gone"] * 2), (2, [])])
 def test_measurements_that_fail_are_skipped_with_one_line_each(
-    node: int, lines: list[str], caplog: pytest.LogCaptureFixture
+    node: int, lines: list[str], event_log: EventLog
 ) -> None:
     calls = list[int]()
     driver: Any = SimpleNamespace(hosted_nodes=(node,), living_nodes=(0, 1, 2))
@@ -110,4 +111,4 @@ def test_measurements_that_fail_are_skipped_with_one_line_each(
     measure = _skip_failed_evaluations(evaluate, driver, Mock())
     for round in range(5):
         measure(round)
-    assert (calls, caplog.messages) == ([0, 1, 4], lines)
+    assert (calls, event_log.messages) == ([0, 1, 4], lines)

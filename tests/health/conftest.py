@@ -5,12 +5,13 @@ import logging
 import pytest
 
 from decentral.runtime.health import corroboration, reporter
+from tests.event_log import EventLog
 from tests.wrapping.conftest import _one_thread as _one_thread
 from tests.wrapping.conftest import _short_pauses as _short_pauses
 
 
 @pytest.fixture(autouse=True)
-def _report_often(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def _report_often(monkeypatch: pytest.MonkeyPatch, event_log: EventLog) -> None:
     monkeypatch.setattr(reporter, "REPORT_EVERY_S", 0.05)
     monkeypatch.setattr(corroboration, "LONG_WAIT_S", 0.5)
-    caplog.set_level(logging.INFO, "decentral")
+    logging.getLogger("decentral").setLevel(logging.INFO)

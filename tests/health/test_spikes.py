@@ -20,6 +20,7 @@ from decentral.runtime.health.reports import Jump, Report, Reports
 from decentral.runtime.health.spike_guard import BLOCK, BLOCKS, MODEL, History
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.event_log import EventLog
 from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.test_survival import SETTINGS, SURVIVING
@@ -123,18 +124,18 @@ HARMS: dict[str, Callable[[Any], object]] = {
 }
 
 
-def list_lines(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
-    return [record.getMessage() for record in caplog.records if vars(record).get("event") == event]
+def list_lines(event_log: EventLog, event: str) -> list[str]:
+    return [record.getMessage() for record in event_log.records if vars(record).get("event") == event]
 
 
 @pytest.mark.parametrize("harm", ["gradient", "weights"])
 @pytest.mark.parametrize("name", SURVIVING)
 @pytest.mark.long_except("streaming-weights", "gradient-tracking-gradient")
-def test_a_bad_step_reaches_no_other_node(name: str, harm: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_bad_step_reaches_no_other_node(name: str, harm: str, event_log: EventLog) -> None:
     outcomes = train_with_a_bad_step(name, harm)
     assert max(outcome.largest_weight for node, outcome in enumerate(outcomes) if node != VICTIM) < 5
     assert outcomes[VICTIM].loss < 12  # as at the start at worst
-    (line,) = list_lines(caplog, "node_left_out")
+    (line,) = list_lines(event_log, "node_left_out")
     assert line.startswith(f"node {VICTIM} is left out")
     assert "times as large as any recent one" in line
 
@@ -143,18 +144,18 @@ def test_a_bad_step_reaches_no_other_node(name: str, harm: str, caplog: pytest.L
 @pytest.mark.parametrize("order", ["adapt-while-communicate", "combine-then-adapt"])
 @pytest.mark.long_except("adapt-while-communicate-nan")
 def test_the_order_of_mixing_hides_no_bad_step(
-    order: str, harm: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    order: str, harm: str, event_log: EventLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(SETTINGS, "dsgd", {"algorithm": {"name": "dsgd", "order": order}})
     assert train_with_a_bad_step("dsgd", harm)[VICTIM].loss < 0.2
-    assert "most others show nothing like it" in list_lines(caplog, "node_left_out")[0]
+    assert "most others show nothing like it" in list_lines(event_log, "node_left_out")[0]
 
 
 @pytest.mark.parametrize("name", ["dsgd", "streaming"])
 @pytest.mark.long_except("dsgd")
-def test_without_survive_the_job_names_the_node(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_without_survive_the_job_names_the_node(name: str, event_log: EventLog) -> None:
     train_with_a_bad_step(name, "gradient", survive=False)
-    (line,) = list_lines(caplog, "spike")
+    (line,) = list_lines(event_log, "spike")
     assert line.startswith(f"node {VICTIM} has had a spike")
 
 
@@ -181,9 +182,7 @@ def test_a_node_that_has_spikes_again_and_again_ends() -> None:
 @pytest.mark.parametrize("event", ["warm-up", "restart", "new weights"])
 @pytest.mark.parametrize("name", ["dsgd", "streaming", "choco", "ad-psgd"])
 @pytest.mark.long_except("streaming-warm-up-True", "dsgd-new weights-True", "dsgd-restart-False")
-def test_what_all_nodes_do_raises_no_alarm(
-    name: str, event: str, survive: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_what_all_nodes_do_raises_no_alarm(name: str, event: str, survive: bool, event_log: EventLog) -> None:
     together = Barrier(NODES, timeout=60)  # or the others might take all steps of an asynchronous node
 
     def shift_all(at: Pass) -> None:
@@ -197,7 +196,7 @@ def test_what_all_nodes_do_raises_no_alarm(
     }
     epochs = 2 if event == "warm-up" else 3  # the warm-up ends within the first
     train(name, shift_all, survive=survive, rate=rates.get(event, lambda _: 1), epochs=epochs)
-    assert list_lines(caplog, "node_left_out") + list_lines(caplog, "spike") == []
+    assert list_lines(event_log, "node_left_out") + list_lines(event_log, "spike") == []
 
 
 def test_a_hundredfold_change_is_a_jump_and_a_rare_one_of_earlier_size_is_none() -> None:

@@ -15,6 +15,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
+from tests.event_log import EventLog
 from tests.laws.wrapped_cases import CASES, NODES, count_ranks, has_own_loop, is_asynchronous, list_cases, run_on_ranks
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
@@ -148,9 +149,7 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
         assert rate == pytest.approx(0.01)
 
 
-def test_ranks_that_wait_for_each_other_save_together(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_ranks_that_wait_for_each_other_save_together(monkeypatch: pytest.MonkeyPatch, event_log: EventLog) -> None:
     """The last rank needs answers of the others, which have ended their steps; a line says what those wait for."""
     monkeypatch.setattr(wrapped_model, "NOTICE_S", 0.01)
     collective = Barrier(NODES)
@@ -159,7 +158,7 @@ def test_ranks_that_wait_for_each_other_save_together(
         loop = Loop.start(session, {"algorithm": {"name": "ad-psgd", "max_delay": 1}})
         loop.train(range(3))
         deadline = monotonic() + WAIT_S
-        while session.world.rank == NODES - 1 and "all ranks must call it together" not in caplog.text:
+        while session.world.rank == NODES - 1 and "all ranks must call it together" not in event_log.text:
             assert monotonic() < deadline
             loop.train([3])
         loop.wrapped.state_dict()

@@ -1,6 +1,5 @@
 """Shares of a vector at the ranks of one node, which are threads here."""
 
-import logging
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -19,6 +18,7 @@ from decentral.runtime.planning.stream_plans import agree_on_plan
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.topology import gallery
 from tests.contract.ranks import on_ranks
+from tests.event_log import EventLog
 
 RANKS = 3
 LAYOUT = (Block("a", (7, 9), 0), Block("b", (2,), 63), Block("c", (6, 6), 65))
@@ -77,12 +77,11 @@ def test_a_write_that_was_not_recorded_counts_for_the_whole_vector() -> None:
 
 @pytest.mark.parametrize(("device", "local_ranks", "lines"), [("cuda", 2, 1), ("cuda", 1, 0), ("cpu", 2, 0)])
 def test_auto_names_the_setting_if_each_gpu_of_a_host_is_a_node(
-    device: str, local_ranks: int, lines: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    device: str, local_ranks: int, lines: int, monkeypatch: pytest.MonkeyPatch, event_log: EventLog
 ) -> None:
     variables = {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": local_ranks}
     for name, value in (variables | {"MASTER_ADDR": "localhost", "MASTER_PORT": 1}).items():
         monkeypatch.setenv(name, str(value))
     request = gallery.read_request(Topology(name="auto"), 2, Path())
-    with caplog.at_level(logging.WARNING):
-        on_ranks(2, lambda world: agree_on_plan(replace(world, compute_device=torch.device(device)), "plan", request))
-    assert caplog.text.count('with ranks_per_node="host" they are one node') == lines
+    on_ranks(2, lambda world: agree_on_plan(replace(world, compute_device=torch.device(device)), "plan", request))
+    assert event_log.text.count('with ranks_per_node="host" they are one node') == lines

@@ -25,6 +25,7 @@ from decentral.interface.distance_meter import UNKNOWN, DistanceMeter
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import build_statistics
 from tests.contract.ranks import on_ranks
+from tests.event_log import EventLog
 from tests.local_training.methods import choose_settings
 from tests.wrapping.every_method import WIRE
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
@@ -251,7 +252,7 @@ def test_a_gpu_is_never_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     assert meter.read() == 4
 
 
-def test_a_lost_neighbor_is_counted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_lost_neighbor_is_counted_and_logged(event_log: EventLog) -> None:
     have_stepped, is_gone = Barrier(3, timeout=60), Event()
 
     def train(session: Session) -> Any:
@@ -270,7 +271,7 @@ def test_a_lost_neighbor_is_counted_and_logged(caplog: pytest.LogCaptureFixture)
     (first, x), (second, y), (gone, _) = run(3, train, survive=True)
     assert [(own["neighbors"], own["living_neighbors"]) for own in (first, second, gone)] == [(2, 1), (2, 1), (2, 0)]
     assert first["neighbor_distance"] == pytest.approx((x - y).norm().item(), abs=1e-4)
-    (record,) = (vars(record) for record in caplog.records if vars(record).get("event") == "node_left_out")
+    (record,) = (vars(record) for record in event_log.records if vars(record).get("event") == "node_left_out")
     assert (record["name"], record["levelno"], record["node"]) == ("decentral", logging.WARNING, 2)
 
 

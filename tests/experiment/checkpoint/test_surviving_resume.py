@@ -16,6 +16,7 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
+from tests.event_log import EventLog
 from tests.experiment.checkpoint.test_resume import NODES, Place
 from tests.experiment.notices import STREAMING, ignore
 
@@ -70,7 +71,7 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
 @pytest.mark.long
 @ignore(STREAMING)
 def test_a_skipped_measurement_is_made_up_for(
-    algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event_log: EventLog
 ) -> None:
     """An asynchronous run used to end without any further evaluation or checkpoint."""
     find_result = GraphGroup._find_result
@@ -82,7 +83,7 @@ def test_a_skipped_measurement_is_made_up_for(
 
     monkeypatch.setattr(GraphGroup, "_find_result", fail_once)
     folder = Place(tmp_path, **SURVIVING, algorithm=algorithm).on_ranks("run")
-    assert sum("skips a measurement" in line for line in caplog.messages) == 1
+    assert sum("skips a measurement" in line for line in event_log.messages) == 1
     rows = read_metrics(folder / "metrics.jsonl")
     assert [(row.round, row.living_nodes) for row in rows] == [(round, [*range(NODES)]) for round in (0, 4, 8, 12, 14)]
     assert CheckpointStore(folder).list_rounds()[-1] == 14
