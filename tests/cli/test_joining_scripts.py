@@ -17,8 +17,8 @@ from tests.transport.tcp.endpoints import open_job
 @pytest.mark.timeout(300)
 def test_two_scripts_join_at_once_and_all_end_with_one_model(jobs: Jobs) -> None:  # noqa: F811
     (jobs.folder / "train.py").write_text(SCRIPT)
-    port, variables = find_port(), {"DECENTRAL_SECRET": "common", "MAX_NODES": "4", "STEPS": "100", "EPOCHS": "1"}
-    variables |= {"STEP_S": "0.5", "RATE": "0.2"}
+    port, variables = find_port(), {"DECENTRAL_SECRET": "common", "MAX_NODES": "4", "STEPS": "200", "EPOCHS": "1"}
+    variables |= {"STEP_S": "0.5", "RATE": "0.1"}
 
     def count_living(node: int) -> str:
         path = jobs.folder / f"steps-{node}"
@@ -34,7 +34,7 @@ def test_two_scripts_join_at_once_and_all_end_with_one_model(jobs: Jobs) -> None
     (result,) = {(jobs.folder / f"result-{node}").read_text() for node in range(3)}
     loss, rate = json.loads(result)
     assert loss < 1.0  # from 2.3
-    assert rate == pytest.approx(0.02)
+    assert rate == pytest.approx(0.01)
 
 
 def test_a_newcomer_is_told_what_is_wrong(decentral: Command) -> None:

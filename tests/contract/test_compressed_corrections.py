@@ -182,7 +182,7 @@ def moves_as_its_gradients_say(method: Algorithm, topology: Topology, rounds: in
     return run
 
 
-@pytest.mark.long_except(every=19)
+@pytest.mark.once_for_each("compression")
 @pytest.mark.parametrize("gamma", [0.1, 1.0])
 @pytest.mark.parametrize(
     ("method", "compression"),

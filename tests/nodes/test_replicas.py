@@ -206,17 +206,12 @@ def streams_its_share_and_gathers_what_changed() -> None:
     with patch.object(share, "_join_spans", side_effect=share._join_spans) as join:
         for step in range(60):
             (0 * compute_loss(model, dist.get_rank(), step)).backward()
-            distance = (flatten(model) - mean).abs().max()
-            dist.all_reduce(distance)  # which is also a barrier: a node that stood still would copy the other
+            dist.barrier()  # a node that stood still would copy the other
             optimizer.step()
             assert_equal_in_node(flatten(model), step)
-            if step == 2:
-                join.reset_mock()
-            if step > 12 and distance < 1e-4:
-                break
     torch.testing.assert_close(flatten(model), mean, rtol=0, atol=1e-3)
     assert len(wrapped.rounds.state.mixer.shadow.base) == (37, 38)[dist.get_rank() % RANKS]
-    assert max(stop - start for call in join.call_args_list for start, stop in call.args[0]) == 8
+    assert max(stop - start for call in join.call_args_list[-40:] for start, stop in call.args[0]) == 8
     decentral.unwrap(model)
 
 

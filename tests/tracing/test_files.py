@@ -31,7 +31,7 @@ from tests.contract.ranks import on_ranks
 
 pytestmark = pytest.mark.timeout(120)
 
-NODES, ROUNDS, EVERY = 3, 5, 3
+NODES, ROUNDS, EVERY = 3, 6, 4
 BASE: dict[str, Any] = {
     "nodes": NODES,
     "rounds": ROUNDS,
@@ -116,7 +116,7 @@ def test_a_traced_run_leaves_the_same_models_and_whole_traces(
         check_schema(trace.traceEvents)
         counts = Counter(event.cat for event in complete(trace.traceEvents))
         assert counts["round"] == counts["forward"] == counts["backward"] == counts["local step"] == ROUNDS
-        assert counts["evaluate"] == 3  # before, after round 3, at the end
+        assert counts["evaluate"] == 3  # before, after round 4, at the end
         messages = mixings * (NODES - 1)
         assert counts["send"] == counts["wait"] == messages
         assert sum(event.ph == "b" for event in trace.traceEvents) == mixings
@@ -166,14 +166,14 @@ def test_only_an_exchange_behind_computation_overlaps(tmp_path: Path) -> None:
 
 
 def test_the_last_rounds_are_kept_and_the_others_told(tmp_path: Path) -> None:
-    trained(prepared(tmp_path, {"name": "dsgd"}), "shared-memory", TraceSettings(tmp_path, rounds=2))
+    trained(prepared(tmp_path, {"name": "dsgd"}), "gloo", TraceSettings(tmp_path, rounds=2))
     ranks = read_rank_traces(tmp_path)
     for trace in ranks:
         assert (trace.otherData.rounds, trace.otherData.dropped_rounds) == (2, ROUNDS - 2)
         rounds = [event.name for event in complete(trace.traceEvents) if event.cat == "round"]
         assert rounds == [f"round {ROUNDS - 2}", f"round {ROUNDS - 1}"]
         (title,) = (event for event in trace.traceEvents if event.name == "process_name")
-        assert "last 2 of 5 rounds" in (title.args or {})["name"]
+        assert "last 2 of 6 rounds" in (title.args or {})["name"]
         sent = [event.args["bytes"] for event in trace.traceEvents if event.ph == "C" and event.args]
         assert max(sent) == ROUNDS * min(sent) / (ROUNDS - 1)  # counted from the start, dropped rounds too
     check_merged(align_clocks(ranks), 2 * NODES * (NODES - 1))

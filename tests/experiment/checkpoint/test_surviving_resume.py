@@ -114,9 +114,9 @@ def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_
         clock={},
         topology="complete",
         diagnostics=[],
-        rounds=6,
+        rounds=8,  # more than follow, so that a new start would end worse
         evaluate_every=12,
-        checkpoint={"every": 6},
+        checkpoint={"every": 8},
     )
     before = read_metrics(place.simulate("run") / "metrics.jsonl")[-1]
     with pytest.warns(Notice, match="not of the same nodes, so nodes resume with models and optimizers alone"):

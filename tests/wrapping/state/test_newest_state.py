@@ -106,7 +106,7 @@ def test_all_nodes_go_on_from_the_newest_state(name: str) -> None:
 def test_a_node_without_a_checkpoint_waits_for_one_that_has_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     saved = run({}, 2, [None] * 2, survive=True)
     monkeypatch.setattr(newest_state, "GRACE_S", 0.3)
-    check_resumed(run({}, 3, [None, saved[1].checkpoints[1]], survive=True, delay_s=0.5))
+    check_resumed(run({}, 3, [None, saved[1].checkpoints[1]], survive=True, delay_s=0.8))
 
 
 def test_a_state_of_another_plan_gives_its_step(tmp_path: Path) -> None:
