@@ -18,9 +18,9 @@ test: $(VENV)/tests-compiled
 test-quick: $(VENV)/tests-compiled
 	$(BIN)/pytest -n 2 --dist worksteal --durations 10
 
-# Compiles once what each worker and rank would compile for itself. The tests report any errors afterwards.
+# Compiles once what each worker and rank would compile for itself. pytest reports its errors afterwards.
 $(VENV)/tests-compiled: $(VENV)/installed
-	$(BIN)/pytest --collect-only > /dev/null & $(BIN)/python -m tests.warm_up; wait
+	$(BIN)/pytest --collect-only > /dev/null & $(BIN)/python -m tests.warm_up && wait
 	touch $@
 
 # Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
