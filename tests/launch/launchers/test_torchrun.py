@@ -51,6 +51,13 @@ def test_a_rank_that_a_signal_ended_is_a_lost_neighbor_with_the_signals_name(by:
     assert ending.reason == f"node 2 was ended by {by.name}; the others were stopped"
 
 
+@pytest.mark.parametrize(("noticed_at", "is_cause"), [(10, True), (11, True), (40, False)])
+def test_a_kill_is_the_cause_unless_it_came_later(noticed_at: int, is_cause: bool) -> None:
+    """A neighbor may end before the launcher notices a kill. After 30 s, it is torchrun that kills a frozen rank."""
+    ending = explain_failures({0: failure(0, 4, 10), 1: failure(1, -signal.SIGKILL, noticed_at)})
+    assert ending.reason.startswith("node 1 was ended by SIGKILL") == is_cause
+
+
 def test_whom_the_launcher_ended_is_not_the_cause() -> None:
     """Once one rank has failed torchrun ends the others by SIGTERM, all within the second that timestamps tell."""
     assert code((0, -signal.SIGTERM, 10), (1, 5, 10), (2, -signal.SIGTERM, 9)) == 5

@@ -132,7 +132,7 @@ def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
     """Return the outcome of a job with failed ranks, taken from the earliest failure that no other rank caused."""
     # Once a rank has failed, torchrun ends the others with SIGTERM: they are not the cause.
     causes = {rank: failure for rank, failure in failures.items() if failure.exitcode != -signal.SIGTERM} or failures
-    rank, first = min(causes.items(), key=lambda item: (item[1].timestamp, item[0]))
+    rank, first = min(causes.items(), key=lambda item: (_estimate_order(item[1]), item[0]))
     if first.exitcode >= 0:
         return JobOutcome(first.exitcode, first.message)
     if -first.exitcode == signal.SIGINT:
@@ -140,3 +140,11 @@ def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
     name = signal.Signals(-first.exitcode).name
     reason = f"node {rank} was ended by {name}; the others were stopped"
     return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)
+
+
+def _estimate_order(failure: ProcessFailure) -> float:
+    """Return a failure's timestamp; a kill comes before the errors of the same second and of the one before.
+
+    torchrun stamps a kill when it notices it, in whole seconds. By then, a neighbor may have written its own error.
+    """
+    return failure.timestamp - (1.5 if failure.exitcode == -signal.SIGKILL else 0.0)
