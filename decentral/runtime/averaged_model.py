@@ -55,7 +55,7 @@ def average_vectors(
         weights: the weight of each hosted node; None for equal weights.
     """
     first = next(iter(vectors.values()))
-    pieces = split_large(first)
+    pieces = split_large(first, driver.get_piece_device(first))
     if len(pieces) == 1:
         return _average(driver, vectors, weights)
     mean = torch.empty_like(first)

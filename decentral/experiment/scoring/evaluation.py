@@ -296,7 +296,8 @@ class Evaluator:
             return {}
         distances2 = dict.fromkeys(gradients, 0.0)  # ||g_i - g||^2
         mean2 = 0.0  # ||g||^2
-        for piece in split_large(next(iter(gradients.values()))):
+        first = next(iter(gradients.values()))
+        for piece in split_large(first, self._driver.get_piece_device(first)):
             mean = self._driver.mean({node: g[piece] for node, g in gradients.items()})
             distances2 = {node: distances2[node] + squared_norm(g[piece], mean) for node, g in gradients.items()}
             mean2 += squared_norm(mean)

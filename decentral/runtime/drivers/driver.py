@@ -195,6 +195,10 @@ class Driver(ABC):
     def living_nodes(self) -> tuple[int, ...]:
         """Nodes, ascending, that took part in the last `mean` or `gather`: all, unless the run survived a failure."""
 
+    def get_piece_device(self, x: Tensor) -> str:
+        """Return the type of device for which all nodes cut a vector such as `x` into pieces; see `pieces.py`."""
+        return x.device.type
+
     @abstractmethod
     def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
         """Return the sum of the living nodes' vectors `(d,)`; `vectors` has the vector of each hosted node."""

@@ -399,6 +399,9 @@ class RankDriver(Driver):
         members = self._world_group.members or tuple(range(self._run.nodes))
         return tuple(node for node in members if node not in self._unmeasured) or members
 
+    def get_piece_device(self, x: Tensor) -> str:  # noqa: ARG002
+        return self._run.piece_device
+
     def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
         vector = vectors[self._node]
         term = torch.zeros_like(vector) if self._node in self._unmeasured else vector

@@ -87,7 +87,8 @@ def build_driver(
 
     transport = world.transport
     membership = None
-    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
+    piece_device = world.broadcast_text(f"run/{epoch}/device", world.compute_device.type)
+    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device)
     build_group: BuildGroup
     if transport.survive and topology is not None:
         connector = world.build_connector(epoch)

@@ -17,7 +17,6 @@ from decentral.runtime.merge.low_digits import WORD_BITS, draw_factors
 
 BLOCK = 1024
 """Numbers in a block; the last block of a parameter may have fewer."""
-_MAX_SPAN_NUMBERS = 1 << 17  # bounds the memory of intermediate results
 _HASHES = 2  # in the summary of a block
 _PROJECTIONS = 8  # in the summary of a block
 _EXACT_BITS = 24  # integers of so many bits are exact in float32
@@ -35,13 +34,13 @@ class Span(NamedTuple):
         return x[self.numbers].view(-1, self.length)
 
 
-def split_spans(layout: Layout, size: int) -> Iterator[Span]:
-    """Yield the spans of a model of `size` numbers. No block has numbers of two parameters."""
+def split_spans(layout: Layout, size: int, max_blocks: int) -> Iterator[Span]:
+    """Yield spans of up to `max_blocks` for a model of `size` numbers. No block has numbers of two parameters."""
     first_block = 0
     parameter_bounds = sorted({0, *(parameter.start for parameter in layout), size})
     for start, stop in pairwise(parameter_bounds):
         whole_blocks_stop = stop - (stop - start) % BLOCK  # the shorter block after them is a span of its own
-        span_bounds = sorted({*range(start, stop, _MAX_SPAN_NUMBERS), whole_blocks_stop, stop})
+        span_bounds = sorted({*range(start, stop, max_blocks * BLOCK), whole_blocks_stop, stop})
         for low, high in pairwise(span_bounds):
             length = min(high - low, BLOCK)
             count = (high - low) // length

@@ -8,6 +8,8 @@ bound by less than 2^bits, the digits of the difference have no carries and can 
 Reference for decoding by a node's own numbers: Lu and De Sa 2020 (arXiv:2002.11787).
 """
 
+from functools import lru_cache
+
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
@@ -40,8 +42,9 @@ def unpack_rows(words: Tensor, guess: Tensor, bits: int) -> tuple[Tensor, Tensor
     return integers, _compute_checksums(integers) != words[:, -1]
 
 
+@lru_cache(maxsize=64)  # the copy to a GPU makes the host wait
 def draw_factors(length: int, device: torch.device) -> Tensor:
-    """Return odd random integers `(length,)`, the same at all nodes."""
+    """Return odd random integers `(length,)`, the same at all nodes. The caller must not change them."""
     drawn = torch.randint(2**62, (length,), generator=torch.Generator().manual_seed(0), device="cpu")
     return (2 * drawn + 1).to(device)
 

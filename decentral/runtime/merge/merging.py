@@ -15,7 +15,7 @@ is not sent, and keeps its bits.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from math import fsum, log2, sqrt
+from math import ceil, fsum, log2, sqrt
 from time import perf_counter
 from typing import NamedTuple
 
@@ -26,7 +26,7 @@ from decentral.interface.peer import Layout
 from decentral.runtime import pieces
 from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
 from decentral.runtime.health.progress_lines import ProgressLines
-from decentral.runtime.merge.blocks import Span, Summary, split_spans, summarize_blocks
+from decentral.runtime.merge.blocks import BLOCK, Span, Summary, split_spans, summarize_blocks
 from decentral.runtime.merge.low_digits import WORD_BITS, count_words, pack_rows, unpack_rows
 from decentral.runtime.transport.gpu.devices import synchronize
 
@@ -38,6 +38,8 @@ REACH = 24.0
 """How far a guess may be off, in root mean square differences of its block. Such differences have long tails."""
 MAX_SPREAD = 1 / 16
 """Models are near in a block if their distance from their mean is below this share of the block's largest magnitude."""
+_MAX_PIECE_SHARE = 1 / 64  # of a model on a GPU, since the intermediate results take several times a piece's memory
+_SPAN_BYTES_PER_NUMBER = 16  # two vectors of int64 for a span are as large as a piece
 _TINY = 1e-30  # above 0, also in float32
 
 Piece = list[tuple[Span, Tensor]]
@@ -80,8 +82,9 @@ def merge_models(
     began = perf_counter()
     first = next(iter(vectors.values()))
     model = torch.empty_like(first, dtype=dtype)
-    spans = [*split_spans(layout, len(first))]
-    merging = _Merging(driver, vectors, weights or dict.fromkeys(vectors, 1.0), spans, nodes, model)
+    piece_bytes = _choose_piece_bytes(first.nbytes, driver.get_piece_device(first))
+    spans = [*split_spans(layout, len(first), ceil(piece_bytes / _SPAN_BYTES_PER_NUMBER / BLOCK))]
+    merging = _Merging(driver, vectors, weights or dict.fromkeys(vectors, 1.0), spans, piece_bytes, nodes, model)
     while merging.living != driver.living_nodes:  # once, and again if a node has failed between two sums
         merging.run()
     synchronize(model.device)
@@ -98,6 +101,7 @@ class _Merging:
     """The state of one merge at the hosted nodes; the first fields are the arguments of `merge_models`.
 
     Attributes:
+        piece_bytes: about how many bytes one sum carries.
         nodes: number of all nodes, living or not.
         model: `(d,)`, into which the result is written.
         living: the nodes that took part in the first sum.
@@ -109,6 +113,7 @@ class _Merging:
     vectors: Mapping[int, Tensor]
     weights: Mapping[int, float]
     spans: list[Span]
+    piece_bytes: int
     nodes: int
     model: Tensor
     living: tuple[int, ...] = ()
@@ -200,16 +205,19 @@ class _Merging:
         return wrong
 
     def _split_pieces(self, chosen: Tensor, bits: int) -> Iterator[Piece]:
-        """Group the `chosen` blocks into pieces of about `PIECE_BYTES`, each of which is one sum."""
+        """Group the `chosen` blocks into pieces of about `piece_bytes`, each of which is one sum."""
         on_host = chosen.cpu()
+        if not on_host.any():
+            return
+        host_rows = [on_host[span.blocks].nonzero()[:, 0] for span in self.spans]
+        all_rows = torch.cat(host_rows).to(chosen.device)  # in one copy, since each makes the host wait for a GPU
         piece = []
         nbytes = 0
-        for span in self.spans:
-            rows = on_host[span.blocks].nonzero()[:, 0]
+        for span, rows in zip(self.spans, torch.split(all_rows, [*map(len, host_rows)]), strict=True):
             if len(rows):
-                piece.append((span, rows.to(chosen.device)))
+                piece.append((span, rows))
                 nbytes += len(rows) * count_words(span.length, bits) * WORD_BITS // 8
-            if nbytes >= pieces.PIECE_BYTES or (piece and span is self.spans[-1]):
+            if nbytes >= self.piece_bytes or (piece and span is self.spans[-1]):
                 yield piece
                 piece = []
                 nbytes = 0
@@ -242,6 +250,12 @@ class _Merging:
             merged = sums.to(dtype).mul_((units[span.blocks][rows, None] / self.weight).to(dtype))
             span.view(self.model).index_copy_(0, rows, merged.to(self.model.dtype))
         return is_wrong
+
+
+def _choose_piece_bytes(model_bytes: int, device_type: str) -> int:
+    """Return the bytes of one sum: those of the device's pieces, or fewer if the model is small beside them."""
+    affordable = max(int(model_bytes * _MAX_PIECE_SHARE), pieces.PIECE_BYTES)
+    return min(pieces.choose_piece_bytes(device_type), affordable)
 
 
 def _choose_bits(farthest: float) -> int:

@@ -43,6 +43,7 @@ class RunInfo:
         epoch: number of the run in its job, which may have several runs. It is not a pass over the data.
         timeout_s: seconds to wait for neighbors.
         survive: whether the node goes on when another one fails.
+        piece_device: the type of node 0's device, for which all nodes cut large vectors into pieces.
     """
 
     digest: int
@@ -51,6 +52,7 @@ class RunInfo:
     nodes: int
     timeout_s: float
     survive: bool = False
+    piece_device: str = "cpu"
 
     @property
     def id(self) -> tuple[int, int]:

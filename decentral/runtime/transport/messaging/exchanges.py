@@ -248,7 +248,7 @@ class Exchanges:
 
     def _mix_pieces(self, x: Tensor, row: Row) -> None:
         """Mix a large vector a few pieces at a time, so that only those pieces need frames."""
-        unsent = deque(x[piece].data for piece in pieces.split_large(x))
+        unsent = deque(x[piece].data for piece in pieces.split_large(x, self._run.piece_device))
         in_flight = deque[tuple[Tensor, Ticket]]()
         first_received = len(self._received_frames)
         first_sent = len(self._sent)
