@@ -293,7 +293,7 @@ class Poll(Effect[Mapping[int, Arrival]]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Now(Effect[float]):
-    """Read the seconds since the run began, by the node's clock, virtual or real; for asynchronous methods."""
+    """Read the seconds since the run began, by the node's clock, virtual or real; 0 in a simulation without a clock."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -139,6 +139,8 @@ class Peer:
             checked for spikes.
         after_update: the same after that step.
         resets: which parameters the user's loop or a rule of sparsity has reset; see `follows_resets` of `Algorithm`.
+        max_over_ranks: returns the largest of the numbers that this node's ranks give; all of them must call it.
+        announce: tells the user of a choice that all nodes make, once for the job; it takes an event's name and a line.
     """
 
     node: int
@@ -160,6 +162,8 @@ class Peer:
     before_update: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
     after_update: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
     resets: ResetLog = field(default_factory=ResetLog, repr=False, compare=False)
+    max_over_ranks: Callable[[float], float] = field(default=float, repr=False, compare=False)
+    announce: Callable[[str, str], None] = field(default=lambda *_: None, repr=False, compare=False)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.
@@ -291,7 +295,7 @@ class Peer:
         return await Poll(like, wait)
 
     async def now(self) -> float:
-        """Return the seconds since the run began, virtual or real; asynchronous methods only."""
+        """Return the seconds since the run began, virtual or real; 0 in a simulation without a clock."""
         return await Now()
 
     async def mix(self, x: Tensor, turn: int | None = None) -> Tensor:

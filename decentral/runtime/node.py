@@ -11,6 +11,7 @@ ends it at all nodes.
 If a node has several ranks, each has a `Node` for its share of the model, and all make the same calls.
 """
 
+import logging
 from collections.abc import Callable, Mapping
 from copy import copy
 from functools import partial
@@ -30,6 +31,7 @@ from decentral.interface.resets import NEVER, ResetLog, ResetPhase
 from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.events import log_event
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.reports import Activity
@@ -119,6 +121,9 @@ class Node:
             self.ranks = driver.ranks
             if driver.health is not None:
                 self._watch_health(driver.health)
+        peer.max_over_ranks = partial(self.ranks.max, "a step")
+        if peer.node == 0 and self.ranks.is_first:
+            peer.announce = partial(log_event, logging.INFO)
 
     def _watch_health(self, health: NodeHealth) -> None:
         """Begin to report the node's progress, and to guard its steps if the run has a guard."""

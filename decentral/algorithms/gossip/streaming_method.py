@@ -2,11 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal, Self
+
+from pydantic import Discriminator, Tag, TypeAdapter
 
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
+from decentral.algorithms.mixers.streams.pass_schedule import PassSchedule
 from decentral.algorithms.mixers.streams.scheduled import FragmentSchedule, ScheduledStreams
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
 from decentral.config.options import InFile
@@ -17,6 +20,21 @@ ALL_REDUCE = "all-reduce"
 """The word for one group of all nodes in the label of a run."""
 
 
+def _get_schedule_kind(schedule: object) -> str:
+    if isinstance(schedule, Mapping):
+        is_of_fragments = schedule.keys() <= {"delay"} or any(str(key).startswith("fragment") for key in schedule)
+        return "FragmentSchedule" if is_of_fragments else "PassSchedule"
+    return type(schedule).__name__ if isinstance(schedule, PassSchedule | FragmentSchedule) else "auto"
+
+
+Schedule = Annotated[
+    Annotated[Literal["auto"], Tag("auto")]
+    | Annotated[PassSchedule, Tag("PassSchedule")]
+    | Annotated[FragmentSchedule, Tag("FragmentSchedule")],
+    Discriminator(_get_schedule_kind),
+]
+
+
 @dataclass(frozen=True, kw_only=True)
 class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     """A method whose groups average fragments while the nodes step, and which ends with one merged model."""
@@ -24,9 +42,10 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     mixer_class: ClassVar[type[Mixer]] = Streams
     ends_with_merge: ClassVar[bool] = True
 
-    schedule: Annotated[Mapping[str, Any] | FragmentSchedule | None, InFile(FragmentSchedule | None)] = None
-    """A fixed schedule, such as `{fragments_per_step: 2, delay: 4}`: nodes then step in rounds, with the same bits on
-    every transport, NCCL included. By default each stream runs as fast as its links."""
+    schedule: Annotated[Mapping[str, Any] | Schedule | None, InFile(Schedule | None)] = None
+    """With a schedule, nodes step in rounds, on every transport, NCCL included. auto chooses bits, pace and delay from
+    the first steps. A fixed one, such as `{pass_steps: 1}` or `{fragments_per_step: 2, delay: 4}`, repeats bit for bit.
+    By default each stream runs as fast as its links."""
 
     def build_mixer(self, **options: Any) -> Mixer:
         """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
@@ -35,7 +54,17 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
         for option in fields(PacingOptions):
             if getattr(self, option.name) != option.default:
                 raise ConfigError(f"found `{option.name}` with `schedule`, which sets the pace; leave one of them out")
-        return self.build_part(ScheduledStreams, **dict(FragmentSchedule.model_validate(self.schedule)), **options)
+        schedule: Schedule = TypeAdapter(Schedule).validate_python(self.schedule)
+        pace = dict(schedule) if isinstance(schedule, FragmentSchedule) else {"passes": schedule}
+        return self.build_part(ScheduledStreams, **pace, **options)
+
+    def for_survival(self) -> Self:
+        if self.schedule == "auto":
+            raise ConfigError(
+                "found `schedule: auto` with `survive`, but its choice needs all nodes; give the fixed schedule that a "
+                "run without `survive` prints, such as `{pass_steps: 1}`, or leave `schedule` out"
+            )
+        return self
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
@@ -45,8 +74,7 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
             options: the method's validated section of the experiment, and not an instance of this class.
             graph: the label's words for the topology, such as `ring`; empty for a centralized method.
         """
-        schedule = options.schedule
-        pace = f"{schedule.fragments_per_step:g}/step delay={schedule.delay}" if schedule else ""
+        pace = _describe_schedule(options.schedule)
         return [options.name, cls.describe_groups(options, graph), *given(options, "bits"), pace]
 
     @classmethod
@@ -57,3 +85,12 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
         if options.groups == "edges":
             return f"{graph} edges"
         return ALL_REDUCE if graph.split()[:1] == ["complete"] else graph
+
+
+def _describe_schedule(schedule: Schedule | None) -> str:
+    """Return the words for a schedule in a run's label."""
+    if isinstance(schedule, FragmentSchedule):
+        return f"{schedule.fragments_per_step:g}/step delay={schedule.delay}"
+    if isinstance(schedule, PassSchedule):
+        return " ".join(f"{key}={value}" for key, value in schedule.model_dump(exclude_defaults=True).items())
+    return "schedule=auto" if schedule else ""

@@ -22,6 +22,7 @@ from decentral.interface.peer import (
     Gather,
     LossAndGradient,
     Mix,
+    Now,
     Payload,
     Post,
     Receive,
@@ -167,6 +168,8 @@ class LockstepDriver(Simulator):
             case Send():
                 self._send(node, effect)
                 return None
+            case Now():
+                return 0.0
             case _:
                 raise TypeError(f"the lockstep driver does not answer {type(effect).__name__}")
 

@@ -26,6 +26,7 @@ from decentral.interface.peer import (
     ExchangeMessages,
     Gather,
     Mix,
+    Now,
     Post,
 )
 from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step, resolve_members
@@ -93,6 +94,8 @@ class ExchangeSimulator(LockstepDriver):
                 answer = await effect
                 nbytes = len(members) * (HEADER_BYTES + payload_bytes(effect.payload))
                 now_s[node] = max(joined_s) + self._time.all_reduce_s(members, nbytes) / 2
+            case Now():
+                answer = now_s[node]
             case _:
                 answer = await effect
         return answer

@@ -6,7 +6,12 @@ A *pass* is an exchange of every fragment. Below 16 bits, messages hold differen
 last mean. A shape `(d,)` is the whole model's, and `(n,)` a fragment's.
 
 There are two mixers, which share `stream_options`, `groups` and `outer_momentum`. For streams on a fixed schedule,
-begin with `scheduled`; its parts are `fixed_schedule` and `flights`. For free-running ones, begin with `free_running`:
+begin with `scheduled`:
+
+    the protocol      batches, flights
+    the pace          timetable, fixed_schedule, pass_schedule, pace_choice
+
+For free-running ones, begin with `free_running`:
 
     the protocol      responder, owner, member, messages, streaming_node, state, migration
     the model         model_access, shadow, due_fragments, device_copies, allocation

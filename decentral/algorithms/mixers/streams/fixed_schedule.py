@@ -1,6 +1,4 @@
-"""The timetable of `ScheduledStreams`: which fragment a stream begins in which turn, and which member owns it.
-
-All nodes compute the same timetable, so it takes no messages.
+"""The schedule `fragments_per_step` of `ScheduledStreams`: which fragment a stream begins in which turn.
 
 Streams that share a node get different colors. With F fragments, C colors and f fragments a turn, the n-th fragment of
 a stream of color c is (n + floor(c F / C)) mod F, and begins in the turn t with floor(f t) <= n < floor(f (t + 1)). So
@@ -10,24 +8,14 @@ node has a fragment in flight twice, and no stream ever waits.
 
 from fractions import Fraction
 from math import ceil
-from typing import NamedTuple
 
 from decentral.algorithms.mixers.streams.groups import Stream, color_streams
 from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, FRAGMENTS, cut_fragments
+from decentral.algorithms.mixers.streams.timetable import Batch, ScheduledExchange, Stage, Timetable
 from decentral.errors import ConfigError
 
 
-class ScheduledExchange(NamedTuple):
-    """One average of one fragment in one stream."""
-
-    number: int  # counts the exchanges of all colors, in the order in which they begin
-    stream: int
-    fragment: int
-    part: slice
-    owner: int
-
-
-class FixedSchedule:
+class FixedSchedule(Timetable):
     """The exchanges of all streams, for a model of `size` numbers.
 
     Args:
@@ -44,6 +32,7 @@ class FixedSchedule:
     ) -> None:
         self._streams = streams
         self._colors = color_streams(streams)
+        self._delay = delay
         rate = Fraction(per_step).limit_denominator(10**6)
         self._begun = rate.numerator  # so many fragments begin in `_turns` turns
         self._turns = rate.denominator
@@ -56,6 +45,13 @@ class FixedSchedule:
                 f"twice at a node with fragments_per_step: {per_step:g} and delay: {delay}; lower one of these"
                 + (", or `fragment`" if length > 1 else "")
             )
+
+    def list_stages(self, turn: int, node: int) -> list[tuple[Stage, Batch]]:
+        return [
+            (stage, () if exchange is None else (exchange,))
+            for stage, age in zip(Stage, (0, self._delay // 2, self._delay), strict=True)
+            for exchange in self.list_exchanges(turn - age, node)
+        ]
 
     def list_exchanges(self, turn: int, node: int) -> list[ScheduledExchange | None]:
         """Return the exchanges that a node begins in a turn.
@@ -72,8 +68,8 @@ class FixedSchedule:
             return None
         fragments = len(self.parts)
         colors = len(self._colors)
-        members = self._streams[stream].members
+        members, bits, _ = self._streams[stream]
         lap, fragment = divmod(n + color * fragments // colors, fragments)
         # The owner changes with each pass: others then average a dead node's fragments, without having to agree.
         owner = members[(fragment + lap) % len(members)]
-        return ScheduledExchange(n * colors + color, stream, fragment, self.parts[fragment], owner)
+        return ScheduledExchange(n * colors + color, stream, fragment, self.parts[fragment], owner, bits)

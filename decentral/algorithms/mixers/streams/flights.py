@@ -1,6 +1,4 @@
-"""One node's part in the average of a fragment on a fixed schedule. `ScheduledStreams` calls its three stages.
-
-The offers and the mean are each posted in one turn, and collected in a later one.
+"""One node's part in the average of a fragment on a fixed schedule. `BatchRunner` calls its three stages.
 
 If the run survives failures, a node may miss a mean. Its reference, the stream's last mean to which differences are
 sent, then differs from the others': it has strayed. To detect that, each offer has a stamp, the number of the exchange
@@ -8,17 +6,20 @@ that last changed its reference. The owner averages only the offers that have it
 exact reference to the other members.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.fixed_schedule import ScheduledExchange
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.pace_choice import StepTimer
+from decentral.algorithms.mixers.streams.pass_schedule import PassPace
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.algorithms.mixers.streams.timetable import ScheduledExchange
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.stream_code_table import CODES
-from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
+from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
 from decentral.interface.resets import ResetPhase
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
@@ -30,9 +31,9 @@ class Flight:
     """What a node keeps of an exchange between its stages. Checkpoints store these fields by name."""
 
     partners: list[int]  # the owner's other members, or a member's owner; without those lost since the offer
-    ticket: Ticket  # of the messages that the next stage collects
+    ticket: Ticket | None  # of the messages that the next stage collects; only the first flight of a batch has it
     offer: Tensor  # `(n,)` exact numbers at the owner, and the encoded message at a member
-    leap: Tensor | None  # (n,) the outer step, if the node takes one
+    leap: Tensor | None  # (n,) the outer step, if the node takes one and adds it at the end
     mean: Tensor | None = None  # the encoded mean, once the node has it
     change: Tensor | None = None  # (n,) the owner's change by averaging; None at a member
     strayed: list[int] = field(default_factory=list)  # the partners that are to get the owner's reference
@@ -54,40 +55,53 @@ class ScheduledState:
     references: dict[int, StreamReference]  # by stream; streams of 16 bits have none
     flights: dict[int, Flight] = field(default_factory=dict)  # by the number of their exchange
     next_turn: int = 0  # any other turn means that the node has been left out of some
+    pace: PassPace | None = None  # of the next turn; None under `fragments_per_step`
+    pace_turn: int = 0  # the turn in which that pace began
+    timer: StepTimer | None = None  # until `schedule: auto` has chosen
 
 
 class Averaging:
-    """The stages `offer`, `reply` and `finish` of one exchange. It is built anew for each; `Flight` lasts."""
+    """The stages `offer`, `reply` and `finish` of one exchange. It is built anew for each; `Flight` lasts.
 
-    def __init__(self, state: ScheduledState, exchange: ScheduledExchange, options: StreamMixer, peer: Peer) -> None:
+    Args:
+        longest: numbers in the longest fragment of the batch, to whose length messages are padded.
+    """
+
+    def __init__(
+        self, state: ScheduledState, exchange: ScheduledExchange, longest: int, options: StreamMixer, peer: Peer
+    ) -> None:
         self._state = state
         self._exchange = exchange
         self._options = options
         self._peer = peer
-        self._bits = options.streams[exchange.stream].bits
+        self._bits = exchange.bits
         self._is_owner = exchange.owner == peer.node
-        self._size = exchange.part.stop - exchange.part.start
+        self._longest = longest
         reference = state.references.get(exchange.stream)
         self._reference = None if reference is None else reference.values[exchange.part]
         self._stamps = [] if reference is None else reference.stamps
         self._has_stamps = peer.survives and reference is not None
 
-    async def offer(self, x: Tensor, members: tuple[int, ...]) -> None:
-        """Take a snapshot of the model `x: (d,)` and the outer step. Members post the sum to the owner."""
+    def offer(self, x: Tensor) -> ExchangeMessages:
+        """Take a snapshot of the model `x: (d,)` and the outer step; return the messages that offer the sum."""
         exchange = self._exchange
         peer = self._peer
-        linked = members if self._is_owner else (exchange.owner,)
+        linked = self._options.streams[exchange.stream].members if self._is_owner else (exchange.owner,)
         partners = [j for j in linked if j != peer.node and j not in peer.lost]
         payload = self._build_payload(x, self._stamps[exchange.fragment] if self._stamps else 0)
         snapshot = x[exchange.part]
         fused = self._begin_pass(snapshot)
         values: Vector = snapshot
-        outer_step = None
-        if self._state.momentum is not None:
+        later_step = None
+        if self._state.momentum is not None and exchange.takes_outer_step:
             self._follow_resets(self._state.momentum, snapshot)
-            outer_step = torch.empty_like(snapshot)
+            # Whole passes add the outer step at once. Keeping it until the end would take the memory of a model.
+            later_step = torch.empty_like(snapshot) if self._state.pace is None else None
+            outer_step = fused.create_temporary() if later_step is None else later_step
             fused.scale(outer_step, snapshot)
             values = self._state.momentum.step(fused, exchange.part, outer_step, self._options)
+            if later_step is None:
+                fused.scale(snapshot, values)
         if self._is_owner:
             offer = torch.empty_like(snapshot)
             fused.scale(offer, values)
@@ -99,8 +113,8 @@ class Averaging:
             fused.encode(self._bits, offer, values, self._reference)
             messages = ExchangeMessages.broadcast(payload, tuple(partners), ())
         fused.run()
-        ticket = await Post(messages)
-        self._state.flights[exchange.number] = Flight(partners, ticket, offer, outer_step)
+        self._state.flights[exchange.number] = Flight(partners, None, offer, later_step)
+        return messages
 
     def _follow_resets(self, momentum: OuterMomentum, snapshot: Tensor) -> None:
         """Move the anchor to `snapshot: (n,)` in the parameters that were reset since the fragment's last one."""
@@ -114,17 +128,19 @@ class Averaging:
         return begin_pass(like, torch.get_num_threads())  # the training waits meanwhile, so its cores are free
 
     def _build_payload(self, like: Tensor, stamp: int) -> Payload:
-        """Return a message of zeros on the device of `like`, followed by the stamp if the stream needs stamps."""
-        packed = like.new_zeros(CODES[self._bits].count_bytes(self._size), dtype=torch.uint8)
+        """Return room for a message on the device of `like`, followed by the stamp if the stream needs stamps."""
+        part = self._exchange.part
+        packed = like.new_empty(CODES[self._bits].count_bytes(self._longest), dtype=torch.uint8)
+        if part.stop - part.start < self._longest:
+            packed.zero_()
         return (packed, _to_tensor(stamp)) if self._has_stamps else (packed,)
 
-    async def reply(self, flight: Flight) -> None:
-        """At the owner, collect the offers and post their mean. At a member, begin to receive the mean."""
-        received = await self._peer.collect(flight.ticket)
+    def reply(self, received: Mapping[int, Payload]) -> ExchangeMessages:
+        """At the owner, average the received offers. Return the messages that bring the members the mean."""
+        flight = self._state.flights[self._exchange.number]
         if not self._is_owner:
-            like = self._build_payload(flight.offer, 0)
-            flight.ticket = await Post(ExchangeMessages({}, tuple(flight.partners), like))
-            return
+            like = (flight.offer, _to_tensor(0)) if self._has_stamps else (flight.offer,)
+            return ExchangeMessages({}, tuple(flight.partners), like)
         flight.partners = [j for j in flight.partners if j in received and j not in self._peer.lost]
         if self._has_stamps:
             self._find_strayed(flight, {j: int(received[j][1]) for j in flight.partners})
@@ -132,7 +148,7 @@ class Averaging:
         if flight.partners:
             self._average(flight, [received[j][0] for j in flight.partners if j not in flight.strayed], payload[0])
         replies = {j: (payload[0], _to_tensor(0)) if j in flight.strayed else payload for j in flight.partners}
-        flight.ticket = await Post(ExchangeMessages(replies, (), payload))
+        return ExchangeMessages(replies, (), payload)
 
     def _find_strayed(self, flight: Flight, stamps: dict[int, int]) -> None:
         """Note the members whose stamp is not the owner's. If the owner itself has missed a mean, those are all."""
@@ -159,14 +175,14 @@ class Averaging:
         flight.mean = mean
         flight.change = total
 
-    async def finish(self, flight: Flight, x: Tensor) -> Exchange:
+    def finish(self, received: Mapping[int, Payload], x: Tensor) -> Exchange:
         """Add the outer step and the change by averaging to the model `x: (d,)`.
 
         Returns:
             The effect that brings the owner's reference to members that have strayed. Await it if nodes can fail.
         """
         exchange = self._exchange
-        received = await self._peer.collect(flight.ticket)
+        flight = self._state.flights.pop(exchange.number)
         reply = received.get(exchange.owner) if flight.partners else None
         has_strayed = reply is not None and self._has_stamps and not reply[1]
         fragment = x[exchange.part]
@@ -188,7 +204,7 @@ class Averaging:
                 fused.add_decoded_(self._reference, bits, [flight.mean])
                 self._stamps[exchange.fragment] = exchange.number
             fused.run()
-        if self._reference is None:
+        if self._reference is None or not self._has_stamps:
             return NO_MESSAGES
         strayed = tuple(j for j in flight.strayed if j in flight.partners)
         senders = (exchange.owner,) if has_strayed else ()

@@ -46,7 +46,7 @@ class OuterMomentum:
         """Return the state of a node that is at rest at `anchor: (d,)`. The state keeps that tensor, not a copy."""
         return cls(anchor, None if options.outer_lr == 1 else torch.zeros_like(anchor))
 
-    def step(self, fused: FusedPass, part: slice, outer_step: Tensor, options: StreamMixer) -> Vector:
+    def step(self, fused: FusedPass, part: slice, outer_step: Vector, options: StreamMixer) -> Vector:
         """Add a fragment's outer step to a pass, and return what the node offers: the snapshot plus the step.
 
         Args:

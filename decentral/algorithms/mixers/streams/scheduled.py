@@ -6,32 +6,36 @@
     t + floor(delay / 2)   the owner collects the offers, and posts their mean
     t + delay              all add their changes
 
-Nothing depends on when a message arrives, so all drivers give the same bits. All streams have one pace, so a node takes
-an outer step in the exchanges of each of its streams.
+Nothing depends on when a message arrives, so all drivers give the same bits. A `Timetable` says which fragments begin
+in a turn. `schedule: auto` replaces it once, after the first steps.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.batches import BatchRunner
 from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
-from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, ScheduledState, StreamReference
+from decentral.algorithms.mixers.streams.flights import ScheduledState, StreamReference
+from decentral.algorithms.mixers.streams.groups import Width
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.pace_choice import StepTimer, choose_pace, describe_choice
+from decentral.algorithms.mixers.streams.pass_schedule import MAX_IN_FLIGHT, PassPace, PassSchedule, PassTimetable
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.algorithms.mixers.streams.timetable import Stage, Timetable
 from decentral.compression.fusion.fused_pass import decode_message
 from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.config.options import Internal
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
 
-MAX_IN_FLIGHT = 128
-"""The most fragments in flight in a stream. If nodes share memory, each takes a file and room in a socket's buffer."""
 FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]
 Delay = Annotated[int, Field(ge=0)]
 
@@ -57,10 +61,17 @@ class ScheduledStreams(StreamMixer):
     """Fragments that each stream begins in a step; 0.25 is one in every fourth step."""
     delay: Delay = 4
     """Steps from the snapshot of a fragment to its change, during which its messages travel."""
+    passes: Internal[PassSchedule | Literal["auto"] | None] = None
+    """Replaces those two options by a schedule of whole passes, which only `mix_` performs."""
 
     def __post_init__(self) -> None:
-        if self.bits == "auto":
-            raise ConfigError("found `bits: auto` with a fixed schedule, whose bits cannot follow links; give a number")
+        if self.bits == "auto" and self.passes != "auto":
+            raise ConfigError(
+                "found `bits: auto` with a fixed schedule, whose bits cannot follow links; give a number, or use "
+                "`schedule: auto`"
+            )
+        if isinstance(self.passes, PassSchedule) and self.streams:
+            self.passes.check_streams(self.streams)
         if (in_flight := self.fragments_per_step * (self.delay + 1)) > MAX_IN_FLIGHT:
             raise ConfigError(
                 f"found fragments_per_step x (delay + 1) = {in_flight:g} fragments in flight; required: at most "
@@ -68,20 +79,34 @@ class ScheduledStreams(StreamMixer):
             )
         object.__setattr__(self, "needs_common_init", self._has_references)
 
+    @property
+    def default_bits(self) -> Width:
+        return FULL_BITS if self.passes is None else "auto"
+
     @cached_property
     def _has_references(self) -> bool:
         if not self.streams:  # the topology is not known yet
-            return self.bits not in (None, FULL_BITS)
+            return (self.bits or self.default_bits) != FULL_BITS
         return any(stream.bits != FULL_BITS for stream in self.streams)
 
     @cached_property
-    def _find_schedule(self) -> Callable[[int], FixedSchedule]:
-        """A cached function that returns the schedule for a model of a given size."""
-        options = {"fragment": self.fragment, "per_step": self.fragments_per_step, "delay": self.delay}
-        return cache(partial(FixedSchedule, self.streams, **options))  # type: ignore[arg-type]
+    def _find_timetable(self) -> Callable[[int, PassPace | None, int, bool], Timetable]:
+        """`_build_timetable`, with a cache."""
+        return cache(self._build_timetable)
+
+    def _build_timetable(self, size: int, pace: PassPace | None, first_turn: int, survives: bool) -> Timetable:
+        if pace is None:
+            return FixedSchedule(self.streams, size, self.fragment, self.fragments_per_step, self.delay)
+        return PassTimetable(self.streams, size, self.fragment, pace, first_turn, survives=survives)
+
+    def _find_given_pace(self, turn: int) -> tuple[PassPace | None, int]:
+        """Return the pace of a turn and the turn in which it began, unless `schedule: auto` has chosen another."""
+        if isinstance(self.passes, PassSchedule):
+            return self.passes.find_pace(turn)
+        return None if self.passes is None else PassPace(), 0
 
     def split_model(self, size: int) -> list[slice]:
-        return self._find_schedule(size).parts
+        return self._find_timetable(size, *self._find_given_pace(0), False).parts
 
     def init(self, x: Tensor, peer: Peer) -> ScheduledState:
         fragments = len(self.split_model(len(x)))
@@ -90,42 +115,80 @@ class ScheduledStreams(StreamMixer):
             for index, stream in self.find_streams(peer.node).items()
             if stream.has_reference
         }
-        return ScheduledState(self._start_momentum(x), references)
+        pace, _ = self._find_given_pace(0)
+        timer = StepTimer() if self.passes == "auto" else None
+        return ScheduledState(self._start_momentum(x), references, pace=pace, timer=timer)
 
     def _start_momentum(self, x: Tensor) -> OuterMomentum | None:
         return OuterMomentum.start_at(x.clone(), self) if self.has_outer_step else None
 
     async def start(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
-        if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
-            for flight in state.flights.values():
-                await peer.collect(flight.ticket)
-            state.flights.clear()
-            state.momentum = self._start_momentum(x)
-        state.next_turn = turn + 1
-        for exchange in self._find_schedule(len(x)).list_exchanges(turn, peer.node):
-            if exchange is None:
-                await NO_MESSAGES
-            else:
-                await Averaging(state, exchange, self, peer).offer(x, self.streams[exchange.stream].members)
+        await self._begin_turn(state, x, peer, turn)
+        await self._run_stages(state, x, peer, turn, [Stage.OFFER])
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        schedule = self._find_schedule(len(x))
-        flights = state.flights
-        for exchange in schedule.list_exchanges(turn - self.delay // 2, peer.node):
-            if exchange is not None and exchange.number in flights:
-                await Averaging(state, exchange, self, peer).reply(flights[exchange.number])
-            else:
-                await NO_MESSAGES
-        repairs_references = peer.survives and self._has_references
-        for exchange in schedule.list_exchanges(turn - self.delay, peer.node):
-            if exchange is not None and exchange.number in flights:
-                averaging = Averaging(state, exchange, self, peer)
-                repair = await averaging.finish(flights.pop(exchange.number), x)
-                if repairs_references:
-                    for payload in (await repair).values():
-                        averaging.replace_reference(payload)
-            elif repairs_references:
-                await NO_MESSAGES
+        await self._run_stages(state, x, peer, turn, [Stage.REPLY, Stage.FINISH])
+
+    async def mix_(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
+        await self._begin_turn(state, x, peer, turn)
+        await self._run_stages(state, x, peer, turn, [*Stage])
+        if isinstance(self.passes, PassSchedule):
+            self._set_pace(state, x, peer, *self.passes.find_pace(turn + 1))
+        elif state.timer is not None and await state.timer.end_step(peer, x.device):
+            times = await state.timer.agree(peer, x.device, self.streams)
+            pace = choose_pace(times, self.streams)
+            peer.announce("schedule", describe_choice(pace, times, turn + 1))
+            self._set_pace(state, x, peer, pace, turn + 1)
+
+    async def _begin_turn(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
+        if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
+            for flight in state.flights.values():
+                if flight.ticket is not None:
+                    await peer.collect(flight.ticket)
+            state.flights.clear()
+            state.momentum = self._start_momentum(x)
+            if isinstance(self.passes, PassSchedule):
+                self._set_pace(state, x, peer, *self.passes.find_pace(turn))
+        state.next_turn = turn + 1
+
+    async def _run_stages(
+        self, state: ScheduledState, x: Tensor, peer: Peer, turn: int, stages: Collection[Stage]
+    ) -> None:
+        """Perform the turn's stages of some kinds."""
+        collect = peer.collect if state.timer is None else partial(state.timer.collect, peer, x.device)
+        runner = BatchRunner(state, x, self, peer, collect, peer.survives and self._has_references)
+        timetable = self._find_timetable(len(x), state.pace, state.pace_turn, peer.survives)
+        for stage, batch in timetable.list_stages(turn, peer.node):
+            if stage in stages:
+                await runner.run(stage, batch)
+
+    def _set_pace(self, state: ScheduledState, x: Tensor, peer: Peer, pace: PassPace, first_turn: int) -> None:
+        """Go on at a pace, from `first_turn` on. If it is a new one, no fragment may be in flight."""
+        earlier = state.pace
+        state.timer = None
+        if earlier is None or earlier == pace:
+            return
+        state.pace = pace
+        state.pace_turn = first_turn
+        if earlier._replace(bits=pace.bits) == pace:
+            return
+        state.momentum = None  # frees its memory first
+        state.momentum = self._start_momentum(x)  # it counts in passes, and by fragments
+        fragments = len(self._find_timetable(len(x), pace, first_turn, peer.survives).parts)
+        for reference in state.references.values():
+            # Members keep equal stamps if all of theirs were equal. Negative stamps are older than any exchange.
+            reference.stamps = [-1 - abs(hash(tuple(reference.stamps))) % 2**62] * fragments
+
+    def read_statistics(self, state: ScheduledState, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
+        if state.pace is None:
+            return {}
+        return state.pace._asdict() | {"bits": min(self._list_widths(state.pace, peer))}
+
+    def _list_widths(self, pace: PassPace | None, peer: Peer) -> set[int]:
+        """Return the bits of a node's streams."""
+        return {
+            pace.bits if pace and stream.adapts else stream.bits for stream in self.find_streams(peer.node).values()
+        }
 
     def forget(self, state: ScheduledState, neighbor: int) -> None:
         for flight in state.flights.values():
@@ -134,8 +197,9 @@ class ScheduledStreams(StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if not payload or payload[0].dtype != torch.uint8:
             return payload
-        parts = self.split_model(len(x))
-        widths = {stream.bits for stream in self.find_streams(peer.node).values()}
+        pace, first_turn = self._find_given_pace(peer.round)
+        parts = self._find_timetable(len(x), pace, first_turn, peer.survives).parts
+        widths = self._list_widths(pace, peer)
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
         kinds = [(bits, n) for bits in widths for n in sizes if CODES[bits].count_bytes(n) == len(payload[0])]
         if len(kinds) != 1:  # the length does not tell the code and the size

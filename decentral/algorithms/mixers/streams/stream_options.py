@@ -1,7 +1,7 @@
 """The options and the base class that both stream mixers share, and the rules for cutting a model into fragments.
 
 The mixers are `Streams`, which runs freely, and `ScheduledStreams`. The rules in `count_fragments` are those of the
-first; the second takes its fragments from `FixedSchedule`. A plan is the choice of groups that `topology: auto` makes.
+first; the second takes its fragments from a `Timetable`. A plan is the choice of groups that `topology: auto` makes.
 """
 
 from collections.abc import Sequence
@@ -46,11 +46,12 @@ class StreamOptions:
     which may overlap. A group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
     bits: Width | None = None
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent. With auto, each
-    stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan."""
+    stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan. With
+    `schedule: auto` or `pass_steps`, the schedule gives them by default."""
     fragment: Annotated[int | None, Field(ge=1)] = None
     """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least. From 32 M parameters on, size
     and number grow alike. A group gets eight for each member, down to 131,072 numbers; one that contains another gets
-    four, down to 256. A fixed schedule keeps to a 32nd, and takes smaller fragments if it needs more."""
+    four, down to 256. A `schedule` takes as many as its pace needs."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
@@ -73,9 +74,14 @@ class StreamMixer(StreamOptions, Mixer):
     """Links that no stream uses while all nodes live. None unless the streams come from a plan of `topology: auto`;
     only then may members leave a group during the run."""
 
+    @property
+    def default_bits(self) -> Width:
+        """The value of `bits` if neither the user nor a plan gives one."""
+        return FULL_BITS
+
     def for_topology(self, graph: Topology) -> Self:
         plan = graph.plan if self.groups == "cliques" and self.is_asynchronous else None
-        default_bits: Width = FULL_BITS if plan is None else "auto"
+        default_bits = self.default_bits if plan is None else "auto"
         streams = build_streams(graph, self.groups, self.bits or default_bits)
         return replace(self, streams=streams, spares=None if plan is None else tuple(plan.spares))
 

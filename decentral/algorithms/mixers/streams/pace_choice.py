@@ -1,0 +1,156 @@
+"""`schedule: auto`: the nodes time their first steps, and agree on the pace that should be fastest to a loss.
+
+Those steps each end with a whole pass in 2 bits, so the passes themselves measure the links. The largest times then
+spread from neighbor to neighbor, and every node makes the same choice from the same integers. Speed to a loss is the
+share of steps, which follows from the times, multiplied by what a sample teaches, which is fitted to small tasks.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import combinations
+from statistics import median
+from typing import NamedTuple
+
+import networkx as nx
+import torch
+
+from decentral.algorithms.mixers.streams.groups import Stream, color_streams
+from decentral.algorithms.mixers.streams.pass_schedule import PassPace
+from decentral.compression.block_levels import BLOCK
+from decentral.compression.stream_code_table import CODES
+from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
+
+WARMUP_STEPS = 8
+"""The steps before the choice."""
+TIMED_STEPS = 5
+"""The last ones of them, which count. The earlier ones compile, allocate memory and open TCP's windows."""
+LATENCY_PROBES = 3
+"""The number of small exchanges, whose median time is the latency."""
+TAUGHT_BY_BITS = {2: 0.98, 4: 1.0}
+"""What a sample teaches, beside exact messages, by the bits among which the nodes choose."""
+PASS_COST, DELAY_COST = 0.3, 0.35
+"""The share of further samples that each further step of a pass, and each step of delay, takes at first."""
+_NANOSECONDS = 10**9
+
+
+class MeasuredTimes(NamedTuple):
+    """What all nodes know of their first steps."""
+
+    step_s: float  # the slowest node's own work, that on messages included
+    wait_s: float  # what a pass adds to that
+    latency_s: float  # of a message without numbers
+
+
+@dataclass(slots=True)
+class StepTimer:
+    """The times of a node's first steps. To take them, the host waits for the model's device."""
+
+    steps_s: list[float] = field(default_factory=list)  # from the end of one step to the end of the next
+    waits_s: list[float] = field(default_factory=lambda: [0.0])  # for messages, in those steps and in the present one
+    ended_s: float = 0.0
+
+    async def collect(self, peer: Peer, device: torch.device, ticket: Ticket) -> Mapping[int, Payload]:
+        """Collect an exchange, and count the time as a wait."""
+        began_s = await _read_clock(peer, device)
+        received = await peer.collect(ticket)
+        self.waits_s[-1] += await _read_clock(peer, device) - began_s
+        return received
+
+    async def end_step(self, peer: Peer, device: torch.device) -> bool:
+        """Record the end of a step, and return whether it was the last one before the choice."""
+        now_s = await _read_clock(peer, device)
+        self.steps_s.append(max(now_s - self.ended_s, self.waits_s[-1]))  # a resumed run has another clock
+        self.waits_s.append(0.0)
+        self.ended_s = now_s
+        return len(self.steps_s) == WARMUP_STEPS
+
+    async def agree(self, peer: Peer, device: torch.device, streams: tuple[Stream, ...]) -> MeasuredTimes:
+        """Return the same times at all ranks of all nodes, which call this together."""
+        graph = nx.empty_graph(peer.nodes)
+        graph.add_edges_from(pair for stream in streams for pair in combinations(stream.members, 2))
+        neighbors = tuple(sorted(graph[peer.node]))
+        hops = 2 * nx.eccentricity(graph, 0)  # at least the diameter
+        steps_s = self.steps_s[-TIMED_STEPS:]
+        work_s = [step_s - wait_s for step_s, wait_s in zip(steps_s, self.waits_s[-TIMED_STEPS - 1 : -1], strict=True)]
+        largest_s = await _spread_largest(peer, neighbors, hops, [*steps_s, *work_s])
+        steps_s = largest_s[:TIMED_STEPS]
+        work_s = largest_s[TIMED_STEPS:]
+        probes_s = []
+        for _ in range(LATENCY_PROBES):
+            began_s = await _read_clock(peer, device)
+            await _spread_largest(peer, neighbors, 1, [0.0])
+            probes_s.append(await _read_clock(peer, device) - began_s)
+        (latency_s,) = await _spread_largest(peer, neighbors, hops, [median(probes_s)])
+        # A node also waits for slower nodes, which no pace would change. So only what exceeds the slowest work counts.
+        wait_s = median(step_s - slowest_s for step_s, slowest_s in zip(steps_s, work_s, strict=True))
+        return MeasuredTimes(median(work_s), wait_s, latency_s)
+
+
+async def _read_clock(peer: Peer, device: torch.device) -> float:
+    if device.type not in ("cpu", "meta"):
+        torch.accelerator.current_stream(device).synchronize()
+    return await peer.now()
+
+
+async def _spread_largest(peer: Peer, neighbors: tuple[int, ...], hops: int, seconds: list[float]) -> list[float]:
+    """Return the largest value of each of some times, among all ranks of the nodes that are up to `hops` away."""
+    largest = torch.tensor([round(peer.max_over_ranks(time_s) * _NANOSECONDS) for time_s in seconds], device="cpu")
+    for _ in range(hops):
+        received = await Exchange(ExchangeMessages.broadcast((largest,), neighbors, neighbors))
+        largest = torch.stack([largest, *(payload[0] for payload in received.values())]).amax(0)
+    return [nanoseconds / _NANOSECONDS for nanoseconds in largest.tolist()]
+
+
+def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...]) -> PassPace:
+    """Return the pace that should be fastest to a loss. A simulation without a clock keeps that of the first steps."""
+    if not times.step_s:
+        return PassPace()
+    colors = len(color_streams(streams))
+    widths = [*TAUGHT_BY_BITS] if any(stream.adapts for stream in streams) else [PassPace().bits]
+    paces = [PassPace(*timing, bits) for timing in _iterate_timings(colors) for bits in widths]
+    return max(paces, key=lambda pace: estimate_share(pace, times, colors) * estimate_teaching(pace, colors))
+
+
+def _iterate_timings(colors: int) -> Iterator[tuple[int, int]]:
+    """Yield the values of `pass_steps` and `delay` among which the nodes choose."""
+    counts = sorted({round(1.2**power) for power in range(32)})
+    yield from ((count, 0) for count in counts)
+    for delay in (1, 2, 4, 6, 8, 12, 16, 24, 32, 48, 64):
+        yield from ((sections * delay, delay) for sections in range(colors, colors + 16))
+
+
+def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
+    """Return the share of their time in which nodes would work at a pace, if the streams have so many colors."""
+    latencies_s = min(2 * colors * times.latency_s, times.wait_s)
+    widening = CODES[pace.bits].count_bytes(BLOCK) / CODES[PassPace().bits].count_bytes(BLOCK)
+    bytes_s = (times.wait_s - latencies_s) * widening
+    work_s = pace.pass_steps * times.step_s
+    if not pace.delay:
+        return work_s / (work_s + bytes_s + latencies_s)
+    sections = pace.pass_steps // pace.delay
+    one_way_s = (bytes_s / sections + latencies_s / colors) / 2
+    offers_s = max(one_way_s, pace.delay // 2 * times.step_s)
+    replies_s = max(one_way_s, (pace.delay - pace.delay // 2) * times.step_s)
+    return work_s / (sections * (offers_s + replies_s))
+
+
+def estimate_teaching(pace: PassPace, colors: int) -> float:
+    """Return what a sample teaches at a pace, beside an exact average after each step."""
+    lateness = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
+    return float(TAUGHT_BY_BITS[pace.bits] / (1 + 2 * lateness) ** 0.5)
+
+
+def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
+    """Return the line that tells the choice, its reason, and the fixed schedule that repeats the run."""
+    options = {"pass_steps": pace.pass_steps}
+    options |= {key: value for key, value in pace._asdict().items() if value != getattr(PassPace(), key)}
+    if pace != PassPace():
+        options["warmup"] = warmup
+    written = ", ".join(f"{key}: {value}" for key, value in options.items())
+    period = "each step" if pace.pass_steps == 1 else f"every {pace.pass_steps} steps"
+    choice = f"{period}, in the background" if pace.delay else f"right after {period}"
+    reason = f"a step takes {times.step_s:.3g} s, and a pass waits {times.wait_s:.2g} s for the links"
+    return (
+        f"`schedule: auto` averages the model {choice} ({reason if times.step_s else 'the run has no clock'}); "
+        f"`schedule: {{{written}}}` repeats this run"
+    )
