@@ -67,8 +67,8 @@ class DDPCommunication:
         self.averager: GradientAverager | None = None
         self.transport: str | None = None
 
-    def build(self, module: nn.Module) -> DistributedDataParallel:
-        """Return the module within DDP; all ranks must have the same parameters and buffers."""
+    def build(self, module: nn.Module, **settings: Any) -> DistributedDataParallel:
+        """Return the module within DDP, which gets `settings` too; all ranks need the same parameters and buffers."""
         device = next(module.parameters()).device
         if device.type == "mps" and os.environ.get(_MPS_FALLBACK) != "1":
             raise ConfigError(
@@ -76,7 +76,11 @@ class DDPCommunication:
                 f"{_MPS_FALLBACK}=1"
             )
         model = DistributedDataParallel(
-            module, init_sync=False, process_group=self._process_group, bucket_cap_mb=self._options.bucket_mb
+            module,
+            init_sync=False,
+            process_group=self._process_group,
+            bucket_cap_mb=self._options.bucket_mb,
+            **settings,
         )
         is_paced = self.averager is not None and self.averager.is_paced
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
@@ -95,7 +99,7 @@ class DDPCommunication:
             self._low_rank_state = PowerSGDState(
                 averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE, orthogonalization_epsilon=_NORM_EPSILON
             )
-            return _average_in_low_rank, self._low_rank_state
+            return _take_turns(_average_in_low_rank), self._low_rank_state
         if averager is not None:
             return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
         if self._options.compression == "bf16":
@@ -149,6 +153,25 @@ def _average_in_low_rank(state: PowerSGDState, bucket: GradBucket) -> torch.futu
         noise = torch.randn(factors.shape, generator=torch.Generator().manual_seed(0), device="cpu")
         factors.add_(noise.to(factors), alpha=_FACTOR_NOISE)
     return powerSGD_hook(state, bucket)
+
+
+def _take_turns(hook: Any) -> Any:
+    """Return a communication hook that gives `hook` a bucket only when the bucket before it is averaged.
+
+    PowerSGD begins collectives in the callbacks of others. With two buckets under way, their order would differ between
+    ranks, and gloo would hang or abort. A bucket still travels while the backward pass fills the next.
+    """
+    under_way: list[torch.futures.Future[Tensor]] = []
+
+    def in_turn(state: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
+        if under_way:
+            under_way.pop().wait()
+        averaged: torch.futures.Future[Tensor] = hook(state, bucket)
+        if not bucket.is_last():
+            under_way.append(averaged)
+        return averaged
+
+    return in_turn
 
 
 def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
