@@ -15,6 +15,7 @@ import typer
 
 from decentral.cli import (
     bench,
+    bench_cluster,
     bench_compress,
     bench_large,
     chaos,
@@ -87,6 +88,7 @@ topology.app.command("rank")(topology_rank.rank)
 topology.app.command("walk")(topology_walk.walk)
 topology.app.command("population")(topology_population.population)
 bench.app.command("compress")(bench_compress.compress)
+bench.app.command("cluster")(bench_cluster.cluster)
 bench.app.command("large")(bench_large.large)
 app.add_typer(topology.app, name="topology", rich_help_panel=PREPARE)
 app.add_typer(data.app, name="data", rich_help_panel=PREPARE)

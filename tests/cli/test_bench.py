@@ -1,4 +1,4 @@
-"""`bench step` and `bench large` on real processes: every method is timed, and its figures belong together."""
+"""`bench step`, `large` and `cluster` on real processes: every method is timed, and its figures belong together."""
 
 from pathlib import Path
 
@@ -60,3 +60,31 @@ def test_streams_of_a_large_model_are_measured_beside_a_plain_loop_and_ddp(tmp_p
     assert streaming["lag_steps"] > 0 < streaming["bytes_per_step"]
     assert streaming["pass_s"] == pytest.approx(streaming["pass_steps"] * streaming["step_s"])
     assert streaming["share_of_steps"] == pytest.approx(plain["step_s"] / streaming["step_s"])
+
+
+TINY_CLUSTER = ("bench", "cluster", "-s", "nodes=2", "--parameters", "2e4", "--step-s", "0", "--steps", "2")
+
+
+def test_chosen_rows_have_their_shares_of_a_plain_loop(tmp_path: Path) -> None:
+    """PowerSGD has a bucket for each layer here. With several buckets under way at once, it hung over gloo."""
+    names = ["dsgd ring", "ddp fp16 every 4", "ddp powersgd"]
+    options = ("-s", "compare=[]", "--repetitions", "1", "--json", *(f"--only={name}" for name in names))
+    result = Result(*finished(tmp_path, *TINY_CLUSTER, *options))
+    assert result.code == 0, result.complaints
+    plain, *rows = result.json["methods"]
+    assert [row["name"] for row in rows] == names
+    assert result.json["parameters"] == 12 * 41**2
+    for row in rows:
+        assert row["shares"] == [row["share_of_steps"]] == [pytest.approx(plain["step_s"] / row["step_s"])]
+
+
+@pytest.mark.long
+def test_all_shipped_rows_take_turns_in_rotated_order(tmp_path: Path) -> None:
+    result = Result(*finished(tmp_path, *TINY_CLUSTER, "--repetitions", "2", "--step-jitter", "0.1", "--json"))
+    assert result.code == 0, result.complaints
+    names = [row["name"] for row in result.json["methods"]]
+    turns = [line.split(" of 2: ")[1] for line in result.complaints.splitlines() if "repeat " in line]
+    assert turns == [*names, *names[1:], "plain loop"]
+    result = Result(*finished(tmp_path, *TINY_CLUSTER, "--only", "dsgd"))
+    assert result.code == 2
+    assert "found no row 'dsgd' to time; give `--only` one of 'plain loop', 'dsgd ring'" in result.complaints

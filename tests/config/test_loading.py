@@ -91,11 +91,11 @@ def test_a_name_is_a_shipped_experiment_unless_there_is_such_a_file(folder: Path
         ("mine", "`decentral list`); did you mean 'mine.yaml'?"),
         (
             "zzz",
-            "`decentral list`); known: batch_sizes, bench_large, bench_large_families, bench_step, bucketing, ",
+            "`decentral list`); known: batch_sizes, bench_cluster, bench_large, bench_large_families, bench_step, ",
         ),
         ("none.yaml", "; required: the path of an experiment file"),
         ("mine.yml", "; did you mean 'mine.yaml'?"),
-        ("z" * 300, "`decentral list`); known: batch_sizes, bench_large, bench_large_families, bench_step, "),
+        ("z" * 300, "`decentral list`); known: batch_sizes, bench_cluster, bench_large, bench_large_families, "),
     ],
 )
 def test_an_unknown_name_is_one_line(name: str, told: str) -> None:

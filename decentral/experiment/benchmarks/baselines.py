@@ -1,8 +1,4 @@
-"""The baselines that `bench step` times beside gossip: torch's DDP in several settings, and the package decent-dp.
-
-DDP's PowerSGD hook is left out: over gloo it issues collectives from the callbacks of others, whose order differs
-between ranks, and hangs or aborts (tried with torch 2.13).
-"""
+"""The baselines that `bench step` times beside gossip: torch's DDP in several settings, and decent-dp."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -10,9 +6,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import HostedDDP, ModulePasses
@@ -59,13 +56,9 @@ def build_ddp_method(
 
 def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndFinish:
     """Build the step of a loop with decent-dp, which updates and sends each bucket in a hook, during the next step."""
-    from decent_dp.ddp import DecentralizedDataParallel
-    from loguru import logger
-
-    logger.disable("decent_dp")
-    model = DecentralizedDataParallel(
-        prepared.task.build_module(), partial(_bucket_optimizer, prepared), topology=topology, _local_world_size=1
-    )
+    local = prepared.optimizer_factory
+    build_optimizer = partial(local.constructor, **local.options)
+    model, finish = wrap_in_decent_dp(prepared.task.build_module(), build_optimizer, topology)
     batches = prepared.task.build_batches(node)
     loss_of = prepared.task.data.loss
 
@@ -73,17 +66,34 @@ def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndF
         inputs, targets = batches.next()
         loss_of(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
 
+    return step, finish
+
+
+def wrap_in_decent_dp(
+    module: nn.Module, build_optimizer: Callable[[list[Tensor]], Optimizer], topology: str, **settings: Any
+) -> tuple[nn.Module, Callable[[], None]]:
+    """Return the module within decent-dp, and a function that waits for communication that its steps have begun.
+
+    Args:
+        build_optimizer: called with the parameters of each bucket.
+        settings: keyword arguments of DecentralizedDataParallel.
+    """
+    from decent_dp.ddp import DecentralizedDataParallel
+    from loguru import logger
+
+    def build_for_bucket(named: Iterable[tuple[str, Tensor]]) -> Optimizer:
+        return build_optimizer([tensor for _, tensor in named])
+
+    logger.disable("decent_dp")
+    model = DecentralizedDataParallel(module, build_for_bucket, topology=topology, _local_world_size=1, **settings)
+
     def finish() -> None:
         for pending in model._comm_ops:
             if pending is not None:
                 with suppress(RuntimeError):  # already waited for
                     pending.wait()
 
-    return step, finish
-
-
-def _bucket_optimizer(prepared: PreparedRun, named: Iterable[tuple[str, Tensor]]) -> Any:
-    return prepared.optimizer_factory.constructor([tensor for _, tensor in named], **prepared.optimizer_factory.options)
+    return model, finish
 
 
 def _build_objective(prepared: PreparedRun, node: int) -> Objective:

@@ -20,11 +20,11 @@ LEARNING_RATE = 1e-3
 _COPIED_NUMBERS = 1 << 26  # far more than any cache holds
 
 
-class _Sleep(torch.autograd.Function):
+class LayerSleep(torch.autograd.Function):
     """Sleeps for a layer's time, a third of it forward. The weight's hooks run, but its `grad` does not change."""
 
     @staticmethod
-    def forward(context: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:  # noqa: ARG004
+    def forward(context: Any, signal: Tensor, weight: Tensor | None, seconds: float) -> Tensor:  # noqa: ARG004
         context.seconds = seconds
         sleep(seconds / 3)
         return signal.clone()
@@ -60,7 +60,7 @@ class SleepingModel(nn.Module):
 
     def forward(self, signal: Tensor) -> Tensor:
         for weight in self.parameters():
-            signal = _Sleep.apply(signal, weight, self._layer_s)  # type: ignore[no-untyped-call]
+            signal = LayerSleep.apply(signal, weight, self._layer_s)  # type: ignore[no-untyped-call]
         return signal
 
     def build_optimizer(self) -> Optimizer:

@@ -62,10 +62,15 @@ def select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only:
     names = [BARE, *(method.label for method in prepared), *baselines]
     if wrapped:
         names += [UNWRAPPED, *wrapped]
-    if unknown := [name for name in only if name not in names]:
-        raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
+    check_only(only, names)
     bare_steps = BARE_STEPS if wrapped.keys() & {*only} else (BARE,)
     return [name for name in names if not only or name in only or name in bare_steps]
+
+
+def check_only(only: Collection[str], names: Sequence[str]) -> None:
+    """Raise a `ConfigError` if `--only` asks for a row that is not among `names`."""
+    if unknown := [name for name in only if name not in names]:
+        raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
 
 
 def build_subjects(

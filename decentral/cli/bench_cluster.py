@@ -1,0 +1,102 @@
+"""`decentral bench cluster`: the share of steps that each method keeps on a cluster's network."""
+
+import json as jsonlib
+from math import isnan
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from decentral.cli.console import print_json
+from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
+from decentral.config.notices import print_stderr
+from decentral.errors import ConfigError
+from decentral.experiment.report.console import print_table, stdout
+
+
+def cluster(
+    file: File = Path("bench_cluster"),
+    set_: Overrides = None,
+    parameters: Annotated[
+        float, typer.Option("--parameters", min=1e4, max=1e11, metavar="N", help="Size of the model.")
+    ] = 2.5e6,
+    step_s: Annotated[
+        float, typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep in place of a gradient.")
+    ] = 0.45,
+    step_jitter: Annotated[
+        float,
+        typer.Option("--step-jitter", min=0, max=1, metavar="SHARE", help="Standard deviation of a sleep's logarithm."),
+    ] = 0.0,
+    steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Timed steps per repeat.")] = 12,
+    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats per method.")] = 3,
+    only: Annotated[
+        list[str] | None, typer.Option("--only", metavar="NAME", help="Row to time; can be given several times.")
+    ] = None,
+    out: Out = None,
+    json: AsJson = False,
+    netlab: Netlab = None,
+    rate: Rate = None,
+    latency: Latency = None,
+) -> None:
+    """Measure the share of a plain loop's steps that each method keeps, beside DDP and decent-dp; layers sleep.
+
+    FILE is by default the shipped experiment bench_cluster; only its nodes, device, transport and methods count.
+    decent-dp has a row if it is installed and the nodes are a power of two.
+    """
+    from decentral.config.loading import load_experiment
+    from decentral.experiment.benchmarks.cluster import ClusterLoop, bench_cluster, select_rows
+    from decentral.experiment.jobs import ranks
+    from decentral.experiment.jobs.netlab import build_lab
+    from decentral.experiment.results.run_folder import write_json
+    from decentral.runtime.launch.world import World
+
+    numbers = {"--parameters": parameters, "--step-s": step_s, "--step-jitter": step_jitter}
+    numbers |= {"--steps": steps, "--repetitions": repetitions}
+    if undefined := [option for option, number in numbers.items() if isnan(number)]:
+        raise ConfigError(f"found {undefined[0]} nan; give a number")
+    lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
+    loaded = load_experiment(file, set_ or [])
+    names = select_rows(loaded.experiment, only or ())
+    loop = ClusterLoop(round(parameters), step_s, step_jitter, steps, repetitions)
+
+    def work(world: World, folder: Path) -> None:
+        report = print_stderr if world.rank == 0 else lambda _: None
+        document = bench_cluster(world, loaded.experiment, loop, names, report)
+        if world.rank == 0:
+            write_json(folder / "bench.json", document)
+
+    more = [f"{option}={number}" for option, number in numbers.items()] + [f"--only={name}" for name in only or ()]
+    invocation = ranks.Invocation("bench cluster", file, set_ or [], more)
+    folder = ranks.run_on_ranks(invocation, loaded, work, out=out, lab=lab)
+    if folder is None:
+        return
+    document = jsonlib.loads((folder / "bench.json").read_text())
+    if json:
+        print_json(document)
+    else:
+        _print(document)
+
+
+def _print(document: dict[str, Any]) -> None:
+    from decentral.experiment.report.tables import describe_network
+    from decentral.experiment.results.comparison import Network
+
+    jitter = f" with a jitter of {document['step_jitter']:.0%}" if document["step_jitter"] else ""
+    stdout().print(
+        f"{document['nodes']} ranks, {document['parameters']:,} parameters, transport {document['transport']}; "
+        f"each gradient is a sleep of {document['step_s']:g} s{jitter}; "
+        f"medians of {document['repetitions']} interleaved repeats of {document['steps']} steps"
+    )
+    if document["network"] is not None:
+        stdout().print(f"network lab: {describe_network(Network.model_validate(document['network']))}")
+    rows = [
+        (
+            row["name"],
+            f"{row['step_s']:.3f}",
+            f"{row['share_of_steps']:.2f}",
+            f"{min(row['shares']):.2f}, {max(row['shares']):.2f}",
+        )
+        for row in document["methods"]
+    ]
+    print_table(("method", "step, s", "share of steps", "from, to"), rows)
+    stdout().print("A step is one minibatch. The table does not say how much a method learns from it.", style="dim")
