@@ -306,6 +306,8 @@ def _train_and_evaluate(
     schedule = prepared.training_schedule
     meter = BatchMeter(driver, {node: objective.adaptive_batches for node, objective in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
+    if getattr(algorithm, "schedule", None) == "auto":
+        observe = _add_schedule(hosted, observe)
     hub = HUB if algorithm.has_idle_hub or algorithm.has_server else None
     estimator = StatisticsEstimator(prepared.training_task, algorithm, objectives, hub)
     evaluator = Evaluator(
@@ -356,6 +358,11 @@ def _train_and_evaluate(
         load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
     return trained
+
+
+def _add_schedule(hosted: HostedNodes, observe: EvaluationCallback) -> EvaluationCallback:
+    """Wrap a callback so that each evaluation says what `schedule: auto` has chosen."""
+    return lambda row: observe(row.model_copy(update={"schedule": hosted.read_statistics()}))
 
 
 def _free_memory_for(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> EvaluateFunction:

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from math import floor
+from math import ceil, floor
 
 import numpy as np
 
@@ -66,4 +66,48 @@ def scheduled_streams(
             X[at] += leap + change
             A[at] += change
             B[at] += change / (since * outer_lr * max(1 + outer_momentum, outer_momentum / (1 - outer_momentum)))
+    return X
+
+
+def whole_passes(
+    X: Matrix,
+    grad: Gradients,
+    sgd: Sgd,
+    rounds: int,
+    streams: Sequence[Stream],
+    *,
+    fragment: int,
+    pass_steps: int,
+    delay: int = 0,
+    warmup: int = 0,
+) -> Matrix:
+    """Each section of the model goes through the colors in turn, and stays with each for `delay` steps."""
+    R = np.stack([X[0] * (bits < 16) for _, bits, _ in streams])
+    width = max(len(members) for members, *_ in streams)
+    fragments = -(-X.shape[1] // fragment)
+    waves = -(-fragments // width)
+    sections = pass_steps // delay if delay else 1
+    slots = [warmup - 1 + ceil((n + 1) * pass_steps / sections) for n in range(rounds)]
+    due = defaultdict(list)
+    for t in range(rounds):
+        X = X - sgd.step(grad(X), at=X)
+        for at, change in due.pop(t, ()):
+            X[at] += change
+        for index, (members, bits, color) in sorted(enumerate(streams), key=lambda pair: pair[1][2]):
+            own_slots = slots[color:] if delay else slots
+            begun = range(fragments if t < warmup else 0)
+            if t in own_slots:
+                section = own_slots.index(t) % sections
+                first, last = (each * waves // sections * width for each in (section, section + 1))
+                begun = range(first, min(last, fragments))
+            for f in begun:
+                at = [*members], slice(f * fragment, (f + 1) * fragment)
+                offers = dict(zip(members, X[at] - R[index, at[1]], strict=True))
+                mean, changes = average(offers, members[f % len(members)], bits)
+                R[index, at[1]] += mean * (bits < 16)
+                change = np.stack([changes[i] for i in members])
+                if delay and t >= warmup:
+                    due[t + delay].append((at, change))
+                else:
+                    X[at] += change
     return X

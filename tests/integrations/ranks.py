@@ -26,6 +26,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 ROOT = Path(__file__).parents[2]
 METHODS_WITH_MEMORY = (
     {"algorithm": "streaming", "topology": "auto"},
+    {"algorithm": {"name": "streaming", "schedule": "auto"}, "topology": "auto"},
     {"algorithm": {"name": "diloco", "every": 5}},
     {"algorithm": {"name": "delayed-dsgd", "delay": 2}},
 )

@@ -26,10 +26,11 @@ CASES: dict[str, dict[str, Any]] = {
     "streaming, auto": {"algorithm": "streaming", "topology": "auto"},
     "streaming, 2 bits": {"algorithm": {"name": "streaming", "bits": 2, "fragment": 8}, "topology": "path"},
     "streaming, scheduled": {"algorithm": {"name": "streaming", "schedule": {"fragments_per_step": 1, "delay": 2}}},
+    "streaming, passes": {"algorithm": {"name": "streaming", "schedule": {"pass_steps": 1}}},
     "qg-dsgdm, pairwise": {"algorithm": {"name": "qg-dsgdm", "mixer": "pairwise"}},
 }
-FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits")
-"""They load weights, and begin and end their loops, as `streaming` does."""
+FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits", "streaming, passes")
+"""They load weights, and begin and end their loops, as `streaming` or `streaming, scheduled` does."""
 
 
 def mark_if_further(name: str) -> list[pytest.MarkDecorator]:

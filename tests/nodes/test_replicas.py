@@ -21,12 +21,14 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral.algorithms.compressed.power_gossip import PowerGossip
 from decentral.algorithms.gossip.sparta import Sparta
+from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api
 from decentral.integrations.loop.session import Session
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.multirank import share
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
+from tests.contract.clocks import slow_down_links
 from tests.integrations.ranks import run_python
 from tests.laws.methods import IN_OWN_LOOPS, build_wrap_arguments
 from tests.nodes import unseen_passes
@@ -223,6 +225,21 @@ def gathers_one_fragment_a_step_on_a_schedule() -> None:
     decentral.unwrap(model)
 
 
+def chooses_one_pace_for_all_ranks() -> None:
+    """Only the last rank of the job waits for its link, a second each time."""
+    model = build_model()
+    model, optimizer = decentral.wrap(model, build_adam(model), algorithm={"name": "streaming", "schedule": "auto"})
+    (wrapped,) = api.list_wrapped(model)
+    slow_down_links(wrapped.rounds.node, wait_s=float(dist.get_rank() == NODES * RANKS - 1))
+    for step in range(WARMUP_STEPS + 8):
+        step_on(model, optimizer, step, own_rank())
+        assert_equal_in_node(flatten(model), step)
+    pace = torch.tensor([decentral.stats(model)[key] for key in ("pass_steps", "delay", "bits")])
+    assert_equal_in_job(pace)
+    assert pace[0] > 1
+    decentral.unwrap(model)
+
+
 def counts_the_bytes_of_the_node() -> None:
     model = train_node({"algorithm": "dsgd"})
     sent = torch.tensor(decentral.stats(model)["bytes_sent"])
@@ -371,6 +388,7 @@ CASES = (
     keeps_copies_equal_in_16_bits,
     streams_its_share_and_gathers_what_changed,
     gathers_one_fragment_a_step_on_a_schedule,
+    chooses_one_pace_for_all_ranks,
     counts_the_bytes_of_the_node,
     accumulates_clips_and_leaves_parameters_unused,
     skips_a_step_that_one_rank_skips,

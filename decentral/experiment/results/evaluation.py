@@ -135,6 +135,8 @@ class Evaluation(Document):
     """Totals of consensus control; null for other methods."""
     free_run: AsynchronousProgress | None = None
     """Progress of an asynchronous method, whose `round` is the nodes' mean number of steps; null for other methods."""
+    schedule: dict[str, int] | None = None
+    """What is in force under `schedule: auto`: `pass_steps`, `delay`, `bits` and `warmup`; null for other methods."""
     tokens: list[TokenLocation] | None = None
     """Tokens at the end of a token method's run with `transport.survive`; null in all other lines."""
     batch_sizes: list[int | None] | None = None

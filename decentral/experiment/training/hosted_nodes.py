@@ -5,7 +5,7 @@ baseline and for a node of several ranks.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from torch import Tensor
@@ -40,6 +40,7 @@ class HostedNodes:
     objectives: Mapping[int, Objective]
     gradient: GradientFunction | None = None
     tracer: StepTracer | None = None
+    _first_node: Node | None = field(default=None, init=False, repr=False)
     mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
 
     @property
@@ -52,7 +53,13 @@ class HostedNodes:
         nodes = {number: self._build_node(number, starts[number]) for number in self.driver.hosted_nodes}
         for start in starts.values():
             page_out(start)
+        self._first_node = next(iter(nodes.values()))
         return nodes
+
+    def read_statistics(self) -> dict[str, int | float]:
+        """Return the method's own statistics at the first node that `build` has returned."""
+        node = self._first_node
+        return {} if node is None else self.algorithm.read_statistics(node.state, node.peer)
 
     def _create_node(self, number: int, start: Tensor) -> Node:
         """Construct a `Node` with its own copy of the initial model."""

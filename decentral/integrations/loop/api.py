@@ -300,6 +300,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
     `limited_by_link`, `limited_by_latency` or `limited_by_processor`; for none if it is as short as the method allows.
     Those that fit themselves to their links also add `streams`, the node's number of them, and of its slowest one:
     `bits`, `offer_bits`, `fragment` (numbers in a message), `window` (messages), `pass_s` and `round_trip_s`.
+    With `schedule: auto` or `pass_steps`, streams add what is in force: `pass_steps`, `delay`, `bits` and `warmup`.
 
     Args:
         optimizer: the optimizer that `wrap` returned, or the model.

@@ -41,7 +41,10 @@ class BatchRunner(NamedTuple):
         longest = batch[0].part.stop - batch[0].part.start
         averages = [Averaging(self.state, exchange, longest, self.options, self.peer) for exchange in batch]
         if stage is Stage.OFFER:
-            await self._post(batch, [average.offer(self.x) for average in averages])
+            stepped = [exchange.part for exchange in batch] if self.state.steps_at_once else []
+            with self.peer.written.record(self.x, stepped):
+                offers = [average.offer(self.x) for average in averages]
+            await self._post(batch, offers)
             return
         ticket = self.state.flights[batch[0].number].ticket
         assert ticket is not None

@@ -59,6 +59,14 @@ class ScheduledState:
     pace_turn: int = 0  # the turn in which that pace began
     timer: StepTimer | None = None  # until `schedule: auto` has chosen
 
+    @property
+    def steps_at_once(self) -> bool:
+        """Whether an outer step is added with its offer, which saves the memory of a model.
+
+        With a delay it comes with the average, since a node's own outer step takes it far from the others.
+        """
+        return self.pace is not None and not self.pace.delay
+
 
 class Averaging:
     """The stages `offer`, `reply` and `finish` of one exchange. It is built anew for each; `Flight` lasts.
@@ -95,8 +103,7 @@ class Averaging:
         later_step = None
         if self._state.momentum is not None and exchange.takes_outer_step:
             self._follow_resets(self._state.momentum, snapshot)
-            # Whole passes add the outer step at once. Keeping it until the end would take the memory of a model.
-            later_step = torch.empty_like(snapshot) if self._state.pace is None else None
+            later_step = None if self._state.steps_at_once else torch.empty_like(snapshot)
             outer_step = fused.create_temporary() if later_step is None else later_step
             fused.scale(outer_step, snapshot)
             values = self._state.momentum.step(fused, exchange.part, outer_step, self._options)

@@ -123,7 +123,7 @@ def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
     """Return the share of their time in which nodes would work at a pace, if the streams have so many colors."""
     latencies_s = min(2 * colors * times.latency_s, times.wait_s)
     widening = CODES[pace.bits].count_bytes(BLOCK) / CODES[PassPace().bits].count_bytes(BLOCK)
-    bytes_s = (times.wait_s - latencies_s) * widening
+    bytes_s = times.wait_s * widening - latencies_s  # more bits must pay also if the latency was overestimated
     work_s = pace.pass_steps * times.step_s
     if not pace.delay:
         return work_s / (work_s + bytes_s + latencies_s)

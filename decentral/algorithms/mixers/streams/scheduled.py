@@ -22,7 +22,7 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.batches import BatchRunner
 from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
 from decentral.algorithms.mixers.streams.flights import ScheduledState, StreamReference
-from decentral.algorithms.mixers.streams.groups import Width
+from decentral.algorithms.mixers.streams.groups import Stream, Width
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace_choice import StepTimer, choose_pace, describe_choice
 from decentral.algorithms.mixers.streams.pass_schedule import MAX_IN_FLIGHT, PassPace, PassSchedule, PassTimetable
@@ -35,6 +35,7 @@ from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
+from decentral.topology.topology import Topology
 
 FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]
 Delay = Annotated[int, Field(ge=0)]
@@ -79,14 +80,20 @@ class ScheduledStreams(StreamMixer):
             )
         object.__setattr__(self, "needs_common_init", self._has_references)
 
-    @property
-    def default_bits(self) -> Width:
-        return FULL_BITS if self.passes is None else "auto"
+    def _build_streams(self, graph: Topology, default_bits: Width) -> tuple[Stream, ...]:
+        if self.passes is None:
+            return super()._build_streams(graph, default_bits)
+        streams = super()._build_streams(graph, "auto")
+        if graph.plan is None or self.groups != "cliques":
+            return streams
+        # A plan has groups within groups, to average more often on fast links. At one pace they would add nothing.
+        groups = [{*stream.members} for stream in streams]
+        return tuple(stream for stream in streams if not any({*stream.members} < group for group in groups))
 
     @cached_property
     def _has_references(self) -> bool:
         if not self.streams:  # the topology is not known yet
-            return (self.bits or self.default_bits) != FULL_BITS
+            return self.bits != FULL_BITS if self.bits else self.passes is not None
         return any(stream.bits != FULL_BITS for stream in self.streams)
 
     @cached_property
@@ -182,7 +189,7 @@ class ScheduledStreams(StreamMixer):
     def read_statistics(self, state: ScheduledState, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
         if state.pace is None:
             return {}
-        return state.pace._asdict() | {"bits": min(self._list_widths(state.pace, peer))}
+        return state.pace._asdict() | {"bits": min(self._list_widths(state.pace, peer)), "warmup": state.pace_turn}
 
     def _list_widths(self, pace: PassPace | None, peer: Peer) -> set[int]:
         """Return the bits of a node's streams."""

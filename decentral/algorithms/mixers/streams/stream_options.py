@@ -74,16 +74,13 @@ class StreamMixer(StreamOptions, Mixer):
     """Links that no stream uses while all nodes live. None unless the streams come from a plan of `topology: auto`;
     only then may members leave a group during the run."""
 
-    @property
-    def default_bits(self) -> Width:
-        """The value of `bits` if neither the user nor a plan gives one."""
-        return FULL_BITS
-
     def for_topology(self, graph: Topology) -> Self:
         plan = graph.plan if self.groups == "cliques" and self.is_asynchronous else None
-        default_bits = self.default_bits if plan is None else "auto"
-        streams = build_streams(graph, self.groups, self.bits or default_bits)
+        streams = self._build_streams(graph, FULL_BITS if plan is None else "auto")
         return replace(self, streams=streams, spares=None if plan is None else tuple(plan.spares))
+
+    def _build_streams(self, graph: Topology, default_bits: Width) -> tuple[Stream, ...]:
+        return build_streams(graph, self.groups, self.bits or default_bits)
 
     @cached_property
     def adapts(self) -> bool:
