@@ -13,7 +13,7 @@ itself. With these levels each width is a contraction, |Q(v) - v| < |v|, as erro
 
 A message has the scales, as bfloat16 rounded away from zero, and then the codes, lowest bits first. A number's code is
 its level plus an offset, so that it is not negative. All rounding is in float32 and in a fixed order, so all devices
-write the same bytes. `fusion/level_codes.py` computes the same bytes much faster, for vectors in main memory.
+write the same bytes. So do the much faster `fusion/level_codes.py` in main memory, and `kernels/level_codes.py`.
 """
 
 from dataclasses import dataclass

@@ -7,6 +7,7 @@ from textwrap import shorten
 import torch
 from torch import Tensor
 
+from decentral.compression.fusion.outline import Operands, build_outline
 from decentral.errors import Notice, find_stack_level
 
 
@@ -25,12 +26,14 @@ def can_run_kernels(gpu: torch.device) -> bool:
 
 
 def find_triton_obstacle(gpu: torch.device) -> str | None:
-    """Compile and launch a small kernel; return a line for the user if that fails, and else None."""
+    """Compile and launch two small kernels; return a line for the user if that fails, and else None."""
     try:
         from decentral.compression.kernels.casting import adopt_rounded_
+        from decentral.compression.kernels.passes import run_on_gpu
 
         vector = torch.zeros(16, dtype=torch.float32, device=gpu)
         adopt_rounded_(vector, vector.bfloat16(), keeps_remainder=False)
+        run_on_gpu(build_outline((("zero_", (0,), 0),), (0,)), Operands([1.0], [vector], []), vector)
     except Exception as error:  # noqa: BLE001  each missing tool, header or library has an error of another class
         cause = shorten(f"{type(error).__name__}: {error}", 120)
         return (

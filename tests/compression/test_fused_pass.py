@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion import fused_pass
+from decentral.compression.fusion import cpu_pass
 from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
 from decentral.compression.stream_code_table import CODES
 from tests.compression.test_block_levels import DTYPES, WIDTHS, draw
@@ -26,16 +26,20 @@ def draw_awkward(size: int, dtype: torch.dtype) -> Tensor:
     return values
 
 
-def run_all_operations(fused: FusedPass, bits: int, values: Tensor) -> tuple[list[Tensor], float]:
+def run_all_operations(
+    fused: FusedPass, bits: int, values: Tensor, *, has_norm: bool = True
+) -> tuple[list[Tensor], float]:
     """Return all memory that a pass with each kind of operation has touched, with its margins, and its norm."""
     size, length = len(values), CODES[bits].count_bytes(len(values))
-    reference = draw(size + 1, values.dtype)[1:]
-    guarded = draw(size + 2, values.dtype)
+    reference = draw(size + 1, values.dtype).to(values.device)[1:]
+    guarded = draw(size + 2, values.dtype).to(values.device)
     target = guarded[1:-1]
-    messages = torch.full((3, length + 3), GUARD, dtype=torch.uint8)
-    first, near, eight = messages[0, 1:], messages[1, 1:], torch.zeros(CODES[8].count_bytes(size), dtype=torch.uint8)
+    messages = values.new_full((3, length + 3), GUARD, dtype=torch.uint8)
+    first, near = messages[:2, 1:]
+    eight = values.new_zeros(CODES[8].count_bytes(size), dtype=torch.uint8)
     moved = fused.create_temporary()
-    fused.measure_norm(reference)
+    if has_norm:
+        fused.measure_norm(reference)
     fused.encode(bits, first, values)
     fused.scale(moved, values, 1.0001)
     fused.add_(moved, reference, 1.0003)
@@ -73,7 +77,7 @@ def test_a_pass_may_encode_short_and_wide_blocks() -> None:
 
 
 def test_several_threads_give_the_bits_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fused_pass, "LEAST_THREAD_NUMBERS", 256)
+    monkeypatch.setattr(cpu_pass, "LEAST_THREAD_NUMBERS", 256)
     values = draw(4099)
     (found, norm), (expected, expected_norm) = (run_all_operations(begin_pass(values, n), 4, values) for n in (3, 1))
     assert all(map(torch.equal, found, expected))

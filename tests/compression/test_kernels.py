@@ -30,9 +30,12 @@ from decentral.compression import (
     remainders,
 )
 from decentral.compression.deferred_checks import check_counts
+from decentral.compression.fusion import fused_pass
 from decentral.errors import DivergedError
 from tests.combinations import for_each
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
+from tests.compression.test_block_levels import WIDTHS
+from tests.compression.test_fused_pass import draw_awkward, run_all_operations
 from tests.compression.test_remainders import check_both_passes
 from tests.contract.problems import flat, graph
 from tests.contract.runs import sgd, simulate
@@ -257,6 +260,35 @@ def test_choco_over_kernels_has_the_models_of_main_memory(compression: str) -> N
         assert final().tobytes() == expected.tobytes()
 
 
+@pytest.mark.parametrize("bits", WIDTHS)
+def test_a_fused_pass_has_the_bytes_of_main_memory(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_passes(place: str) -> Iterator[Tensor]:
+        for size in (1, 333, 1024, 2051):
+            values = draw_awkward(size, torch.float32).to(place)
+            yield from run_all_operations(fused_pass.begin_pass(values), bits, values, has_norm=False)[0]
+
+    expected = [*run_passes("cpu")]
+    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
+    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
+    monkeypatch.delattr(fused_pass, "run_by_torch")
+    for found, required in zip(run_passes(PLACE), expected, strict=True):
+        np.testing.assert_array_equal(found.cpu().numpy(), required.numpy())
+        assert found._version > 0
+
+
+def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
+    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
+    ones = torch.ones(8, device=PLACE)
+    for x, has_norm in ((ones.double(), False), (ones.clone()[::2], False), (ones[:4], True)):
+        fused = fused_pass.begin_pass(x)
+        if has_norm:
+            fused.measure_norm(x)
+        fused.scale(x, x, 0.1)
+        assert fused.run() == (2 if has_norm else 0)
+        assert torch.equal(x, torch.full_like(x, 0.1))
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.processes
 @pytest.mark.unforked
@@ -273,5 +305,6 @@ def test_all_kernels_compile_and_round_each_operation_by_itself(tmp_path: Path) 
     )
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
-    assert len({line.split()[0] for line in lines}) == 16
-    assert [line for line in lines if not line.endswith(" 0 0 0")] == []
+    assert len({line.split()[0] for line in lines}) == 17
+    # The one `add_` of each pass is fused, as in main memory, and a thread has 8 numbers.
+    assert [line for line in lines if not line.endswith(" 0 0 0")] == ["passes._run_pass 8 0 0"] * len(WIDTHS)

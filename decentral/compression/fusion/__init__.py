@@ -1,6 +1,9 @@
 """Runs a sequence of operations on flat vectors, and on the messages of streams, in one pass over memory.
 
-    fused_pass      the interface, and a version of it in torch's operations; begin here
+    fused_pass      the interface, which records the operations and chooses how they run; begin here
+    outline         what it has recorded
+    torch_pass      runs that in torch's operations
+    cpu_pass        runs it in main memory, by a kernel; `compression/kernels/passes.py` does so on a GPU
     kernels         writes a sequence of operations as one loop
     machine_code    has LLVM compile that loop, and keeps the result on disk
     level_codes     the part of that loop which writes and reads a message of `BlockLevels`

@@ -15,7 +15,7 @@ from functools import reduce
 from itertools import pairwise
 from operator import add
 from threading import Lock, Thread, main_thread
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from llvmlite import ir
 
@@ -23,6 +23,7 @@ from decentral.compression.block_levels import BLOCK, WIDE_BLOCK, count_block
 from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_part, write_block
 from decentral.compression.fusion.machine_code import load_function
+from decentral.compression.fusion.outline import Operation
 
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
 _MASKS = ir.Constant.literal_array([INT32(-1)] * WIDE_BLOCK + [INT32(0)] * WIDE_BLOCK)  # a mask is a slice of these
@@ -32,10 +33,6 @@ _PREFETCH_BYTES = 1536  # how far ahead a vector is loaded into the cache
 _kernels: dict[object, "Kernel"] = {}
 _requested: set[object] = set()  # keys of the kernels that were left to a background thread
 _compiling = Lock()
-
-
-Operation: TypeAlias = tuple[str, tuple[int, ...], int]
-"""The name of an operation, the places of its vectors (negative for temporaries), and the bits of its messages."""
 
 
 class Kernel(NamedTuple):
