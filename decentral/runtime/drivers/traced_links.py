@@ -124,5 +124,8 @@ class TracedLink(Link):
     def release(self, frame: Tensor) -> None:
         self._link.release(frame)
 
+    def release_and_pause(self, frame: Tensor) -> None:
+        self._link.release_and_pause(frame)
+
     def close(self) -> None:
         self._link.close()

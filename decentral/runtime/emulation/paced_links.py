@@ -173,6 +173,9 @@ class PacedLink(Link):
     def release(self, frame: Tensor) -> None:
         self._link.release(frame)
 
+    def release_and_pause(self, frame: Tensor) -> None:
+        self._link.release_and_pause(frame)
+
     def close(self) -> None:
         self._is_closed.set()
         self._link.close()

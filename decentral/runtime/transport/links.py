@@ -182,6 +182,10 @@ class Link(ABC):
     def release(self, frame: Tensor) -> None:
         """Take back a received frame, which the caller must not read any more."""
 
+    def release_and_pause(self, frame: Tensor) -> None:
+        """Take back a frame as `release` does, but post no receive ahead: the next frame waits for its exchange."""
+        self.release(frame)
+
     @abstractmethod
     def close(self) -> None:
         """Close the connection, and drop pending transfers.

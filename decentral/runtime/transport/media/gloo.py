@@ -165,8 +165,11 @@ class GlooLink(Link):
         self._in_use[buffer.data_ptr()] = buffer
         return buffer[:size]
 
-    def release(self, frame: Tensor) -> None:
+    def release_and_pause(self, frame: Tensor) -> None:
         self._buffers.release(self._in_use.pop(frame.data_ptr()))
+
+    def release(self, frame: Tensor) -> None:
+        self.release_and_pause(frame)
         if self._posts_ahead and self._group is not None:
             with suppress(RuntimeError):  # the neighbor is gone; the next transfer raises
                 self._ahead.append(self._post_receive(0, self._incoming.nbytes))

@@ -104,12 +104,14 @@ class MPILink(Link):
         if self._incoming.fit(incoming):
             self._ahead.clear()  # these receives are too small now; they stay active until the link is closed
         with self._context.translate_errors():
-            if incoming:
-                address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
-                requests.append(self._receives[address].request)
+            # The send comes first. A long message waits for the receiver's consent, and a neighbor that got this end's
+            # consent before its request would queue its own consent behind its data.
             if outgoing is not None:
                 self._outgoing.fit(outgoing.numel())
                 requests.append(self._send(outgoing, self._choose_tag(self._outgoing, outgoing.numel())))
+            if incoming:
+                address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
+                requests.append(self._receives[address].request)
         if overlapped:
             self._context.overlap(+1)
         self._last_started += 1
@@ -200,10 +202,13 @@ class MPILink(Link):
         self._active.discard(address)
         return self._receives[address].buffer[:size]
 
-    def release(self, frame: Tensor) -> None:
+    def release_and_pause(self, frame: Tensor) -> None:
         address = frame.data_ptr()
         buffer, _, tag = self._receives[address]
         self._free[buffer.numel(), tag].append(address)
+
+    def release(self, frame: Tensor) -> None:
+        self.release_and_pause(frame)
         if self._incoming.nbytes:
             self._ahead.append(self._receive_frame(self._incoming.nbytes))
 

@@ -28,6 +28,8 @@ from decentral.topology.mixing import Row
 
 MAX_SMALL_MIXES = 64
 """The most `SmallVectorMix` objects that a node keeps; it needs one for each vector and each turn of a schedule."""
+LONG_FRAME_BYTES = 1 << 20
+"""From this size on, a frame's time on the line counts for more than the latency of asking for it."""
 
 
 class _Outgoing(NamedTuple):
@@ -77,6 +79,8 @@ class Exchanges:
         self.is_used = False  # whether the run has had an exchange
         self._sent: list[_Outgoing] = []  # frames of this round's finished exchanges
         self._received_frames: list[tuple[Link, Tensor]] = []  # whose payloads the step may still read
+        self._last_sources: set[Link] = set()  # of the last round in which the node received
+        self._overlaps = False  # whether the node computes during its latest exchange
         self._small_mixes: dict[tuple[object, ...], SmallVectorMix] = {}
 
     def begin_round(self) -> None:
@@ -85,7 +89,25 @@ class Exchanges:
 
     def end_round(self) -> None:
         """Release the round's frames, which must not be read any more."""
+        if self._overlaps and self._received_frames:
+            self._pause_changing_sources()
         self._release_frames(0, 0)
+
+    def _pause_changing_sources(self) -> None:
+        """If neighbors take turns to send one long frame, let none of them send the next before this node asks for it.
+
+        A neighbor that is ahead would take half of the line from the frame that this node waits for. That delays those
+        who are late already, so nodes on a busy line would never fall into step again. Where several frames travel at
+        once, receives stay posted ahead, since the request for one would queue behind the others.
+        """
+        received = self._received_frames
+        sources = {link for link, _ in received}
+        is_single = len(sources) == len(received) and not self._posted
+        if is_single and sources != self._last_sources and all(len(frame) >= LONG_FRAME_BYTES for _, frame in received):
+            for link, frame in received:
+                link.release_and_pause(frame)
+            received.clear()
+        self._last_sources = sources
 
     def _release_frames(self, first_received: int, first_sent: int) -> None:
         """Release the round's received and sent frames from these indices on."""
@@ -110,6 +132,7 @@ class Exchanges:
         """
         ticket = Ticket()
         self.is_used = True
+        self._overlaps = overlapped
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, self._node, receiver)
         is_in_main_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
