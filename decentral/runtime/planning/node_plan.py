@@ -18,6 +18,7 @@ from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
+from decentral.runtime import pieces
 from decentral.runtime.batch_agreement import is_size
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.driver_building import build_driver
@@ -145,7 +146,7 @@ class NodePlan:
     def estimate_frame_bytes(self, x: Tensor) -> int:
         """Return the initial size of the receives that links post a round ahead; 0 if they cannot post any.
 
-        The size is a header plus the model `x: (d,)`, or a header alone if the model is not sent as it is. A link
+        The size is a header plus the model `x: (d,)`, or a header alone if the model may not be sent whole. A link
         enlarges its receives when a frame needs it. That saves a dry run, for which torch would import its compiler.
         """
         algorithm = self.algorithm
@@ -153,7 +154,8 @@ class NodePlan:
             return 0
         compression = getattr(algorithm, "compression", None)
         is_compressed = getattr(compression, "name", compression) not in (None, "none")
-        return HEADER_BYTES + (0 if is_compressed or not algorithm.sends_whole_model else payload_bytes((x,)))
+        is_whole = algorithm.sends_whole_model and not is_compressed and x.nbytes <= pieces.LARGE_BYTES
+        return HEADER_BYTES + (payload_bytes((x,)) if is_whole else 0)
 
     def connect(
         self,
