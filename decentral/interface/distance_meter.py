@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.interface.effects import PieceWork
 from decentral.topology.mixing import Row
 
 SAMPLE_SIZE = 4096
@@ -48,12 +49,20 @@ class CoordinateSample:
         bounds = [start + np.arange(quota + 1) * size // quota for start, size in zip(starts, sizes, strict=False)]
         edges = np.unique(np.concatenate(bounds))
         indices = np.random.default_rng(0).integers(edges[:-1], edges[1:])
+        self._host_indices = indices
         self._indices = torch.from_numpy(indices).to(device, non_blocking=True)
         self._counts = torch.from_numpy(np.diff(edges)).float().to(device, non_blocking=True)
 
     def take(self, vector: Tensor) -> Tensor:
         """Return a copy `(k,)` of the sample of `vector: (d,)`."""
         return vector.clone() if self._indices is None else vector.index_select(0, self._indices)
+
+    def take_part(self, vector: Tensor, part: slice) -> Tensor:
+        """Return a copy of those numbers of the sample of `vector: (d,)` that lie in a part of it."""
+        if self._indices is None:
+            return vector[part].clone()
+        first, stop = self._host_indices.searchsorted((part.start, part.stop)).tolist()
+        return vector.index_select(0, self._indices[first:stop])
 
     def estimate_norm(self, values: Tensor) -> Tensor:
         """Return the estimated norm `()` of the vector whose sample is `values: (k,)`."""
@@ -112,6 +121,20 @@ class DistanceMeter:
         yield
         if (moved := share() if callable(share) else share) > 0:
             self._keep(sample, partial(_add_up, [(1 / moved, sample.take(x)), (-1 / moved, before)]))
+
+    @contextmanager
+    def follow_pieces(self, x: Tensor, share: float, work: PieceWork) -> Iterator[PieceWork]:
+        """Do as `follow` for a mixing whose `work.before` moves x too; yield the work to use in its place."""
+        sample = self._get_sample(x)
+        sent = []
+
+        def prepare(part: slice) -> None:
+            work.before(part)
+            sent.append(sample.take_part(x, part))
+
+        yield work._replace(before=prepare)
+        if share > 0:
+            self._keep(sample, partial(_add_up, [(1 / share, sample.take(x)), (-1 / share, torch.cat(sent))]))
 
     def record_sums(self, own: tuple[Tensor, ...], others: Sequence[tuple[float, tuple[Tensor, ...]]]) -> None:
         """Record push-sum's pairs of a sum `(d,)` and its weight `()`: the node's, and its neighbors' with factors."""

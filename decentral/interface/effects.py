@@ -161,6 +161,13 @@ class Collect(Effect[Mapping[int, Payload]]):
     ticket: Ticket
 
 
+class PieceWork(NamedTuple):
+    """What is done to each piece of a vector around its mixing, while the piece is in the processor's cache."""
+
+    before: Callable[[slice], None]
+    after: Callable[[slice], None]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Mix(Effect[None]):
     """Run one gossip step `x <- sum_j w_ij x_j` in place: x stays the same tensor, but its memory may move.
@@ -170,6 +177,7 @@ class Mix(Effect[None]):
 
     x: Tensor  # (d,)
     row: Row
+    work: PieceWork | None = None  # only for the model, and only where `Peer.mixes_in_pieces`
 
     @property
     def messages(self) -> ExchangeMessages:

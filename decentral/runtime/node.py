@@ -28,6 +28,7 @@ from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, LossAndGradient, Peer
 from decentral.interface.resets import NEVER, ResetLog, ResetPhase
+from decentral.runtime import pieces
 from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
@@ -119,6 +120,8 @@ class Node:
             self._rank = driver
             self._perform: Perform = driver.answer
             self.ranks = driver.ranks
+            # Under `survive`, the guard must see the whole step before any piece of it is sent.
+            peer.mixes_in_pieces = x.nbytes > pieces.LARGE_BYTES and not self.survives
             if driver.health is not None:
                 self._watch_health(driver.health)
         peer.max_over_ranks = partial(self.ranks.max, "a step")

@@ -77,6 +77,9 @@ class MeteredMessages:
 
     def answer(self, perform: Perform, effect: Effect[Any]) -> object:
         """Answer one effect with the help of `perform`."""
+        if isinstance(effect, Mix) and effect.work is not None:
+            with self._meter.follow_pieces(effect.x, sum_neighbor_weights(effect.row), effect.work) as work:
+                return perform(Mix(effect.x, effect.row, work))
         if isinstance(effect, Mix) and (scale := self._meter.find_scale(effect.x)):
             # The exchange may add neighbors to `lost`, so the lambda sums the weights only after the exchange.
             row, lost = effect.row, self._peer.lost

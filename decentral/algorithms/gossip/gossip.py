@@ -27,7 +27,7 @@ from decentral.compression import to_section
 from decentral.config.options import Internal
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
-from decentral.interface.peer import LossAndGradient, Payload, Peer
+from decentral.interface.peer import LossAndGradient, Mix, Payload, Peer
 from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.interface.traits import FLAGS
 from decentral.topology.topology import Topology
@@ -159,6 +159,10 @@ class Gossip(Algorithm):
         elif mixes and self.order == "combine-then-adapt":
             await mixer.mix_(state.mixer, x, peer, turn)
         loss, gradient = await self.compute_gradient(x, peer)
+        is_piecewise = peer.mixes_in_pieces and mixes and self.order == "adapt-then-combine" and type(mixer) is Exact
+        if is_piecewise and (work := rule.split_update(state, gradient)):
+            await Mix(x, peer.row(turn), work)
+            return loss
         if overlaps:
             pending = await mixer.wait(state.mixer, x, pending, peer, turn)
             if mixer.has_jumped(pending):

@@ -51,6 +51,9 @@ class RobustPeer(Peer):
     flipped_classes: int | None  # number of classes, if this node flips its labels
     gossip_steps: int = 0
 
+    def __post_init__(self) -> None:
+        self.mixes_in_pieces = False  # a rule needs whole models
+
     async def gradient(self, at: Tensor, *, again: bool = False) -> LossAndGradient:
         if self.flipped_classes is None:
             return await Peer.gradient(self, at, again=again)

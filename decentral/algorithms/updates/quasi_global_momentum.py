@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,14 +11,23 @@ from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.interface.algorithm import buffer
+from decentral.interface.effects import PieceWork
 from decentral.interface.peer import Peer
 
 
 @dataclass(slots=True)
 class MomentumBuffers:
     momentum: Tensor  # (d,) mhat
-    start: Tensor  # (d,) scratch: x before the round
+    start: Tensor  # (d,) scratch: x before the round; may be empty between rounds
     lr: float = 0.0  # eta of the last round; 0 before the first
+
+
+class _StepFactors(NamedTuple):
+    """The step is `-lr (gradient g + momentum mhat)`."""
+
+    gradient: float
+    momentum: float
+    lr: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,30 +42,57 @@ class MomentumRule(Rescaling, UpdateRule):
     nesterov: bool
 
     def init(self, x: Tensor, peer: Peer) -> MomentumBuffers:  # noqa: ARG002
-        return MomentumBuffers(buffer(x), buffer(x))
+        return MomentumBuffers(buffer(x), x.new_empty(0))
 
     def follow_jump(self, state: GossipState) -> None:
         state.rule.momentum.zero_()
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
-        own, local = state.rule, state.local
-        beta, is_nesterov = read_sgd_options(local.settings).values() or (self.momentum, self.nesterov)
-        self.follow_rate_(own, local.lr, own.momentum)
-        direction = local.decay_(gradient).contiguous()
-        fused = begin_pass(state.x, torch.get_num_threads())
-        if is_nesterov:  # g + beta (beta mhat + g)
-            fused.scale(direction, direction, 1 + beta)
-        fused.add_(direction, own.momentum, beta * beta if is_nesterov else beta)
-        fused.scale(own.start, state.x)
-        fused.add_(state.x, direction, -local.lr)
-        fused.run()
+        gradient = self._begin_round(state, gradient)
+        self._step_(state.x, state.rule.momentum, gradient, self._read_factors(state))
+        state.rule.start = gradient
 
     def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own = state.rule
-        fused = begin_pass(state.x, torch.get_num_threads())
-        fused.add_(own.start, state.x, -1.0)
-        fused.scale(own.momentum, own.momentum, self.mu)
-        fused.add_(own.momentum, own.start, (1 - self.mu) / own.lr)
+        self._observe_(state.x, own.momentum, own.start, own.lr)
+        own.start = state.x.new_empty(0)  # the gradient's memory is only lent for a round
+
+    def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork:
+        gradient = self._begin_round(state, gradient)
+        factors = self._read_factors(state)
+        own = state.rule
+        return PieceWork(
+            before=lambda part: self._step_(state.x[part], own.momentum[part], gradient[part], factors),
+            after=lambda part: self._observe_(state.x[part], own.momentum[part], gradient[part], own.lr),
+        )
+
+    def _begin_round(self, state: GossipState, gradient: Tensor) -> Tensor:
+        """Follow the learning rate, and return the gradient with weight decay."""
+        self.follow_rate_(state.rule, state.local.lr, state.rule.momentum)
+        return state.local.decay_(gradient).contiguous()
+
+    def _read_factors(self, state: GossipState) -> _StepFactors:
+        beta, is_nesterov = read_sgd_options(state.local.settings).values() or (self.momentum, self.nesterov)
+        if is_nesterov:  # g + beta (beta mhat + g)
+            return _StepFactors(1 + beta, beta * beta, state.local.lr)
+        return _StepFactors(1.0, beta, state.local.lr)
+
+    def _step_(self, x: Tensor, momentum: Tensor, gradient: Tensor, factors: _StepFactors) -> None:
+        """Step `x: (n,)`, and overwrite the gradient with x as it was."""
+        fused = begin_pass(x, torch.get_num_threads())
+        direction = fused.create_temporary()
+        fused.scale(direction, gradient, factors.gradient)
+        fused.add_(direction, momentum, factors.momentum)
+        fused.scale(gradient, x)
+        fused.add_(x, direction, -factors.lr)
+        fused.run()
+
+    def _observe_(self, x: Tensor, momentum: Tensor, start: Tensor, lr: float) -> None:
+        """Average the way from `start: (n,)`, which is overwritten, to x into the momentum."""
+        fused = begin_pass(x, torch.get_num_threads())
+        fused.add_(start, x, -1.0)
+        fused.scale(momentum, momentum, self.mu)
+        fused.add_(momentum, start, (1 - self.mu) / lr)
         fused.run()
 
 

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from decentral.interface.algorithm import State
+from decentral.interface.effects import PieceWork
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits
 from decentral.interface.peer import Peer
 
@@ -48,6 +49,10 @@ class UpdateRule:
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         """Step with `gradient: (d,)`, which may be overwritten; `mixes` says whether this round mixes."""
         state.local.step(gradient)
+
+    def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork | None:  # noqa: ARG002
+        """Return what replaces `update_` and `observe` in a round that mixes piece by piece; None to call those."""
+        return None
 
     def follow_jump(self, state: GossipState) -> None:
         """Take note, before `update_`, that x has been replaced by another node's model, which is no progress."""

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
+from decentral.interface.effects import PieceWork
 from decentral.interface.peer import ExchangeMessages, Mix, Payload, Ticket, first_tensors, weighted_sum
 from decentral.runtime import pieces
 from decentral.runtime.transport.connect import LinkGroup
@@ -243,7 +244,7 @@ class Exchanges:
         x = effect.x
         row = effect.row
         if x.nbytes > pieces.LARGE_BYTES and x.dim() == 1:
-            self._mix_pieces(x, row)
+            self._mix_pieces(x, row, effect.work)
             return
         small_mix = None if self._posted else self._find_small_mix(x, row)
         if small_mix is not None:
@@ -269,22 +270,27 @@ class Exchanges:
         else:
             x.set_(weighted_sum(weights, vectors, out=out))  # type: ignore[call-overload]
 
-    def _mix_pieces(self, x: Tensor, row: Row) -> None:
+    def _mix_pieces(self, x: Tensor, row: Row, work: PieceWork | None) -> None:
         """Mix a large vector a few pieces at a time, so that only those pieces need frames."""
-        unsent = deque(x[piece].data for piece in pieces.split_large(x, self._run.piece_device))
-        in_flight = deque[tuple[Tensor, Ticket]]()
+        unsent = deque(pieces.split_large(x, self._run.piece_device))
+        in_flight = deque[tuple[slice, Tensor, Ticket]]()
         first_received = len(self._received_frames)
         first_sent = len(self._sent)
         while unsent or in_flight:
             while unsent and len(in_flight) < pieces.PIECES_IN_FLIGHT:
-                piece = unsent.popleft()
+                part = unsent.popleft()
+                if work is not None:
+                    work.before(part)
+                piece = x[part].data
                 messages = ExchangeMessages.broadcast((piece,), row.to, row.sources)
-                in_flight.append((piece, self.post(messages, overlapped=False)))
-            piece, ticket = in_flight.popleft()
+                in_flight.append((part, piece, self.post(messages, overlapped=False)))
+            part, piece, ticket = in_flight.popleft()
             received = self.collect(ticket, "Mix")
             weights = (row.without(self._lost) if self._lost else row).weights
             weighted_sum(weights, first_tensors(self._node, piece, received), out=piece)
             self._release_frames(first_received, first_sent)
+            if work is not None:
+                work.after(part)
         increment_version(x)  # each piece has a version of its own, so that none counts as changed while it travels
 
     def _find_small_mix(self, x: Tensor, row: Row) -> SmallVectorMix | None:
