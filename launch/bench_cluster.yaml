@@ -8,7 +8,7 @@ algorithm: dsgd
 compare:
   - {label: free-running, algorithm: streaming, topology: auto}
   - {label: dsgd one peer, algorithm: {name: dsgd, order: adapt-while-communicate}, topology: one_peer_exponential}
-  - {label: dsgd every 4, algorithm: {name: dsgd, order: adapt-while-communicate, every: 4}}
+  - {label: dsgd every 4, algorithm: {name: dsgd, every: 4, overlap: 4}}
   - {label: choco sign, algorithm: {name: choco, compression: sign, consensus_step: 1}}
 baselines:
   - {label: ddp, algorithm: ddp}

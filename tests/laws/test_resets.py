@@ -32,6 +32,7 @@ FURTHER: dict[str, dict[str, Any]] = {
     "sgp, overlapped": OVERLAP,
     "gradient-tracking, overlapped": OVERLAP,
     "qg-dsgdm, overlapped": OVERLAP,
+    "qg-dsgdm, traveling": {"every": 4, "overlap": 4},
     "qg-dsgdm, streams": {"mixer": "streams"},
     "gasloc, mixed": {"every": 2, "momentum_of": "mixed", "outer_momentum": 0.5},
     "diloco, 16 bits": {"every": 2, "compression": "bf16"},

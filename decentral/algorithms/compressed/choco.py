@@ -26,6 +26,7 @@ from pydantic import Field
 
 from decentral.algorithms.compressed.public_copy import ConsensusStep
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
+from decentral.algorithms.gossip.overlap import OverlapSteps
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.public_copies import PublicCopies
 from decentral.compression import CompressorSpec
@@ -36,6 +37,7 @@ class Choco(Gossip):
     """CHOCO-SGD (Koloskova et al. 2019, 2020): public copies of models, updated by compressed differences."""
 
     mixer_class: ClassVar[type[Mixer]] = PublicCopies
+    beyond_paper: ClassVar[tuple[str, ...]] = ("overlap",)
 
     compression: CompressorSpec
     """Compressor of the difference between a model and its public copy; any contractive one."""
@@ -46,6 +48,8 @@ class Choco(Gossip):
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: mix in every tau-th round only, and take local steps in between."""
+    overlap: OverlapSteps = 0
+    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""
     start: Literal["model", "zero"] = "model"
     """Initial public copies: the model from which all nodes start, or zeros, as in the 2020 paper."""
 

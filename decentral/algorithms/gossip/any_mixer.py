@@ -9,6 +9,7 @@ from pydantic import Field, TypeAdapter
 
 from decentral.algorithms.compressed.public_copy import ConsensusStep
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
+from decentral.algorithms.gossip.overlap import OverlapSteps
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.compression import CompressorSpec, to_section
@@ -74,9 +75,11 @@ class GossipWithAnyMixer(Gossip):
 class GossipWithAnyTiming(GossipWithAnyMixer):
     """A preset whose update rule also works with local steps and with overlap."""
 
-    beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression", "order", "every")
+    beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression", "order", "every", "overlap")
 
     order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: mix in every tau-th round only, and take local steps in between."""
+    overlap: OverlapSteps = 0
+    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""

@@ -22,6 +22,7 @@ from pydantic import Field
 
 from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.gossip.gossip import Order
+from decentral.algorithms.gossip.overlap import OverlapSteps
 from decentral.compression import CompressorSpec
 from decentral.config.registry import class_of
 
@@ -34,6 +35,8 @@ class DSGD(GossipWithAnyMixer):
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: mix in every tau-th round only, and take local steps in between (PA-SGD)."""
+    overlap: OverlapSteps = 0
+    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""
     compression: CompressorSpec = "none"
     """Compression of the models sent: none, or values rounded to 16 bits (bf16, fp16), which halves the bytes."""
 

@@ -7,7 +7,8 @@ With U the update by the gradient at x, and M the mixing:
     adapt-while-communicate   x+ = U(x) + M(x) - x        the messages travel while the gradient is computed
 
 With `every = tau` only the rounds k with (k + 1) mod tau = 0 mix; the others have x+ = U(x). Asynchronous mixers have
-the third order. A published method is a preset: a subclass that names its parts, and declares their options.
+the third order, and `overlap.py` extends it over several steps. A published method is a preset: a subclass that names
+its parts, and declares their options.
 """
 
 from collections.abc import Callable
@@ -19,6 +20,13 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import ASYNCHRONOUS_TRAFFIC
+from decentral.algorithms.gossip.overlap import (
+    OVERLAP_LIMITS,
+    OverlapState,
+    begin_exchange,
+    check_overlap,
+    end_exchange,
+)
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import LOCAL_STEP, Mixer
 from decentral.algorithms.sixteen_bits import DTYPES
@@ -38,21 +46,29 @@ OrderAfterGradient = Literal["adapt-then-combine", "adapt-while-communicate"]
 
 
 class _OfParts:
-    """A trait that follows from a method's rule and mixer; that of a class follows from its preset ones."""
+    """A trait that follows from a method's rule and mixer; that of a class follows from its preset ones.
 
-    def __init__(self, read: Callable[[Any, Any], object]) -> None:
+    Args:
+        with_overlap: the trait of a method whose exchanges outlast their round, unless its parts decide there too.
+    """
+
+    def __init__(self, read: Callable[[Any, Any], object], with_overlap: bool | None) -> None:
         self._read = read
+        self._with_overlap = with_overlap
 
     def __get__(self, method: "Gossip | None", kind: "type[Gossip]") -> Any:
+        if method is not None and method.overlap > 1 and self._with_overlap is not None:
+            return self._with_overlap
         return self._read(kind.rule_class, kind.mixer_class) if method is None else self._read(*method.parts)
 
 
-def _of_parts(read: Callable[[Any, Any], object]) -> Any:
-    return _OfParts(read)
+def _of_parts(read: Callable[[Any, Any], object], with_overlap: bool | None = None) -> Any:
+    return _OfParts(read, with_overlap)
 
 
 def _if_guaranteed(guarantee: Guarantee) -> Any:
-    return _OfParts(lambda rule, mixer: guarantee in rule.guarantees & mixer.guarantees)
+    with_overlap = False if guarantee in OVERLAP_LIMITS else None
+    return _OfParts(lambda rule, mixer: guarantee in rule.guarantees & mixer.guarantees, with_overlap)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +78,7 @@ class Gossip(Algorithm):
     rule_class: ClassVar[type[UpdateRule]] = UpdateRule
     mixer_class: ClassVar[type[Mixer]] = Exact
     every = 1
+    overlap = 0
     order = "adapt-then-combine"
 
     replaces_optimizer = _of_parts(lambda rule, _: rule.replaces_optimizer)
@@ -73,7 +90,7 @@ class Gossip(Algorithm):
     needs_common_init = _of_parts(lambda _, mixer: mixer.needs_common_init)
     needs_whole_model = _of_parts(lambda _, mixer: mixer.needs_whole_model)
     sends_whole_model = _of_parts(lambda _, mixer: mixer.sends_whole_model)
-    has_memory = _of_parts(lambda rule, mixer: mixer.has_memory or type(rule) is not UpdateRule)
+    has_memory = _of_parts(lambda rule, mixer: mixer.has_memory or type(rule) is not UpdateRule, with_overlap=True)
     survives = _if_guaranteed(Guarantee.SURVIVAL)
     allows_absence = _if_guaranteed(Guarantee.ABSENCE)
     allows_extra_gossip = _if_guaranteed(Guarantee.EXTRA_GOSSIP)
@@ -95,6 +112,13 @@ class Gossip(Algorithm):
             Part(type(self).__name__, needs=rule.needs, remedy=rule.remedy),
             Part(self.name_mixer(), mixer.guarantees, limits=mixer.limits, at=section.path or None),
         )
+        if self.overlap:
+            check_overlap(self.overlap, self.every, self.order, mixer, self.name_mixer())
+
+    @classmethod
+    def label(cls, options: Any, graph: str) -> list[str]:
+        overlap = [f"overlap={options.overlap}"] if getattr(options, "overlap", 0) else []
+        return [*super().label(options, graph), *overlap]
 
     def name_mixer(self) -> str:
         """Name the mixer for messages: as the user has, or else by the method."""
@@ -124,11 +148,12 @@ class Gossip(Algorithm):
         rule, mixer = self.parts
         lacks = [guarantee for guarantee in FLAGS if getattr(self, "mixer", None) and guarantee not in mixer.guarantees]
         of_mixer = dict.fromkeys(lacks, f"has {self.name_mixer()}, which does not guarantee that")
-        return {**super().list_limits(), **of_mixer, **rule.limits, **mixer.limits}
+        of_timing = OVERLAP_LIMITS if self.overlap > 1 else {}
+        return {**super().list_limits(), **of_timing, **of_mixer, **rule.limits, **mixer.limits}
 
     @property
     def follows_resets(self) -> bool:
-        return self.order == "adapt-while-communicate" or any(part.follows_resets for part in self.parts)
+        return self.overlapped_steps > 0 or any(part.follows_resets for part in self.parts)
 
     @property
     def never_waits(self) -> bool:
@@ -144,22 +169,31 @@ class Gossip(Algorithm):
         """Number of rounds from one mixing to the next."""
         return self.every
 
+    @property
+    def overlapped_steps(self) -> int:
+        """Number of gradients during which an exchange travels."""
+        return self.overlap or int(self.order == "adapt-while-communicate")
+
     def init(self, x: Tensor, peer: Peer) -> GossipState:
         rule, mixer = self.parts
-        return GossipState(x, self.local.bind(x, peer.layout), rule.init(x, peer), mixer.init(x, peer))
+        kind = OverlapState if self.overlap > 1 else GossipState
+        return kind(x, self.local.bind(x, peer.layout), rule.init(x, peer), mixer.init(x, peer))
 
     async def step(self, state: GossipState, peer: Peer) -> Tensor:
+        if isinstance(state, OverlapState):
+            return await self._step_beside_exchange(state, peer)
         (rule, mixer), x, period = self.parts, state.x, self.mixing_period
         mixes = (peer.round + 1) % period == 0
         # Count mixings, not rounds: if tau shared a factor with the schedule's period, some turns would never come.
         turn = peer.round // period if mixes else LOCAL_STEP
-        overlaps = mixer.is_asynchronous or (mixes and self.order == "adapt-while-communicate")
+        overlaps = mixer.is_asynchronous or (mixes and self.overlapped_steps > 0)
+        mixes_last = mixes and not overlaps and self.order == "adapt-then-combine"
         if overlaps:
             pending = await mixer.start(state.mixer, x, peer, turn)
         elif mixes and self.order == "combine-then-adapt":
             await mixer.mix_(state.mixer, x, peer, turn)
         loss, gradient = await self.compute_gradient(x, peer)
-        is_piecewise = peer.mixes_in_pieces and mixes and self.order == "adapt-then-combine" and type(mixer) is Exact
+        is_piecewise = mixes_last and peer.mixes_in_pieces and type(mixer) is Exact
         if is_piecewise and (work := rule.split_update(state, gradient)):
             await Mix(x, peer.row(turn), work)
             return loss
@@ -173,8 +207,22 @@ class Gossip(Algorithm):
         if overlaps:
             peer.after_update()
             await mixer.apply_(state.mixer, x, pending, peer, turn)
-        elif mixes and self.order == "adapt-then-combine":
+        elif mixes_last:
             await mixer.mix_(state.mixer, x, peer, turn)
+        rule.observe(state, peer, mixes)
+        return loss
+
+    async def _step_beside_exchange(self, state: OverlapState, peer: Peer) -> Tensor:
+        rule, mixer = self.parts
+        turn = peer.round // self.every
+        last_round = (turn + 1) * self.every - 1
+        mixes = peer.round == last_round
+        if state.exchange is None and last_round - peer.round < self.overlap:
+            await begin_exchange(state, mixer, peer, turn, last_round)
+        loss, gradient = await self.compute_gradient(state.x, peer)
+        rule.update_(state, gradient, peer, mixes)
+        if mixes:
+            await end_exchange(state, mixer, peer, turn)
         rule.observe(state, peer, mixes)
         return loss
 
@@ -197,6 +245,8 @@ class Gossip(Algorithm):
 
     def follow_jump(self, state: GossipState) -> None:
         self.parts[1].follow_jump(state.mixer)
+        if isinstance(state, OverlapState) and state.exchange is not None:
+            state.exchange.is_outdated = True
 
     def weighted_model(self, state: GossipState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
         weight = self.parts[1].weigh_model(state.mixer)

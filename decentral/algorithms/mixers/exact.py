@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
-import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import Mixer
@@ -31,7 +30,7 @@ class Exact(Mixer):
 
     async def start(self, state: ExactState, x: Tensor, peer: Peer, turn: int) -> Ticket:
         if state.drift is None:
-            state.drift = torch.empty_like(x)
+            state.drift = x.new_zeros(x.shape)  # a checkpoint may come before `wait`
         return await peer.post((x,), turn)
 
     async def wait(self, state: ExactState, x: Tensor, pending: Ticket, peer: Peer, turn: int) -> Tensor:

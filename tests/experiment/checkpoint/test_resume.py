@@ -106,6 +106,11 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "combine-then-adapt": {"algorithm": {"name": "dsgd", "order": "combine-then-adapt"}},
     "adapt-while-communicate": {"algorithm": {"name": "dsgd", "order": "adapt-while-communicate"}},
     "every third round": {"algorithm": {"name": "dsgd", "every": 3}},
+    "traveling": {"algorithm": {"name": "dsgd", "every": 3, "overlap": 3}},
+    "traveling choco": {
+        "algorithm": {"name": "dsgd", "every": 3, "overlap": 3, "mixer": "public-copies", "compression": "sign"},
+        "clock": {"gradient_s": 0.01},
+    },
     "allreduce": {"algorithm": "allreduce"},
     "own algorithm": {"algorithm": "resumed_code:Remembering"},
     "tracking": {"algorithm": {"name": "gradient-tracking", "order": "adapt-while-communicate"}, "optimizer": COSINE},
@@ -199,6 +204,7 @@ FEW = ["tracking", "adapt-while-communicate", "allreduce", "own algorithm", "ef2
 OPTIONS = {
     "combine-then-adapt",
     "every third round",
+    "traveling choco",
     "tracking, mixed",
     "tracking, atc",
     "power gossip, awc",

@@ -8,8 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from decentral.algorithms.updates.quasi_global_momentum import MomentumRule
 from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
+from decentral.interface import distance_meter
 from decentral.runtime import pieces
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.messaging.exchanges import Exchanges
@@ -42,6 +44,20 @@ def test_pieces_change_no_bit(case: str, wire: str, monkeypatch: pytest.MonkeyPa
     for (own, mean), (own_before, mean_before) in zip(in_sessions(work, wire=wire), whole, strict=True):
         assert torch.equal(own, own_before)
         torch.testing.assert_close(mean, mean_before, rtol=0, atol=1e-6)  # a ring adds in an order by position
+
+
+def test_quasi_global_momentum_steps_each_piece_as_it_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(session: Session) -> tuple[list[Any], float]:
+        loop = Loop.start(session, {"algorithm": "qg-dsgdm"})
+        loop.optimizer.param_groups[0]["weight_decay"] = 0.1
+        return loop.train(range(3)).tolist(), loop.wrapped.read_statistics()["neighbor_distance"]
+
+    monkeypatch.setattr(distance_meter, "WHOLE_SIZE", 0)
+    monkeypatch.setattr(distance_meter, "SAMPLE_SIZE", 13)
+    whole = in_sessions(work, 2)
+    make_small(monkeypatch)
+    monkeypatch.setattr(MomentumRule, "observe", None)
+    assert in_sessions(work, 2) == whole
 
 
 def test_only_few_frames_are_held_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
