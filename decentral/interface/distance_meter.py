@@ -124,17 +124,18 @@ class DistanceMeter:
 
     @contextmanager
     def follow_pieces(self, x: Tensor, share: float, work: PieceWork) -> Iterator[PieceWork]:
-        """Do as `follow` for a mixing whose `work.before` moves x too; yield the work to use in its place."""
+        """Do as `follow` for a mixing that writes x piece by piece; yield the work to use in place of `work`."""
+        assert self._x is not None
         sample = self._get_sample(x)
         sent = []
 
-        def prepare(part: slice) -> None:
-            work.before(part)
+        def write(part: slice) -> None:
+            work.write(part)
             sent.append(sample.take_part(x, part))
 
-        yield work._replace(before=prepare)
+        yield work._replace(write=write)
         if share > 0:
-            self._keep(sample, partial(_add_up, [(1 / share, sample.take(x)), (-1 / share, torch.cat(sent))]))
+            self._keep(sample, partial(_add_up, [(1 / share, sample.take(self._x)), (-1 / share, torch.cat(sent))]))
 
     def record_sums(self, own: tuple[Tensor, ...], others: Sequence[tuple[float, tuple[Tensor, ...]]]) -> None:
         """Record push-sum's pairs of a sum `(d,)` and its weight `()`: the node's, and its neighbors' with factors."""

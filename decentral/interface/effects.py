@@ -162,10 +162,16 @@ class Collect(Effect[Mapping[int, Payload]]):
 
 
 class PieceWork(NamedTuple):
-    """What is done to each piece of a vector around its mixing, while the piece is in the processor's cache."""
+    """What is done to each piece of a vector as it is mixed, while the piece is in the processor's cache.
 
-    before: Callable[[slice], None]
-    after: Callable[[slice], None]
+    Attributes:
+        write: fills a piece of the vector, just before it is sent.
+        combine: is called in place of the weighted sum, with the weights and the pieces by node. It must leave that sum
+            in the same piece of the model.
+    """
+
+    write: Callable[[slice], None]
+    combine: Callable[[slice, Mapping[int, float], Mapping[int, Tensor]], None]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -177,7 +183,7 @@ class Mix(Effect[None]):
 
     x: Tensor  # (d,)
     row: Row
-    work: PieceWork | None = None  # only for the model, and only where `Peer.mixes_in_pieces`
+    work: PieceWork | None = None  # only where `Peer.mixes_in_pieces`, and if x is as large as the model
 
     @property
     def messages(self) -> ExchangeMessages:

@@ -139,7 +139,7 @@ class Peer:
             checked for spikes.
         after_update: the same after that step.
         resets: which parameters the user's loop or a rule of sparsity has reset; see `follows_resets` of `Algorithm`.
-        mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` of it may carry work for each piece.
+        mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` may carry work for each piece.
         max_over_ranks: returns the largest of the numbers that this node's ranks give; all of them must call it.
         announce: tells the user of a choice that all nodes make, once for the job; it takes an event's name and a line.
     """

@@ -120,8 +120,9 @@ class Node:
             self._rank = driver
             self._perform: Perform = driver.answer
             self.ranks = driver.ranks
-            # Under `survive`, the guard must see the whole step before any piece of it is sent.
-            peer.mixes_in_pieces = x.nbytes > pieces.LARGE_BYTES and not self.survives
+            # Under `survive`, the guard must see the whole step before any piece of it is sent. Sums of 16 bits
+            # need the wider numbers of `weighted_sum`.
+            peer.mixes_in_pieces = x.nbytes > pieces.LARGE_BYTES and x.itemsize >= 4 and not self.survives
             if driver.health is not None:
                 self._watch_health(driver.health)
         peer.max_over_ranks = partial(self.ranks.max, "a step")

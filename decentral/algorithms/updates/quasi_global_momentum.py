@@ -9,10 +9,10 @@ from torch import Tensor
 
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
-from decentral.compression.fusion.fused_pass import begin_pass
+from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.interface.algorithm import buffer
 from decentral.interface.effects import PieceWork
-from decentral.interface.peer import Peer
+from decentral.interface.peer import Peer, order_terms
 
 
 @dataclass(slots=True)
@@ -49,22 +49,35 @@ class MomentumRule(Rescaling, UpdateRule):
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         gradient = self._begin_round(state, gradient)
-        self._step_(state.x, state.rule.momentum, gradient, self._read_factors(state))
+        self._step_(state.x, state.rule.momentum, gradient, self._read_factors(state), out=state.x)
         state.rule.start = gradient
 
     def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own = state.rule
-        self._observe_(state.x, own.momentum, own.start, own.lr)
+        fused = begin_pass(state.x, torch.get_num_threads())
+        self._observe_(fused, state.x, own.momentum, own.start, own.lr)
+        fused.run()
         own.start = state.x.new_empty(0)  # the gradient's memory is only lent for a round
 
     def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork:
         gradient = self._begin_round(state, gradient)
         factors = self._read_factors(state)
         own = state.rule
-        return PieceWork(
-            before=lambda part: self._step_(state.x[part], own.momentum[part], gradient[part], factors),
-            after=lambda part: self._observe_(state.x[part], own.momentum[part], gradient[part], own.lr),
-        )
+
+        def step(part: slice) -> None:
+            piece = gradient[part]
+            self._step_(state.x[part], own.momentum[part], piece, factors, out=piece)
+
+        def mix_and_observe(part: slice, weights: Mapping[int, float], pieces: Mapping[int, Tensor]) -> None:
+            x = state.x[part]
+            fused = begin_pass(x, torch.get_num_threads())
+            start = fused.create_temporary()
+            fused.scale(start, x)
+            _take_mean(fused, weights, pieces, out=x)
+            self._observe_(fused, x, own.momentum[part], start, own.lr)
+            fused.run()
+
+        return PieceWork(step, mix_and_observe)
 
     def _begin_round(self, state: GossipState, gradient: Tensor) -> Tensor:
         """Follow the learning rate, and return the gradient with weight decay."""
@@ -77,23 +90,36 @@ class MomentumRule(Rescaling, UpdateRule):
             return _StepFactors(1 + beta, beta * beta, state.local.lr)
         return _StepFactors(1.0, beta, state.local.lr)
 
-    def _step_(self, x: Tensor, momentum: Tensor, gradient: Tensor, factors: _StepFactors) -> None:
-        """Step `x: (n,)`, and overwrite the gradient with x as it was."""
+    def _step_(self, x: Tensor, momentum: Tensor, gradient: Tensor, factors: _StepFactors, out: Tensor) -> None:
+        """Overwrite the gradient with `x: (n,)`, and then take the step in `out`, which is one of the two."""
         fused = begin_pass(x, torch.get_num_threads())
         direction = fused.create_temporary()
         fused.scale(direction, gradient, factors.gradient)
         fused.add_(direction, momentum, factors.momentum)
         fused.scale(gradient, x)
-        fused.add_(x, direction, -factors.lr)
+        fused.add_(out, direction, -factors.lr)
         fused.run()
 
-    def _observe_(self, x: Tensor, momentum: Tensor, start: Tensor, lr: float) -> None:
+    def _observe_(self, fused: FusedPass, x: Tensor, momentum: Tensor, start: Vector, lr: float) -> None:
         """Average the way from `start: (n,)`, which is overwritten, to x into the momentum."""
-        fused = begin_pass(x, torch.get_num_threads())
         fused.add_(start, x, -1.0)
         fused.scale(momentum, momentum, self.mu)
         fused.add_(momentum, start, (1 - self.mu) / lr)
-        fused.run()
+
+
+def _take_mean(fused: FusedPass, weights: Mapping[int, float], vectors: Mapping[int, Tensor], out: Tensor) -> None:
+    """Add to a pass the operations of `weighted_sum`, with the same roundings, for weights that sum to 1."""
+    nodes, factors = order_terms(*weights.items())
+    first = vectors[nodes[0]]
+    total = fused.create_temporary()
+    term = fused.create_temporary()
+    for node, factor in zip(nodes[1:], factors[1:], strict=True):
+        fused.scale(term, first)
+        fused.add_(term, vectors[node], -1.0)
+        fused.scale(term, term, factor)
+        fused.add_(total, term)
+    fused.scale(out, first)
+    fused.add_(out, total, -1.0)
 
 
 def read_sgd_options(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -51,7 +51,10 @@ class UpdateRule:
         state.local.step(gradient)
 
     def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork | None:  # noqa: ARG002
-        """Return what replaces `update_` and `observe` in a round that mixes piece by piece; None to call those."""
+        """Return what replaces `update_` and `observe` in a round that mixes piece by piece; None to call those.
+
+        The work writes the stepped model over the contiguous `gradient: (d,)`, which is sent in the model's place.
+        """
         return None
 
     def follow_jump(self, state: GossipState) -> None:

@@ -54,10 +54,10 @@ def test_quasi_global_momentum_steps_each_piece_as_it_is_sent(monkeypatch: pytes
 
     monkeypatch.setattr(distance_meter, "WHOLE_SIZE", 0)
     monkeypatch.setattr(distance_meter, "SAMPLE_SIZE", 13)
-    whole = in_sessions(work, 2)
+    whole = in_sessions(work)
     make_small(monkeypatch)
     monkeypatch.setattr(MomentumRule, "observe", None)
-    assert in_sessions(work, 2) == whole
+    assert in_sessions(work) == whole
 
 
 def test_only_few_frames_are_held_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

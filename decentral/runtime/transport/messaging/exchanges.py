@@ -280,17 +280,19 @@ class Exchanges:
             while unsent and len(in_flight) < pieces.PIECES_IN_FLIGHT:
                 part = unsent.popleft()
                 if work is not None:
-                    work.before(part)
+                    work.write(part)
                 piece = x[part].data
                 messages = ExchangeMessages.broadcast((piece,), row.to, row.sources)
                 in_flight.append((part, piece, self.post(messages, overlapped=False)))
             part, piece, ticket = in_flight.popleft()
             received = self.collect(ticket, "Mix")
             weights = (row.without(self._lost) if self._lost else row).weights
-            weighted_sum(weights, first_tensors(self._node, piece, received), out=piece)
+            vectors = first_tensors(self._node, piece, received)
+            if work is None:
+                weighted_sum(weights, vectors, out=piece)
+            else:
+                work.combine(part, weights, vectors)
             self._release_frames(first_received, first_sent)
-            if work is not None:
-                work.after(part)
         increment_version(x)  # each piece has a version of its own, so that none counts as changed while it travels
 
     def _find_small_mix(self, x: Tensor, row: Row) -> SmallVectorMix | None:
