@@ -1,6 +1,7 @@
 """As one of two ranks of mpirun: `python -m tests.transport.large_frames TRANSPORT BYTES [MOST_COUNT]`.
 
-The ranks exchange a frame, and then train and average a model of that size. MOST_COUNT replaces MPI's limit.
+The ranks exchange a frame, and then train and average a model of that size. MOST_COUNT replaces MPI's limit, and
+the size from which frames travel in parts.
 """
 
 import sys
@@ -11,10 +12,11 @@ import torch
 
 from decentral.config import Transport
 from decentral.integrations.loop.session import Session
-from decentral.interface.peer import AllReduce, Exchange, Gather
+from decentral.interface.peer import AllReduce, Collect, Exchange, Gather, Post
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import mpi, mpi_context
+from decentral.runtime.transport.messaging import exchanges
 from tests.drivers.test_rank import LOSS, advance, rank_driver
 from tests.transport.messages import both_ways
 
@@ -29,6 +31,9 @@ def send_whole(world: World, nbytes: int, with_collectives: bool) -> None:
     async def step() -> torch.Tensor:
         assert has_only((await Exchange(both_ways((x,), (other,))))[other][0], 1.0 + other)
         if with_collectives:
+            messages = both_ways((x,), (other,))  # one end sends a copy, and the other x itself
+            received = await (Exchange(messages) if other else Collect(await Post(messages)))
+            assert has_only(received[other][0], 1.0 + other)
             assert has_only((await Gather((x,)))[other][0], 1.0 + other)
             assert has_only(await AllReduce(x), 1.5)
         return LOSS
@@ -56,6 +61,7 @@ if __name__ == "__main__":
     name, nbytes, *most = sys.argv[1], *map(int, sys.argv[2:])
     if most:
         mpi.MOST_COUNT = mpi_context.MOST_COUNT = most[0]
+        mpi.LONG_FRAME_BYTES = exchanges.LONG_FRAME_BYTES = most[0]  # type: ignore[attr-defined]
     launched = detect_launcher()
     assert launched is not None
     world = World.join(launched, Transport(name=name, timeout_s=400), 2, digest=7)

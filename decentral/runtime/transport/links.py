@@ -25,6 +25,8 @@ FOR_EVER_S = 30 * 86_400.0
 POSTED_BYTES = 1 << 25
 """Most memory for the receives that a link posts ahead, unless that would allow fewer than FEWEST_POSTED of them."""
 FEWEST_POSTED = 4
+LONG_FRAME_BYTES = 1 << 20
+"""From this size on, a frame's bytes cost far more than a further short message that goes with it."""
 
 
 def count_posted(size: int, depth: int) -> int:
@@ -80,6 +82,8 @@ class Link(ABC):
     """Whether messages must be fetched by `poll`, because no thread can sleep in `receive` until one arrives."""
     sends_any_memory: bool = False
     """Whether `send` also takes frames that do not come from the node's frame pool."""
+    sends_parts: bool = False
+    """Whether the link has `start_exchange_of_parts`."""
     last_transfer: Transfer | None = None
     """The transfer of the latest exchange, if the link performs exchanges on a GPU's stream."""
 
@@ -105,6 +109,14 @@ class Link(ABC):
         Returns:
             The function that waits for this exchange. Exchanges may be waited for in any order, or never.
         """
+
+    def start_exchange_of_parts(self, header: Header, body: Tensor, incoming: int) -> Finish:
+        """Begin an exchange that is not overlapped, and send its long frame without a copy of the payload.
+
+        Args:
+            body: `(bytes,)` uint8 in main memory, at least LONG_FRAME_BYTES: all that follows the header in the frame.
+        """
+        raise NotImplementedError(f"{self.name} links send only whole frames")
 
     def check(self, frame: Tensor, expected: Header) -> None:
         """Compare the header of a received frame with the expected header; links on a GPU's stream do so later.

@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.frames import HEADER_BYTES, Header
 from decentral.runtime.transport.groups.collectives import WorldGroup
-from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait, count_posted
+from decentral.runtime.transport.links import LONG_FRAME_BYTES, BrokenLinkError, Finish, Link, Wait, count_posted
 from decentral.runtime.transport.media.mpi_context import MOST_COUNT, MPIContext, describe_bytes, load_mpi
 from decentral.runtime.transport.media.mpi_windows import Window
 
@@ -26,11 +27,16 @@ _TAG_STRIDE = 1 << 12
 
 
 class _Receive(NamedTuple):
-    """A buffer, and the persistent request that receives into it."""
+    """A buffer, and the persistent requests that receive into its parts."""
 
     buffer: Tensor
-    request: Any
+    requests: list[Any]
     tag: int
+
+
+def _split_frame(frame: Tensor, receive_bytes: int) -> list[Tensor]:
+    """Return the messages of an exchange's frame. A long receive takes two, so that a payload need not be copied."""
+    return [frame[:HEADER_BYTES], frame[HEADER_BYTES:]] if receive_bytes >= LONG_FRAME_BYTES else [frame]
 
 
 class _CloseNotices:
@@ -73,6 +79,7 @@ class MPILink(Link):
 
     name = "MPI"
     needs_polling = True
+    sends_parts = True
 
     def __init__(
         self, mpi_context: MPIContext, neighbor: int, tag: int, largest: int = 0, window: Window | None = None
@@ -88,6 +95,7 @@ class MPILink(Link):
         self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1
         self._sends: dict[tuple[int, int], Any] = {}  # persistent requests, by the frame's address and tag
         self._polled_sends: dict[int, Any] = {}  # persistent requests of `start_send`, by the frame's address
+        self._single_sends: list[Any] = []  # requests of `start_exchange_of_parts` that may be unfinished
         self._receives: dict[int, _Receive] = {}  # by the buffer's address
         self._free: dict[tuple[int, int], list[int]] = {}  # by size and tag, buffers that nothing is received into
         self._ahead: deque[int] = deque()  # buffers posted before their exchange began
@@ -99,19 +107,38 @@ class MPILink(Link):
         self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
-        requests = []
+        sends = []
+        if outgoing is not None:
+            size = outgoing.numel()
+            self._outgoing.fit(size)
+            tag = self._choose_tag(self._outgoing, size)
+            with self._context.translate_errors():
+                sends = [self._send(part, tag) for part in _split_frame(outgoing, max(size, self._outgoing.nbytes))]
+        return self._await_frame(sends, incoming, overlapped)
+
+    def start_exchange_of_parts(self, header: Header, body: Tensor, incoming: int) -> Finish:
+        self._outgoing.fit(header.frame_bytes)
+        tag = self._choose_tag(self._outgoing, header.frame_bytes)
+        parts = header.pack(), describe_bytes(body)
+        with self._context.translate_errors():  # a persistent request would keep the body's memory for ever
+            sends = [self._context.comm.Isend(part, self._neighbor, tag) for part in parts]
+        self._single_sends = [*filter(None, self._single_sends), *sends]  # a complete request is false
+        return self._await_frame(sends, incoming, overlapped=False)
+
+    def _await_frame(self, sends: Sequence[Any], incoming: int, overlapped: bool) -> Finish:
+        """Begin to receive in an exchange whose sends have begun.
+
+        Keep that order. A long message waits for the receiver's consent, and a neighbor that got this end's consent
+        before its request would queue its own consent behind its data.
+        """
+        requests = [*sends]
         address = None
         if self._incoming.fit(incoming):
             self._ahead.clear()  # these receives are too small now; they stay active until the link is closed
-        with self._context.translate_errors():
-            # The send comes first. A long message waits for the receiver's consent, and a neighbor that got this end's
-            # consent before its request would queue its own consent behind its data.
-            if outgoing is not None:
-                self._outgoing.fit(outgoing.numel())
-                requests.append(self._send(outgoing, self._choose_tag(self._outgoing, outgoing.numel())))
-            if incoming:
+        if incoming:
+            with self._context.translate_errors():
                 address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
-                requests.append(self._receives[address].request)
+            requests += self._receives[address].requests
         if overlapped:
             self._context.overlap(+1)
         self._last_started += 1
@@ -155,7 +182,7 @@ class MPILink(Link):
         with self._context.translate_errors():
             while len(self._posted) < self._depth:
                 self._posted.append(self._receive(size, self._tag))
-            buffer, request, _ = self._receives[self._posted[0]]
+            buffer, (request,), _ = self._receives[self._posted[0]]
             if not request.Test():
                 return None
         self._active.discard(self._posted.popleft())
@@ -175,18 +202,20 @@ class MPILink(Link):
 
     def _receive_frame(self, size: int) -> int:
         """Post the receive for a frame of an exchange, and return its buffer's address."""
-        return self._receive(max(size, self._incoming.nbytes), self._choose_tag(self._incoming, size))
+        return self._receive(max(size, self._incoming.nbytes), self._choose_tag(self._incoming, size), in_parts=True)
 
-    def _receive(self, size: int, tag: int) -> int:
+    def _receive(self, size: int, tag: int, in_parts: bool = False) -> int:
         """Post a receive into a free or new buffer of `size` bytes, and return the buffer's address."""
         free = self._free.setdefault((size, tag), [])
         if not free:
             buffer = torch.zeros(size, dtype=torch.uint8, device="cpu")
-            request = self._context.comm.Recv_init(describe_bytes(buffer), self._neighbor, tag)
-            self._receives[buffer.data_ptr()] = _Receive(buffer, request, tag)
+            parts = _split_frame(buffer, size) if in_parts else [buffer]
+            requests = [self._context.comm.Recv_init(describe_bytes(part), self._neighbor, tag) for part in parts]
+            self._receives[buffer.data_ptr()] = _Receive(buffer, requests, tag)
             free.append(buffer.data_ptr())
         address = free.pop()
-        self._receives[address].request.Start()
+        for request in self._receives[address].requests:
+            request.Start()
         self._active.add(address)
         return address
 
@@ -215,10 +244,11 @@ class MPILink(Link):
     def close(self) -> None:
         with suppress(BrokenLinkError), self._context.translate_errors():  # the neighbor may be gone
             for address in self._active:
-                request = self._receives[address].request
-                request.Cancel()
-                request.Wait()
-            if not all(request.Test() for request in (*self._sends.values(), *self._polled_sends.values())):
+                for request in self._receives[address].requests:
+                    request.Cancel()
+                    request.Wait()
+            sends = *self._sends.values(), *self._polled_sends.values(), *self._single_sends
+            if not all(request.Test() for request in sends):
                 _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
             self._notices.close(self._last_finished)
         self._receives.clear()

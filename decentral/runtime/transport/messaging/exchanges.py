@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
@@ -20,7 +21,7 @@ from decentral.runtime.transport.connect import LinkGroup
 from decentral.runtime.transport.frames import FrameError, Header, payload_bytes, payload_views, signature
 from decentral.runtime.transport.gpu.pinned_memory import PinnedMemory
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
-from decentral.runtime.transport.links import BrokenLinkError, Finish, FramePool, Link, WrongSizeError
+from decentral.runtime.transport.links import LONG_FRAME_BYTES, BrokenLinkError, Finish, FramePool, Link, WrongSizeError
 from decentral.runtime.transport.media.shared_memory import SharedFramePool
 from decentral.runtime.transport.messaging.small_vectors import SmallVectorMix
 from decentral.runtime.transport.neighbors import Neighbors, Operation
@@ -29,8 +30,6 @@ from decentral.topology.mixing import Row
 
 MAX_SMALL_MIXES = 64
 """The most `SmallVectorMix` objects that a node keeps; it needs one for each vector and each turn of a schedule."""
-LONG_FRAME_BYTES = 1 << 20
-"""From this size on, a frame's time on the line counts for more than the latency of asking for it."""
 
 
 class _Outgoing(NamedTuple):
@@ -54,6 +53,13 @@ class _Posted:
     unsent: tuple[tuple[int, ...], Payload] | None = None  # without receivers: versions and copy for `check_untouched`
     finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor
     links: dict[int, Link] = field(default_factory=dict)  # by neighbor; a link that is replaced since is not waited for
+
+
+def _find_body(payload: Payload) -> Tensor | None:
+    """Return a long payload as bytes, if it lies in main memory as it would in a frame; otherwise None."""
+    first = payload[0]
+    is_body = LONG_FRAME_BYTES <= first.nbytes == payload_bytes(payload) and first.is_cpu and first.is_contiguous()
+    return first.detach().view(-1).view(torch.uint8) if is_body else None
 
 
 class Exchanges:
@@ -163,13 +169,17 @@ class Exchanges:
             payload = to.get(neighbor)
             if (payload is None and neighbor not in sources) or neighbor in self._lost:
                 continue
-            if payload is not None and id(payload) not in frames:
+            body = _find_body(payload) if payload and link.sends_parts and not overlapped else None
+            if payload is not None and body is None and id(payload) not in frames:
                 frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
-            frame = None if payload is None else frames[id(payload)]
+            incoming = size if neighbor in sources else 0
             began = monotonic()
             try:
                 posted.links[neighbor] = link
-                posted.finishers[neighbor] = link.start_exchange(frame, size if neighbor in sources else 0, overlapped)
+                if body is None:
+                    posted.finishers[neighbor] = link.start_exchange(frames.get(id(payload)), incoming, overlapped)
+                else:
+                    posted.finishers[neighbor] = link.start_exchange_of_parts(posted.header, body, incoming)
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
             if link.last_transfer is not None:
