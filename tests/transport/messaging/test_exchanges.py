@@ -1,7 +1,7 @@
 """Exchanges of one direction, or of a payload of its own for each neighbor, over real links with ranks as threads."""
 
 import re
-from threading import Event
+from threading import Barrier, Event
 from typing import Any
 
 import networkx as nx
@@ -12,9 +12,12 @@ from torch import Tensor
 from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.links import LONG_FRAME_BYTES
 from decentral.runtime.transport.messaging.small_vectors import SMALL_BYTES
 from decentral.topology.mixing import Row
+from decentral.topology.topology import Topology
 from tests.contract.ranks import WIRES, on_ranks
 from tests.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, rank_driver
 from tests.transport.messages import both_ways
@@ -210,3 +213,28 @@ def test_a_part_of_a_vector_may_be_posted_while_another_changes(wire: str) -> No
         return str(caught.value)
 
     assert "node 0 changed a payload between Post and Collect" in on_ranks(2, work, wire=wire)[0]
+
+
+@pytest.mark.parametrize(("turns", "ahead"), [((1, 2, 1), 0), ((1, 1, 1), 1)], ids=["in turns", "always the same"])
+def test_neighbors_that_take_turns_cannot_send_a_long_frame_early(turns: tuple[int, ...], ahead: int) -> None:
+    """Such a frame took half of the line from the awaited one, and four hosts lost a quarter of their steps."""
+    payload = (torch.zeros(LONG_FRAME_BYTES, dtype=torch.uint8),)
+    topology = Topology.static("test", nx.complete_graph(3), "metropolis")
+
+    def work(world: World) -> int:
+        driver: Any = build_driver(world, topology, 1, 0, largest=64)
+
+        async def step(shift: int) -> Tensor:
+            messages = ExchangeMessages.broadcast(payload, ((world.rank + shift) % 3,), ((world.rank - shift) % 3,))
+            await Collect(await Post(messages))
+            return LOSS
+
+        for round, shift in enumerate(turns):
+            driver.communicate(step(shift), round)
+        posted = sum(len(link._ahead) for link in driver._exchanges.links.values())
+        over.wait()
+        driver.close()
+        return posted
+
+    over = Barrier(3, timeout=60)
+    assert on_ranks(3, work) == [ahead] * 3
