@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import ClassVar
 
+from decentral.interface.gossip_timing import GossipTiming
 from decentral.interface.guarantees import EVERYTHING, NOTHING, WORDS, Guarantee, Limits, Part
 from decentral.topology.stochastic_matrices import MatrixKind
 
@@ -185,6 +186,11 @@ class Traits:
     def group_size(self) -> int:
         """Number of nodes that are one vertex of the topology."""
         return 1
+
+    @property
+    def gossip_timing(self) -> GossipTiming | None:
+        """When messages travel, for the advice to a job that waits for its links; None if there is no advice."""
+        return None
 
     def list_limits(self) -> Limits:
         """Return `limits`, with those that follow from other traits and from the options."""

@@ -132,6 +132,8 @@ class Node:
     def _watch_health(self, health: NodeHealth) -> None:
         """Begin to report the node's progress, and to guard its steps if the run has a guard."""
         self._reporting = HealthReporting(health, self.algorithm, self.peer)
+        if self.ranks.is_first and (clock := self._reporting.watch_waits(self.x.device)):
+            self.register_effect_hook(clock.answer)
         health.reporter.start()
         finalize(self, health.reporter.stop).atexit = False
         if self.is_guarded and health.has_guard and self.algorithm.communicates and not self.algorithm.liars:

@@ -34,6 +34,7 @@ from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression import to_section
 from decentral.config.options import Internal
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.gossip_timing import GossipTiming
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import LossAndGradient, Mix, Payload, Peer
 from decentral.interface.processor import PassConditions, PassPrediction
@@ -173,6 +174,14 @@ class Gossip(Algorithm):
     def overlapped_steps(self) -> int:
         """Number of gradients during which an exchange travels."""
         return self.overlap or int(self.order == "adapt-while-communicate")
+
+    @property
+    def gossip_timing(self) -> GossipTiming | None:
+        if self.is_asynchronous or self.centralized or self.group_size > 1 or not self.sends_whole_model:
+            return None
+        options = {option.name for option in fields(self)}
+        most_overlap = self.every if "overlap" in options else int("order" in options)
+        return GossipTiming(self.mixing_period, self.overlapped_steps, most_overlap)
 
     def init(self, x: Tensor, peer: Peer) -> GossipState:
         rule, mixer = self.parts

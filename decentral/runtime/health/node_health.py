@@ -26,6 +26,7 @@ class NodeHealth:
     Args:
         neighbors: the node's neighbors in the graph.
         membership: knows which nodes take part; None unless the run survives failures.
+        has_lines: whether messages travel without the processors that compute, so that a step could hide them.
 
     Attributes:
         survives: whether the run goes on without failed nodes.
@@ -43,7 +44,9 @@ class NodeHealth:
         transport: Transport,
         neighbors: Collection[int],
         membership: SurvivingNeighbors | None,
+        has_lines: bool = False,
     ) -> None:
+        self.has_lines = has_lines
         self.reporter = reporter
         self.announcements = announcements
         self.survives = membership is not None

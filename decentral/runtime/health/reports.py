@@ -45,6 +45,7 @@ class Report:
     job_step: int | None = None  # the mean steps of a node; set only by a user's loop with an asynchronous method
     steps_per_s: float = 0.0
     waiting_share: float = 0.0  # the fraction of the recent time that was spent in communication
+    lasting_wait: float | None = None  # the same in the last window of `waiting.py`, and by the device's clock
     neighbors: list[int] = field(default_factory=list)  # the nodes with which this node is linked now
     lost_neighbors: list[int] = field(default_factory=list)
     pass_steps: float | None = None  # steps that free-running streams take for a pass over the model

@@ -120,7 +120,12 @@ def _build_health(
     quorum = Quorum(world.store, world.transport.list_starting_nodes(world.size))
     other_nodes = set(range(world.size)) - {world.rank}
     neighbors = other_nodes if topology is None else topology.neighbors(world.rank)
-    return NodeHealth(reporter, announcements, quorum, world.transport, neighbors, membership)
+    return NodeHealth(reporter, announcements, quorum, world.transport, neighbors, membership, _has_lines(world))
+
+
+def _has_lines(world: World) -> bool:
+    """Return False if the processors of one host both compute and copy the messages, which nothing can then hide."""
+    return not world.one_machine or world.pacer is not None or world.compute_device.type == "cuda"
 
 
 def _warn_if_open(world: World) -> None:
