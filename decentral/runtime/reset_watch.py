@@ -57,10 +57,14 @@ class ResetWatch(NoWatch):
 
     Args:
         dtypes: of the parameters, which may hold a rounding of `x`.
+        has_rounds: whether the method has rounds; then the version of `x` shows what it writes before its gradient.
     """
 
-    def __init__(self, x: Tensor, layout: Layout, dtypes: Sequence[torch.dtype], log: ResetLog) -> None:
+    def __init__(
+        self, x: Tensor, layout: Layout, dtypes: Sequence[torch.dtype], log: ResetLog, has_rounds: bool = False
+    ) -> None:
         self._x = x
+        self._has_rounds = has_rounds
         self._log = log
         count = min(max(prod(block.shape) for block in layout), SAMPLED_NUMBERS)
         generator = np.random.default_rng(0)
@@ -71,10 +75,14 @@ class ResetWatch(NoWatch):
         self._before_step: Tensor | None = None  # the sample from which the last step began
         self._left: Tensor | None = None  # the sample that the method has left to the loop
         self._writes: dict[ResetPhase, tuple[Tensor, Tensor]] = {}  # (p,) the largest writes of the last two steps
+        self._at_begin: tuple[int, Tensor] | None = None  # the version of x when the round began, and its sample
         log.may_differ = True
 
     def take_sample(self) -> None:
-        self._left = self._sample()
+        version, sample = self._at_begin or (None, None)
+        self._at_begin = None
+        # Only the method has run since the round began. Most do not write x before their gradient.
+        self._left = sample if version == self._x._version else self._sample()
 
     def check(self, round: int, phase: ResetPhase) -> None:
         now = self._sample()
@@ -85,6 +93,8 @@ class ResetWatch(NoWatch):
             self._writes[phase] = self._get_writes(phase)[1], (now - self._left).abs_().amax(1)
         if phase is ResetPhase.BEFORE_STEP:
             self._before_step = now
+        elif self._has_rounds:
+            self._at_begin = self._x._version, now
 
     def preview(self, log: ResetLog, round: int) -> None:
         if self._left is not None:

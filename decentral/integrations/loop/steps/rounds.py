@@ -72,7 +72,9 @@ class RoundRunner(RoundProgress):
         measure_distances(node)
         if algorithm.stepping_method.follows_resets and len(model.x):
             dtypes = [parameter.dtype for parameter in model.parameters]
-            node.reset_watch = ResetWatch(model.x, model.layout, dtypes, node.peer.resets)
+            node.reset_watch = ResetWatch(
+                model.x, model.layout, dtypes, node.peer.resets, not algorithm.is_asynchronous
+            )
 
         def publish_if_asked() -> None:
             if counts.is_asked:
