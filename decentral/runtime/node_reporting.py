@@ -39,8 +39,8 @@ class HealthReporting(NoReporting):
     def watch_waits(self, device: torch.device) -> WaitClock | None:
         """Begin to look for slow links, if there could be advice; return the clock that must then see all effects."""
         health = self._health
-        timing = self._algorithm.gossip_timing
-        if timing is None or not health.has_lines:
+        timing = self._algorithm.gossip_timing if health.has_lines else None
+        if timing is None:
             return None
         clock = GPUWaitClock(device) if device.type == "cuda" else WaitClock()
         advise = partial(timing.advise, survives=health.survives)

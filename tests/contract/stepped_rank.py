@@ -25,7 +25,9 @@ class SteppedRank:
 
     def __init__(self, driver: RankDriver, gradient: GradientFunction) -> None:
         local = SimpleNamespace(begin_round=lambda _: None)
-        method: Any = SimpleNamespace(init=lambda x, _: State(x, local), resume=lambda *_: None, is_asynchronous=False)  # type: ignore[arg-type]
+        method: Any = SimpleNamespace(
+            init=lambda x, _: State(x, local), resume=lambda *_: None, gossip_timing=None, is_asynchronous=False
+        )  # type: ignore[arg-type]
         method.communicates = False  # so that the node has no guard against spikes
         peer: Any = SimpleNamespace(node=driver.hosted_nodes[0], processor=None, layout=())
         node = Node(method, torch.zeros(1), peer, driver)

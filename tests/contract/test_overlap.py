@@ -68,7 +68,7 @@ def test_virtual_time_hides_the_exchange_behind_as_many_steps(overlap: int, step
     settings = build_settings("dsgd", algorithm=TRAVELING | {"overlap": overlap}, clock=clock, rounds=2 * EVERY + 1)
     evaluations: list[Any] = []
     simulate_run(prepare_run(settings), evaluations.append)
-    assert evaluations[-1].virtual_s == pytest.approx(2 * steps + 1)
+    assert evaluations[-1].seconds == pytest.approx(2 * steps + 1)
 
 
 def test_a_loop_averages_saves_and_ends_while_an_exchange_travels() -> None:
