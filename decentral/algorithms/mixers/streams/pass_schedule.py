@@ -17,7 +17,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from decentral.algorithms.mixers.streams.groups import Stream, color_streams
-from decentral.algorithms.mixers.streams.stream_options import FEWEST_OWNED_NUMBERS, FRAGMENTS, cut_fragments
+from decentral.algorithms.mixers.streams.stream_options import FRAGMENTS, cut_fragments
 from decentral.algorithms.mixers.streams.timetable import Batch, ScheduledExchange, Stage, Timetable
 from decentral.compression.block_levels import BLOCK
 from decentral.config.section import Section
@@ -27,6 +27,8 @@ MAX_IN_FLIGHT = 128
 """The most messages in flight on a link. If nodes share memory, each takes a file and room in a socket's buffer."""
 FEWEST_WAVES = 4
 """The waves of a large model; with fewer, the links would idle for long while the first is encoded."""
+SHORTEST_FRAGMENT = 1 << 18
+"""Numbers in a fragment, below which a further wave takes more time in Python than its overlap saves."""
 
 
 class PassPace(NamedTuple):
@@ -110,7 +112,7 @@ class PassTimetable(Timetable):
 
     def _choose_length(self, size: int) -> int:
         """Return the length of fragments that gives all sections equally many whole waves."""
-        waves = min(size // (self._width * FEWEST_OWNED_NUMBERS), max(FEWEST_WAVES, FRAGMENTS // self._width))
+        waves = min(size // (self._width * SHORTEST_FRAGMENT), max(FEWEST_WAVES, FRAGMENTS // self._width))
         count = self._width * self._sections * max(waves // self._sections, 1)
         length = max(-(-size // count), 1)
         return length + -length % BLOCK
