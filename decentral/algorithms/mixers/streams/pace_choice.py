@@ -26,10 +26,14 @@ TIMED_STEPS = 5
 """The last ones of them, which count. The earlier ones compile, allocate memory and open TCP's windows."""
 LATENCY_PROBES = 3
 """The number of small exchanges, whose median time is the latency."""
-TAUGHT_BY_BITS = {2: 0.98, 4: 1.0}
+TAUGHT_BY_BITS = {2: 0.99, 4: 1.0}
 """What a sample teaches, beside exact messages, by the bits among which the nodes choose."""
-PASS_COST, DELAY_COST = 0.3, 0.35
-"""The share of further samples that each further step of a pass, and each step of delay, takes at first."""
+PASS_COST = 0.5
+"""What each further step of a pass adds to the mean age of the other nodes' steps in a model."""
+DELAY_COST = 1.5
+"""What each step of delay adds to that age; fitted."""
+AGE_POWER = 0.3
+"""A sample teaches (1 + age) to the power of minus this. 8 nodes with IID data fit 0.22; the rest is caution."""
 _NANOSECONDS = 10**9
 
 
@@ -136,8 +140,8 @@ def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
 
 def estimate_teaching(pace: PassPace, colors: int) -> float:
     """Return what a sample teaches at a pace, beside an exact average after each step."""
-    lateness = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
-    return float(TAUGHT_BY_BITS[pace.bits] / (1 + 2 * lateness) ** 0.5)
+    age = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
+    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age) ** AGE_POWER)
 
 
 def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
