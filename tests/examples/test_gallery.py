@@ -9,8 +9,9 @@ import pytest
 
 from tests.examples import gallery
 
-PUBLIC = {"decentral", "decentral.nn", "decentral.data.dataset"}
+PUBLIC = {"decentral", "decentral.interface", "decentral.nn", "decentral.data.dataset"}
 CLAIMS: dict[str, Callable[..., bool]] = {  # of the numbers in the last line, in their order
+    "spice": lambda sparse, dense, saving: sparse > max(dense - 2, 90) and saving > 5,
     "affine_products": lambda affine, exact: affine > max(exact - 2, 90),
     "landmarks": lambda best, every: best > 85 and every > 95,
     "matrix_recovery": lambda _, robust, _l1, squares: robust < 0.01 and squares > 0.5,

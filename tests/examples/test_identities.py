@@ -17,6 +17,8 @@ from torch.testing import assert_close
 
 import decentral
 from decentral.nn import WeightMatching
+from tests.contract import problems
+from tests.contract.runs import sgd, simulate
 from tests.examples.gallery import EXAMPLES
 from tests.wrapping.conftest import without_launcher  # noqa: F401
 
@@ -40,6 +42,34 @@ def run(program: Any, graph: str = "ring", nodes: int = 4, **options: Any) -> de
 
 def test_every_example_has_a_test() -> None:
     assert [name for name in EXAMPLES if f"test_{name}" not in globals()] == []
+
+
+def test_spice(example: Any) -> None:
+    """The models are those of Algorithm 1, written with masks for all nodes at once and with torch's outer step."""
+    ring = problems.graph("ring-8")
+    problem = problems.Quadratics.draw(8)
+    x = torch.from_numpy(problem.starts()).clone()
+    assert all(divmod(x.shape[1], 4)), "a whole chunk and a shorter one"
+    found = simulate(example.Spice(local=sgd(0.05), selected=2, chunk=4), ring, problem.answers(), x.clone(), 6)
+    neighbors = torch.eye(8).roll(1, 0) + torch.eye(8).roll(-1, 0)
+    outer = torch.optim.SGD([x], 0.9, 0.2, nesterov=True)
+    error = torch.zeros_like(x)
+    for _ in range(6):
+        y = x - 0.05 * torch.stack([answer(own).gradient for answer, own in zip(problem.answers(), x, strict=True)])
+        moved = 0.95 * error + x - y
+        mask = torch.cat([(-chunk.abs()).argsort().argsort() < 2 for chunk in moved.split(4, 1)], 1).double()
+        z = y - mask * 0.95 * error
+        error = (1 - mask) * moved
+        x.grad = x - (z + neighbors @ (mask * z)) / (1 + neighbors @ mask)
+        outer.step()
+    np.testing.assert_allclose(found.final, x, rtol=0, atol=1e-12)
+
+    places = torch.randperm(4096).view(4, -1)
+    assert example.pack(places).nbytes == 4096 * 12 / 8
+    assert example.unpack(example.pack(places)).equal(places)
+    first, second = (example.schedule(turn, 8) for turn in range(2))
+    assert dict(first.degree) == dict.fromkeys(range(8), 4)
+    assert first.adj != second.adj
 
 
 def test_sampled_backward(example: Any) -> None:
