@@ -320,6 +320,7 @@ class AllReduce(Effect[Tensor]):
 
     x: Tensor  # (d,)
     among: tuple[int, ...] | None = None  # the group, ascending; None for all nodes
+    of_gradient: bool = False  # whether virtual time lets x travel during the last backward pass, in rounds
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -244,9 +244,14 @@ class Peer:
     async def collect(self, ticket: Ticket) -> Mapping[int, Payload]:
         return await Collect(ticket)
 
-    async def all_reduce(self, x: Tensor, among: tuple[int, ...] | None = None) -> Tensor:
-        """Return the mean of `x: (d,)` over all nodes, for centralized baselines; or over the nodes of a group."""
-        return await AllReduce(x, among)
+    async def all_reduce(self, x: Tensor, among: tuple[int, ...] | None = None, *, of_gradient: bool = False) -> Tensor:
+        """Return the mean of `x: (d,)` over all nodes, for centralized baselines; or over the nodes of a group.
+
+        Args:
+            of_gradient: `x` follows layer by layer from the last gradient. Virtual time then lets it travel during the
+                backward pass, as torch's DDP would.
+        """
+        return await AllReduce(x, among, of_gradient)
 
     async def gather(self, payload: Payload) -> Mapping[int, Payload]:
         """Return the payloads of all nodes in ascending order of node, for centralized methods that compress."""

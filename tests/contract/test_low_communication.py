@@ -116,6 +116,14 @@ def test_one_node_alone_is_nesterov_on_its_own_drift() -> None:
     np.testing.assert_allclose(*found, rtol=0, atol=1e-12)
 
 
+def test_accumulating_equal_gradients_gives_the_steps_of_plain_all_reduce() -> None:
+    problem = Quadratics.draw(4)
+    plain = run(AllReduceSGD(local=LOCAL), FOUR, problem, rounds=3)
+    accumulated = run(AllReduceSGD(local=LOCAL, every=3), FOUR, problem, rounds=11)
+    np.testing.assert_allclose(accumulated.final, plain.final, rtol=0, atol=1e-12)
+    assert accumulated.bytes_sent == plain.bytes_sent
+
+
 AVERAGING: dict[str, tuple[type[AveragingMethod], dict[str, Any]]] = {
     "allreduce": (AllReduceSGD, {}),
     "fedavg": (FedAvg, {"every": 3}),

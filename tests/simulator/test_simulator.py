@@ -225,9 +225,9 @@ def test_one_slow_node_holds_up_its_neighbors_first() -> None:
     assert time.now_s == [18.0, 18.0, 10.0, 2.0, 2.0, 2.0, 10.0, 18.0]
 
 
-def test_an_all_reduce_waits_for_all_and_takes_its_hops() -> None:
+def test_an_all_reduce_of_models_waits_for_all_and_takes_its_hops() -> None:
     time = VirtualTime([1.0, 2.0, 1.0, 1.0], lambda i, j: SimulatedLink(0.25, 1e3))
-    run(ALGORITHMS["allreduce"](local=sgd(0.05)), "path-4", 3, time)
+    run(ALGORITHMS["fedavg"](local=sgd(0.05), every=1), "path-4", 3, time)
     assert time.elapsed_s == pytest.approx(3 * (2.0 + 6 * (0.25 + VECTOR / 4 / 1e3)))
 
 

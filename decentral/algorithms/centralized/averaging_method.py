@@ -19,13 +19,15 @@ class AveragingMethod(Algorithm):
     """A centralized baseline whose nodes average gradients or changes by an all-reduce."""
 
     centralized: ClassVar[bool] = True
+    averages_gradients: ClassVar[bool] = False  # as torch's DDP does, during the backward pass
 
     compression: SixteenBits = "none"
     """16 bits for each number of the all-reduce."""
 
     async def average(self, x: Tensor, peer: Peer) -> Tensor:
         """Return the mean of `x: (d,)` over all nodes."""
-        return (await peer.all_reduce(round_vector(x, self.compression))).to(x.dtype)
+        mean = await peer.all_reduce(round_vector(x, self.compression), of_gradient=self.averages_gradients)
+        return mean.to(x.dtype)
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -9,13 +9,13 @@ With g_i a matrix of node i's gradient, the mean over its last `every` minibatch
 
 Both means are all-reduces, and the first also carries the tensors that are no matrices, or too small for factors.
 `- eta` stands for the step of the local optimizer. `ddp` with `compression: low-rank` is torch's own program of this,
-which needs real processes.
+which needs real processes. In virtual time both all-reduces travel during the backward pass, as they do there.
 
 Reference: Vogels, Karimireddy and Jaggi 2019 (arXiv:1905.13727), Algorithms 1 and 2.
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import torch
 from pydantic import Field
@@ -44,6 +44,8 @@ class PowerSGDState(State):
 @dataclass(frozen=True, kw_only=True)
 class PowerSGD(AveragingMethod):
     """Centralized baseline: PowerSGD (Vogels et al. 2019), an all-reduce of low-rank factors of the gradients."""
+
+    averages_gradients: ClassVar[bool] = True
 
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
     """r: rank of the factors of each matrix."""

@@ -75,7 +75,7 @@ class RobustPeer(Peer):
     async def collect(self, ticket: Ticket) -> SealedPayloads:
         return SealedPayloads(await Peer.collect(self, ticket))
 
-    async def all_reduce(self, x: Tensor, among: tuple[int, ...] | None = None) -> NoReturn:  # noqa: ARG002
+    async def all_reduce(self, x: Tensor, among: tuple[int, ...] | None = None, **_: bool) -> NoReturn:  # noqa: ARG002
         _refuse("awaits peer.all_reduce")
 
     async def gather(self, payload: Payload) -> NoReturn:  # noqa: ARG002

@@ -43,6 +43,8 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
         options["outer_momentum"] = _OUTER_MOMENTA.get(optimizer, OUTER_MOMENTUM)
     if section.name == "ddp" and options["compression"] != "low-rank":
         del options["rank"]
+    if section.name == "allreduce" and options["every"] == 1:  # speed-ups and the limit refer to the plain method
+        del options["every"]
     return {key: options[key] for key in SEARCHED if options.get(key) is not None}
 
 

@@ -60,7 +60,10 @@ def _apply_network(experiment: Experiment, network: Network | None) -> Experimen
 
 
 def _replace_ddp(method: ResolvedMethod) -> ResolvedMethod:
-    """Return the method `allreduce` in place of DDP, which cannot be simulated; any other method stays."""
+    """Return `allreduce` or `powersgd` in place of DDP, which cannot be simulated; any other method stays."""
     if method.algorithm.name != "ddp":
         return method
-    return replace(method, algorithm=method_section("allreduce")(name="allreduce"))
+    options = method.algorithm.model_dump()
+    name, kept = ("powersgd", "rank") if options["compression"] == "low-rank" else ("allreduce", "compression")
+    section = method_section(name).model_validate({"name": name, "every": options["every"], kept: options[kept]})
+    return replace(method, algorithm=section)

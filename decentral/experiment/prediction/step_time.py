@@ -33,6 +33,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
 from decentral.runtime.drivers.dry_run import AllReduceRecord, ExchangeRecord, RoundRecord
+from decentral.runtime.simulator.buckets import BACKWARD_SHARE
 
 TCP_GOODPUT = 0.956  # share of a link's rate that is left for data in TCP segments of 1500-byte packets
 CORE_BOUND_SHARE = 0.9  # a measured throughput below this share of a link's rate for data was limited by the cores
@@ -40,7 +41,6 @@ CORE_BOUND_SHARE = 0.9  # a measured throughput below this share of a link's rat
 # steps of four hosts at 10 ms, hops took 2.2 in an all-reduce of 19 kB, and 2.4 in a gather of 0.3 kB.
 ALL_REDUCE_LATENCIES = 2.9
 BUCKETS_AT_ONCE = 2  # number of all-reduces that torch's gloo groups perform at a time, each in a thread
-BACKWARD_SHARE = 2 / 3  # share of a step's computation: a backward pass does twice the arithmetic of a forward pass
 FIRST_BUCKET_BYTES = 1 << 20  # DDP closes its first bucket of gradients once the bucket holds this many bytes
 BUCKET_BYTES = 25 << 20  # the same limit for each further bucket
 

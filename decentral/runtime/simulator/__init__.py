@@ -11,7 +11,8 @@ The **lockstep** engine (`drivers/lockstep.py`) has no queue of events. It suffi
 receives: every exchange has fixed partners, and waits for all of them.
 
 - `LockstepDriver` runs methods in rounds if the experiment has no `clock:`.
-- `ExchangeSimulator` is that driver with a clock for each node, for exchanges and collectives.
+- `ExchangeSimulator` is that driver with a clock for each node, for exchanges and collectives. By `buckets.py` it
+  hides an all-reduce of gradients behind the backward pass.
 
 The **event** engine (`engine.py`; begin there) resumes nodes in the order of virtual time. It is needed when time
 decides what a node receives. Its subclasses differ in what can happen to a node and in the order of simultaneous

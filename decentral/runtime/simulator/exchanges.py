@@ -31,6 +31,7 @@ from decentral.interface.peer import (
 )
 from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step, resolve_members
 from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId, LockstepDriver
+from decentral.runtime.simulator.buckets import BUCKETS, BucketTimes, fill_buckets, reduce_buckets
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
@@ -45,14 +46,16 @@ class ExchangeSimulator(LockstepDriver):
         self._arrivals_s: dict[tuple[int, int, ExchangeId], float] = {}  # by sender, receiver and exchange
         self._collective_counts: Counter[int] = Counter()  # collectives that each node has begun in this round
         # By the members of a collective and its number in the round: when each member so far has joined it.
-        self._joined_s: dict[tuple[tuple[int, ...], int], list[float]] = {}
+        self._joined: dict[tuple[tuple[int, ...], int], list[BucketTimes]] = {}
+        self._buckets: dict[int, BucketTimes] = {}  # of each node's last gradient in this round
 
     def read_clock(self) -> float:
         return self._time.elapsed_s
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         self._collective_counts.clear()
-        self._joined_s.clear()
+        self._joined.clear()
+        self._buckets.clear()
         timed_steps = {node: self._time_step(step, node) for node, step in steps.items()}
         return super().advance(timed_steps, round)
 
@@ -71,7 +74,9 @@ class ExchangeSimulator(LockstepDriver):
         match effect:
             case Computation():
                 answer = await effect
-                now_s[node] = self._time.finite_gradient_end_s(node, now_s[node], effect)
+                began_s = now_s[node]
+                now_s[node] = self._time.finite_gradient_end_s(node, began_s, effect)
+                self._buckets[node] = fill_buckets(began_s, now_s[node])
             case Exchange() | Mix():
                 exchange_id = self._time_departures(node, effect.messages)
                 answer = await effect
@@ -85,27 +90,32 @@ class ExchangeSimulator(LockstepDriver):
                 self._wait_for_arrivals(node, posted.messages, posted.exchange_id)
             case AllReduce():
                 members = resolve_members(effect, node, len(self.hosted_nodes))
-                joined_s = self._join_collective(node, members)
+                joined = self._join_collective(node, members, effect.of_gradient)
                 answer = await effect
-                now_s[node] = max(joined_s) + self._time.all_reduce_s(members, effect.x.nbytes)
+                whole_s = self._time.all_reduce_s(members, effect.x.nbytes)
+                bucket_s = self._time.all_reduce_s(members, effect.x.nbytes // BUCKETS)
+                self._buckets[node] = reduce_buckets(joined, whole_s, bucket_s)
+                now_s[node] = self._buckets[node].last_s
             case Gather():  # takes as long as the second half of an all-reduce, which spreads one part of each node
                 members = self.hosted_nodes
-                joined_s = self._join_collective(node, members)
+                joined = self._join_collective(node, members)
                 answer = await effect
                 nbytes = len(members) * (HEADER_BYTES + payload_bytes(effect.payload))
-                now_s[node] = max(joined_s) + self._time.all_reduce_s(members, nbytes) / 2
+                now_s[node] = max(times.last_s for times in joined) + self._time.all_reduce_s(members, nbytes) / 2
             case Now():
                 answer = now_s[node]
             case _:
                 answer = await effect
         return answer
 
-    def _join_collective(self, node: int, members: tuple[int, ...]) -> list[float]:
+    def _join_collective(self, node: int, members: tuple[int, ...], of_gradient: bool = False) -> list[BucketTimes]:
         """Return the list of times at which members have joined a collective; it grows until the last one has."""
-        joined_s = self._joined_s.setdefault((members, self._collective_counts[node]), [])
-        joined_s.append(self._time.now_s[node])
+        now_s = self._time.now_s[node]
+        first_s = self._buckets[node].first_s if of_gradient and node in self._buckets else now_s
+        joined = self._joined.setdefault((members, self._collective_counts[node]), [])
+        joined.append(BucketTimes(first_s, now_s))
         self._collective_counts[node] += 1
-        return joined_s
+        return joined
 
     def _time_departures(self, node: int, messages: ExchangeMessages) -> ExchangeId:
         """Compute when the messages of the exchange that a node is about to post arrive; return the exchange's id."""
