@@ -66,7 +66,7 @@ def purpose(section: type[Section], field: str) -> str:
         ("model: {name: mlp, hiden: [8]}", "4:20: model.hiden: unknown key; did you mean 'hidden'?"),
         ("model: {name: cnn, chanels: 8}", "4:20: model.chanels: unknown key; did you mean 'channels'?"),
         ("algorithm: {name: dsgd, evry: 4}", "5:25: algorithm.evry: unknown key; did you mean 'every'?"),
-        ("algorithm: {name: allreduce, lr: 1}", "5:30: algorithm.lr: unknown key; known: compression, name"),
+        ("algorithm: {name: allreduce, lr: 1}", "5:30: algorithm.lr: unknown key; known: compression, every, name"),
         ("algorithm: {name: ddp, names: 1}", "5:24: algorithm.names: unknown key; did you mean 'name'?"),
         (
             "algorithm: {name: consensus-control, of: {name: dsgd, evry: 4}, target: 1}",
