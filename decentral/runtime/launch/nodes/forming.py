@@ -15,6 +15,7 @@ from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.media.gloo import create_gloo_device
+from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.survival.liveness import announce_ranks_per_node, name_part
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
@@ -61,7 +62,7 @@ def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None,
         size=job.size // count,
         store=select_part(job.store, name_part(index)),
         transport=transport.model_copy(update={"vacant": vacant_nodes}),
-        mpi_context=None,
+        mpi_context=None if job.mpi_context is None else MPIContext(job.rank, job.size, count),
         on_linked=job.on_linked if index == 0 else None,
         notify=job.notify if index == 0 else lambda _: None,  # the first rank learns why any other is left out
         ranks=ranks,
@@ -96,8 +97,6 @@ def _check_equal_nodes(job: World, count: int, local_rank: int | None) -> None:
 
 
 def _check_transport(job: World) -> None:
-    if job.transport.name == "mpi":
-        raise ConfigError("found ranks_per_node with transport: mpi, whose links are between all ranks; use auto")
     if job.pacer is not None:
         raise ConfigError("found ranks_per_node with transport.emulate, which gives each rank a line; leave one out")
 

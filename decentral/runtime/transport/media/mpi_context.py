@@ -89,11 +89,18 @@ def select_interfaces(interface: str | None) -> None:
 class MPIContext:
     """MPI context of this process: waits for requests, and keeps messages moving while the node computes.
 
+    All ranks of the job create their contexts together.
+
+    Args:
+        rank: this rank's number in the job.
+        size: the number of all ranks.
+        ranks_per_node: with several, the context reaches only this rank's counterparts, and numbers them as nodes.
+
     Raises:
         MissingEnvironmentError: MPI cannot be loaded, or reports another rank or size than the launcher.
     """
 
-    def __init__(self, rank: int, size: int) -> None:
+    def __init__(self, rank: int, size: int, ranks_per_node: int = 1) -> None:
         # Open MPI takes a process that mpirun did not start for a job of its own, which leaves a file in /dev/shm.
         if "OMPI_COMM_WORLD_RANK" in os.environ and not any(name.startswith("PMIX_") for name in os.environ):
             raise MissingEnvironmentError(
@@ -109,7 +116,8 @@ class MPIContext:
                 f"{USE_LAUNCHERS_MPI}; {_WITHOUT_MPI}"
             )
         self.largest_tag: int = world.Get_attr(self._mpi.TAG_UB)
-        self.comm = world.Dup()
+        self._ranks_per_node = ranks_per_node
+        self.comm = world.Split(rank % ranks_per_node, rank)
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job
         self.close_comm = self.comm.Dup()  # for the notices of links that close, since frames use all tags
         self._overlapping = 0  # transfers under way while the node computes; negative to end the progress thread
@@ -174,7 +182,7 @@ class MPIContext:
     @cached_property
     def host_group(self) -> HostGroup:
         """The ranks of this host. The first access is a collective: all ranks must make it together."""
-        return HostGroup(self._mpi, self.comm, self.create_communicator)
+        return HostGroup(self._mpi, self.comm, self.create_communicator, self._ranks_per_node)
 
     def overlap(self, change: int) -> None:
         """Add 1 or -1 to the count of transfers that overlap with computation; a thread calls MPI while any does."""

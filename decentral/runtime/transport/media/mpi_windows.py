@@ -153,14 +153,17 @@ class HostGroup:
     Args:
         comm: communicator of all ranks.
         create_communicator: creates a communicator of some ranks, which all call it.
+        groups: how many such groups divide the host's shared memory; one for each rank of a node.
     """
 
-    def __init__(self, mpi: Any, comm: Any, create_communicator: Callable[[Sequence[int]], Any]) -> None:
+    def __init__(
+        self, mpi: Any, comm: Any, create_communicator: Callable[[Sequence[int]], Any], groups: int = 1
+    ) -> None:
         host_comm = comm.Split_type(mpi.COMM_TYPE_SHARED)
         self._ranks = set(host_comm.group.Translate_ranks(None, comm.group))
         free_bytes = disk_usage(_MEMORY).free if _MEMORY.is_dir() else 0
         pairs = len(self._ranks) * (len(self._ranks) - 1) // 2
-        self._room_bytes = host_comm.allreduce(free_bytes, mpi.MIN) // max(pairs, 1)  # for one window
+        self._room_bytes = host_comm.allreduce(free_bytes, mpi.MIN) // max(groups * pairs, 1)  # for one window
         host_comm.Free()
         self._mpi = mpi
         self._rank = comm.rank

@@ -1,0 +1,36 @@
+"""Nodes of two ranks under mpirun, whose counterparts are linked by MPI."""
+
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+import decentral
+from tests.integrations.ranks import ROOT
+from tests.laws.methods import build_settings
+from tests.mpirun import mpirun
+from tests.nodes.experiment_cases import TWO_BY_TWO, read_models
+from tests.nodes.job import NODES, RANKS
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+
+
+def test_wrapped_loops_train_the_model_of_one_process() -> None:
+    job = mpirun(NODES * RANKS, ROOT, "-m", "tests.nodes.under_mpi")
+    assert job.returncode == 0, job.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["dsgd", "streaming", "async-gradient-push"])
+def test_an_experiment_learns_by_exchanges_messages_and_pushes(name: str, tmp_path: Path) -> None:
+    settings = build_settings(name, **TWO_BY_TWO)
+    (tmp_path / "e.yaml").write_text(yaml.safe_dump(settings | {"transport": "mpi"}))
+    job = mpirun(NODES * RANKS, tmp_path, "-m", "decentral", "train", "e.yaml", "--out", "run")
+    assert job.returncode == 0, job.stderr
+    assert "linked by MPI to 1" in job.stderr + job.stdout
+    first, *_, last = decentral.RunResult(tmp_path / "run").curves["test_loss"]
+    assert last < first
+    if name == "dsgd":
+        decentral.simulate(settings, out=tmp_path / "simulated")
+        torch.testing.assert_close(read_models(tmp_path / "run"), read_models(tmp_path / "simulated"))
