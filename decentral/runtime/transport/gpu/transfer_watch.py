@@ -40,10 +40,12 @@ class Transfer:
     Attributes:
         done: the event that the stream reaches when the transfer is complete.
         handled_until: a time of `monotonic` until which the watch leaves the deadline to the training thread.
+        round: the round in which it began, once `TransferWatch.add` has been told.
     """
 
     done: StreamEvent
     handled_until: float = 0.0
+    round: int = 0
 
     def wait(self, timeout_s: float) -> bool:
         """Wait on the host; return whether the transfer is done within `timeout_s` seconds."""
@@ -63,7 +65,6 @@ class _Watched(NamedTuple):
     transfer: Transfer
     began: float
     whom: str
-    round: int
     kind: str
     nbytes: int
     transport: str
@@ -95,7 +96,8 @@ class TransferWatch:
 
     def add(self, transfer: Transfer, whom: str, round: int, kind: str, nbytes: int, transport: str) -> None:
         """Watch a transfer that has just begun; the other arguments describe it, such as `node 1` and `Post`."""
-        self._watched.append(_Watched(transfer, monotonic(), whom, round, kind, nbytes, transport))
+        transfer.round = round
+        self._watched.append(_Watched(transfer, monotonic(), whom, kind, nbytes, transport))
         if self._thread is None:
             self._thread = Thread(target=self._watch, name="decentral transfers", daemon=True)
             self._thread.start()
@@ -133,7 +135,7 @@ class TransferWatch:
         if now < max(since + self._run.allowed_s(oldest.nbytes) + GRACE_S, handled_until):
             return None
         return LostNeighborError(
-            f"node {self._run.node} waited {now - since:.1f} s for {oldest.whom} in round {oldest.round} "
+            f"node {self._run.node} waited {now - since:.1f} s for {oldest.whom} in round {oldest.transfer.round} "
             f"({oldest.kind}, {decimal(oldest.nbytes)}, {oldest.transport})"
         )
 

@@ -7,8 +7,8 @@ Both ends of its edge know of it from their rows of the mixing matrix, and have 
 perform it, and it completes. The edges of one color run at once.
 
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
-Headers are copied to the host after the transfer and checked when they have arrived, an exchange or two later, so a
-refused frame may have been used by then. If the host would run more than two exchanges ahead, or needs a result, it
+Headers are copied to the host after the transfer and checked when they have arrived, a round or two later, so a
+refused frame may have been used by then. If the host would run more than two rounds ahead, or needs a result, it
 waits with a deadline, which detects a lost neighbor. While it waits elsewhere, a `TransferWatch` keeps that deadline.
 """
 
@@ -37,7 +37,7 @@ MakeGroup = Callable[[Store, int, int, float], Any]
 """`make_group(store, rank, size, connect_s)` creates a process group outside torch's global registry."""
 
 _AHEAD = 2
-"""The most exchanges of a link that may be unfinished on the GPU when the host begins another."""
+"""The most rounds whose exchanges may be unfinished on the GPU when the host begins another exchange."""
 _CLOSING_S = 5.0
 
 
@@ -98,6 +98,7 @@ class ProcessGroupLink(Link):
         self._buffers = StreamFramePool(backend.stream)
         self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # by a received frame's address: its header on the host
         self._unchecked: deque[_Unchecked] = deque()
+        self._begun: deque[Transfer] = deque()  # those that `_limit_lead` has not waited for
         self._broken = False
         self._shake_hands(connect_s)
 
@@ -130,6 +131,7 @@ class ProcessGroupLink(Link):
             self._broken = True
             raise BrokenLinkError(describe_error(error)) from error
         self.last_transfer = Transfer(self._stream.record_event())
+        self._begun.append(self.last_transfer)
         return self.last_transfer
 
     def _finish(self, transfer: Transfer, incoming: Tensor | None, timeout_s: float) -> Tensor | None:  # noqa: ARG002  the host does not wait here
@@ -155,9 +157,9 @@ class ProcessGroupLink(Link):
                 raise FrameError(f"{error} (in the frame of round {expected.round})") from error
 
     def _limit_lead(self) -> None:
-        """Wait until the host is at most `_AHEAD` exchanges ahead of the GPU."""
-        if len(self._unchecked) > _AHEAD:
-            self._wait_for(self._unchecked[-1 - _AHEAD].transfer, self._timeout_s)
+        """Wait until the host is at most `_AHEAD` rounds ahead of the GPU, however many exchanges a round has."""
+        while self._begun and not 0 <= self._begun[-1].round - self._begun[0].round < _AHEAD:
+            self._wait_for(self._begun.popleft(), self._timeout_s)
 
     def synchronize(self, timeout_s: float) -> None:
         if self._unchecked:
@@ -178,6 +180,7 @@ class ProcessGroupLink(Link):
         self._buffers.close()
         self._headers.clear()
         self._unchecked.clear()
+        self._begun.clear()
 
 
 class StreamGroup(ProcessGroup):
