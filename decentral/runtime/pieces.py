@@ -1,7 +1,7 @@
 """Large vectors travel and are averaged in pieces, so that no buffer has the size of the model.
 
-All nodes of a run must cut a vector alike, also if their devices differ. So the device of node 0 decides the size of a
-piece: pass `RunInfo.piece_device`, or `Driver.get_piece_device`, and not the device of the vector.
+All nodes of a run must cut a vector alike, also if their devices differ. So they agree on one type of device at its
+start: pass `RunInfo.piece_device`, or `Driver.get_piece_device`, and not the device of the vector.
 """
 
 from torch import Tensor

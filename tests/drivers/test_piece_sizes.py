@@ -1,4 +1,4 @@
-"""All nodes cut a large vector as node 0's device wants it, whatever their own devices are."""
+"""All nodes cut a large vector alike, whatever their own devices are."""
 
 from contextlib import closing
 from dataclasses import replace
@@ -21,7 +21,7 @@ from tests.transport.groups.test_graph_group import link
 SIZE = 1 << 12
 
 
-@pytest.mark.parametrize(("devices", "count"), [(("cpu", "xpu"), 4), (("xpu", "cpu"), 2)])
+@pytest.mark.parametrize(("devices", "count"), [(("cpu", "xpu"), 4), (("xpu", "cpu"), 4), (("xpu", "mps"), 2)])
 def test_nodes_with_different_devices_cut_alike(
     devices: tuple[str, str], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -41,4 +41,10 @@ def test_nodes_with_different_devices_cut_alike(
         return [*means, x]
 
     for means in on_ranks(2, work):
-        torch.testing.assert_close(means, [models.mean(0)] * 3, rtol=0, atol=1e-4)
+        assert (torch.stack(means) - models.mean(0)).abs().max() < 1e-4
+
+
+def test_the_sums_of_a_merge_grow_with_the_model_only_on_a_gpu() -> None:
+    model_bytes = (1 << 20, 1 << 31, 1 << 35)
+    assert [merging._choose_piece_bytes(nbytes, "cuda") >> 20 for nbytes in model_bytes] == [2, 32, 64]
+    assert [merging._choose_piece_bytes(nbytes, "cpu") >> 20 for nbytes in model_bytes] == [2, 2, 2]

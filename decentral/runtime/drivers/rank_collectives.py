@@ -119,7 +119,8 @@ class RankCollectives:
     def sum(self, x: Tensor) -> Tensor:
         """Return the sum of `x: (d,)` over all living ranks."""
         # By NCCL if each rank has a GPU of its own.
-        members = self._all if x.device.type != "cpu" and not self._run.survive else None
+        is_on_devices = not x.is_cpu and self._run.piece_device != "cpu"
+        members = self._all if is_on_devices and not self._run.survive else None
         group = self._world_group if members is None else self._get_group(members)
         out = torch.empty_like(x, device=_choose_device(x, group)).copy_(x)
         self.run("evaluation", x.nbytes, partial(group.sum_over_all_links, out), members)

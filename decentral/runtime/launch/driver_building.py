@@ -87,7 +87,7 @@ def build_driver(
 
     transport = world.transport
     membership = None
-    piece_device = world.broadcast_text(f"run/{epoch}/device", world.compute_device.type)
+    piece_device = _agree_on_device_type(world, epoch)
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device)
     build_group: BuildGroup
     if transport.survive and topology is not None:
@@ -107,6 +107,13 @@ def build_driver(
     if world.size > 1 or transport.survive:
         driver.health = _build_health(world, epoch, topology, membership)
     return driver
+
+
+def _agree_on_device_type(world: World, epoch: int) -> str:
+    """Return "cpu" at all nodes if any that starts the run computes there, and else the type of node 0's device."""
+    own_type = world.compute_device.type
+    cpu_type = world.broadcast_first_text(f"run/{epoch}/devices", own_type if own_type == "cpu" else "")
+    return world.broadcast_text(f"run/{epoch}/device", cpu_type or own_type)  # also for nodes that join later
 
 
 def _build_health(

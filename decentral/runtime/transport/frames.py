@@ -43,7 +43,7 @@ class RunInfo:
         epoch: number of the run in its job, which may have several runs. It is not a pass over the data.
         timeout_s: seconds to wait for neighbors.
         survive: whether the node goes on when another one fails.
-        piece_device: the type of node 0's device, for which all nodes cut large vectors into pieces.
+        piece_device: the type of device for which all nodes cut and sum vectors; "cpu" if any computes there.
     """
 
     digest: int
