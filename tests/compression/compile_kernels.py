@@ -16,7 +16,7 @@ from triton.compiler import ASTSource
 
 from decentral.compression import Space, build_compressor, compressor
 from decentral.compression.fusion import fused_pass
-from decentral.compression.kernels import casting, launch, passes, quantized, sign, sparse
+from decentral.compression.kernels import casting, launch, passes, quantized, resets, sign, sparse
 from tests.compression.entries import KEY, drawn
 from tests.compression.test_block_levels import WIDTHS
 from tests.compression.test_fused_pass import run_all_operations
@@ -70,12 +70,13 @@ def compiled(function: Any, programs: int, device: torch.device, *arguments: Any
 
 
 compressor.runs_on_kernels = lambda x: True  # type: ignore[attr-defined]
-for module in (casting, passes, quantized, sign, sparse):
+for module in (casting, passes, quantized, resets, sign, sparse):
     module.launch = compiled  # type: ignore[attr-defined]
 fused_pass.is_fusible = lambda _: False
 fused_pass.runs_on_kernels = lambda _: True
 for bits in WIDTHS:
     run_all_operations(fused_pass.begin_pass(drawn(9001)), bits, drawn(9001), has_norm=False)
+resets.copy_flagged_(drawn(9), drawn(9), torch.tensor([True]), [0, 9], 0)
 for keeps_remainder in (False, True):
     casting.adopt_rounded_(drawn(9001), drawn(9001).bfloat16(), keeps_remainder=keeps_remainder)
 for subject in SUBJECTS:

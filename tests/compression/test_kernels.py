@@ -32,6 +32,7 @@ from decentral.compression import (
 from decentral.compression.deferred_checks import check_counts
 from decentral.compression.fusion import fused_pass
 from decentral.errors import DivergedError
+from decentral.interface.resets import Resets
 from tests.combinations import for_each
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
 from tests.compression.test_block_levels import WIDTHS
@@ -289,6 +290,19 @@ def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPat
         assert torch.equal(x, torch.full_like(x, 0.1))
 
 
+def test_an_anchor_moves_in_the_parameters_that_were_reset() -> None:
+    from decentral.compression.kernels.resets import copy_flagged_
+
+    resets = Resets([0, 5, 9, 9, 70_000, 70_003, 70_020], torch.tensor([True, False, True, True, False, True]))
+    x = drawn(resets.bounds[-1])
+    for part in (slice(3, 70_010), slice(7, 100)):
+        expected = torch.zeros_like(x)
+        resets.move_(expected[part], x[part], start=part.start)
+        found = torch.zeros_like(x, device=PLACE)
+        copy_flagged_(found[part], x.to(PLACE)[part], resets.flags.to(PLACE), resets.bounds, part.start)
+        assert torch.equal(found.cpu(), expected)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.processes
 @pytest.mark.unforked
@@ -305,6 +319,6 @@ def test_all_kernels_compile_and_round_each_operation_by_itself(tmp_path: Path) 
     )
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
-    assert len({line.split()[0] for line in lines}) == 17
+    assert len({line.split()[0] for line in lines}) == 18
     # The one `add_` of each pass is fused, as in main memory, and a thread has 8 numbers.
     assert [line for line in lines if not line.endswith(" 0 0 0")] == ["passes._run_pass 8 0 0"] * len(WIDTHS)

@@ -19,6 +19,7 @@ from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.timetable import ScheduledExchange
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.stream_code_table import CODES
+from decentral.compression.triton_trial import runs_on_kernels
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Ticket
 from decentral.interface.resets import ResetPhase
 
@@ -128,7 +129,12 @@ class Averaging:
         part = self._exchange.part
         rounds = range(momentum.rounds.get(part.start, 0), self._peer.round)
         resets = self._peer.resets.find(rounds, ResetPhase.BEFORE_STEP)
-        resets.move_(momentum.anchor[part], snapshot, start=part.start)
+        if resets.flags is not None and runs_on_kernels(snapshot):
+            from decentral.compression.kernels.resets import copy_flagged_
+
+            copy_flagged_(momentum.anchor[part], snapshot, resets.flags, resets.bounds, part.start)
+        else:
+            resets.move_(momentum.anchor[part], snapshot, start=part.start)
         momentum.rounds[part.start] = self._peer.round
 
     def _begin_pass(self, like: Tensor) -> FusedPass:
