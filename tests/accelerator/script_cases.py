@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import decentral
-from tests.accelerator.stand_in.records import count_waits
+from tests.accelerator.stand_in.records import count_waits, skip_triton_kernels
 
 
 def choose_gpu() -> None:
@@ -137,6 +137,28 @@ def train_by_every_method() -> None:
             torch.testing.assert_close(on_gpu, train_and_resume(arguments), msg=name)
 
 
+def stream_on_a_schedule() -> None:
+    """The gradients are exact, so Triton's kernels must give the bits of main memory, also after a reset."""
+    decentral.init(timeout_s=60)
+    choose_gpu()
+    weights = []
+    for device in ("cpu", "cuda", ("cuda", "cpu")[decentral.rank()]):
+        torch.manual_seed(0)
+        model = nn.Linear(20, 20).to(device)
+        algorithm = {"name": "streaming", "schedule": {"pass_steps": 1}, "keep_optimizer": True, "outer_momentum": 0.5}
+        model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=2**-6), algorithm=algorithm)
+        torch.manual_seed(1 + decentral.rank())
+        for step in range(4):
+            if step == 2:
+                nn.init.ones_(model.bias)
+            optimizer.zero_grad()
+            model(torch.randn(20).to(device)).sum().backward()
+            optimizer.step()
+        weights.append(parameters_to_vector(model.parameters()).detach().cpu())
+        decentral.unwrap(model)
+    assert all(torch.equal(each, weights[0]) for each in weights)
+
+
 def count_waits_of_streams() -> None:
     for survives, expected in ((False, 0), (True, 1)):
         decentral.init({"survive": survives}, timeout_s=60)
@@ -151,6 +173,17 @@ def count_waits_of_streams() -> None:
         assert counts[-1] - counts[-11] == 10 * expected, (survives, counts)
         decentral.unwrap(model)
         decentral.shutdown()
+
+
+def count_waits_of_nodes() -> None:
+    from tests.accelerator import step_costs
+
+    skip_triton_kernels()
+    decentral.init("nccl", timeout_s=60, ranks_per_node=2)
+    choose_gpu()
+    _, waits, bytes_to_host, _ = step_costs.measure_costs(step_costs.METHODS["auto"], 1 << 22, torch.float32, tensors=4)
+    assert waits == 0
+    assert 0 < bytes_to_host < 1000  # the headers of frames
 
 
 def die_and_return() -> None:

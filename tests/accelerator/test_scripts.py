@@ -48,6 +48,14 @@ def test_a_script_averages_with_its_neighbor(tmp_path: Path) -> None:
     assert ("Triton's kernels cannot run" in output) == IS_ON_STAND_IN
 
 
+@pytest.mark.gpu
+def test_scheduled_streams_have_the_same_bits_on_any_devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a node on the CPU and one on a GPU, each waited for the merge's sums in another group."""
+    if IS_ON_STAND_IN:
+        monkeypatch.setenv("TRITON_INTERPRET", "1")
+    assert "Triton's kernels cannot run" not in run_job(f"{CASES} stream_on_a_schedule", 2, tmp_path)
+
+
 @pytest.mark.stand_in
 def test_every_method_trains_with_the_gpu_as_the_default_device(tmp_path: Path) -> None:
     """Buffers for main memory named no device, and so were made on the GPU."""

@@ -9,7 +9,7 @@ runtime.cpp             CUDA's runtime and driver: devices, memory, page locks, 
 nccl.cpp                communicators and their operations, over Unix sockets
 site/sitecustomize.py   loads the library before torch, and the kernels after it, in every Python process
 site/cuda_kernels.py    computes each CUDA kernel of torch by its kernel for the CPU
-records.py              what tests can ask: contexts, communicators, page locks and waits
+records.py              what tests can ask: contexts, communicators, page locks, launches, copies and waits
 
 There are four GPUs, of which CUDA_VISIBLE_DEVICES chooses as usual.
 """

@@ -183,6 +183,7 @@ ncclResult_t run_now(const Operation& operation) {
 }
 
 ncclResult_t run_with_group(const Operation& operation) {
+  stand_in_add_launch();
   if (!group_depth) return run_now(operation);
   grouped.push_back(operation);
   return ncclSuccess;
@@ -300,6 +301,7 @@ ncclResult_t ncclGroupEnd() {
 }
 
 ncclResult_t ncclSend(const void* source, size_t count, ncclDataType_t type, int member, ncclComm_t comm, cudaStream_t) {
+  stand_in_add_launch();
   return run_now([=] {
     size_t bytes = count_bytes(count, type);
     comm->send(member, TRANSFER, comm->open_buffer(source, bytes), bytes);

@@ -1,4 +1,4 @@
-"""What the imitated GPUs have seen: events of all processes of a test, and the waits of this thread."""
+"""What the imitated GPUs have seen: events of all processes of a test, and the work and waits of this one."""
 
 import ctypes
 import os
@@ -51,10 +51,38 @@ def describe_faults() -> Iterator[str]:
 
 
 def count_waits() -> int:
-    """Return how often this thread has waited for a stream or for a whole GPU."""
-    return ctypes.CDLL(os.environ[LIBRARY_VARIABLE]).stand_in_count_waits()
+    """Return how often this thread has waited for a stream, for a whole GPU, or during `stall` for an event."""
+    return _read_counter("waits")
+
+
+def count_launches() -> int:
+    """Return how many kernels and transfers this process has begun.
+
+    Each operator of torch counts as one, and so does each copy, and each send, receive and collective of NCCL. A GPU
+    may take several kernels for an operator, as for a sum or for a list of tensors. Events are left out.
+    """
+    return _read_counter("launches")
+
+
+def count_bytes_to_host() -> int:
+    """Return how many bytes this process has copied from a GPU to main memory."""
+    return _read_counter("bytes_to_host")
+
+
+def _read_counter(name: str) -> int:
+    read = ctypes.CDLL(os.environ[LIBRARY_VARIABLE])[f"stand_in_count_{name}"]
+    read.restype = ctypes.c_long
+    return read()
+
+
+def skip_triton_kernels() -> None:
+    """Let Triton seem to work in this process. Each of its launches counts as one, and computes nothing."""
+    from triton import JITFunction
+
+    add_launch = ctypes.CDLL(os.environ[LIBRARY_VARIABLE]).stand_in_add_launch
+    JITFunction.run = lambda *_, **__: add_launch()
 
 
 def stall(is_stalled: bool) -> None:
-    """Let no event of this process complete, as behind a transfer whose neighbor is silent; or end that."""
+    """Let no new event of this process complete, as behind a transfer whose neighbor is silent; or end that."""
     ctypes.c_bool.in_dll(ctypes.CDLL(os.environ[LIBRARY_VARIABLE]), "stand_in_is_stalled").value = is_stalled

@@ -18,7 +18,7 @@
 
 extern "C" {
 uintptr_t stand_in_device_bit = DEVICE_BIT;
-bool stand_in_is_stalled = false;  // set by tests: no event completes
+bool stand_in_is_stalled = false;  // set by tests: no event that is recorded meanwhile completes
 }
 
 namespace {
@@ -40,6 +40,8 @@ auto& blocks = *new std::map<uintptr_t, Block>;  // by their ends; never destroy
 std::atomic<bool> has_context[GPUS];
 std::atomic<uintptr_t> handle_count = 1;
 std::atomic<cudaStream_t> capturing_stream = nullptr;
+std::atomic<long> launch_count = 0;
+std::atomic<long> bytes_to_host = 0;
 thread_local int current_device = 0;
 thread_local cudaError_t last_error = cudaSuccess;
 thread_local long wait_count = 0;
@@ -79,6 +81,10 @@ cudaError_t count_wait() {
   wait_count++;
   return cudaSuccess;
 }
+
+// An event is a flag that says whether it was recorded during a stall.
+std::atomic<bool>* to_flag(cudaEvent_t event) { return reinterpret_cast<std::atomic<bool>*>(event); }
+bool is_pending(cudaEvent_t event) { return stand_in_is_stalled && (!event || *to_flag(event)); }
 
 std::optional<Block> find_block(const void* address, size_t size = 1) {
   std::lock_guard guard(blocks_mutex);
@@ -154,6 +160,9 @@ void record(const char* event, int gpu, const void* subject) {
 extern "C" {
 
 long stand_in_count_waits() { return wait_count; }
+long stand_in_count_launches() { return launch_count; }
+long stand_in_count_bytes_to_host() { return bytes_to_host; }
+void stand_in_add_launch() { launch_count++; }
 
 // Devices
 
@@ -239,6 +248,8 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 
 cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t size, cudaMemcpyKind, cudaStream_t) {
   if (!can_copy(target, size) || !can_copy(source, size)) return fail(cudaErrorInvalidValue);
+  launch_count++;
+  if (find_gpu(source) != HOST && find_gpu(target) == HOST) bytes_to_host += size;
   memmove(to_host(target), to_host(source), size);
   return cudaSuccess;
 }
@@ -249,6 +260,7 @@ cudaError_t cudaMemcpy(void* target, const void* source, size_t size, cudaMemcpy
 }
 
 cudaError_t cudaMemsetAsync(void* target, int value, size_t size, cudaStream_t) {
+  launch_count++;
   memset(to_host(target), value, size);
   return cudaSuccess;
 }
@@ -262,13 +274,25 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t, cudaEvent_t, unsigned) { return cu
 cudaError_t cudaStreamQuery(cudaStream_t) { return cudaEventQuery(nullptr); }
 cudaError_t cudaStreamSynchronize(cudaStream_t) { return count_wait(); }
 cudaError_t cudaStreamDestroy(cudaStream_t) { return cudaSuccess; }
-cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return create_handle(event); }
-cudaError_t cudaEventRecord(cudaEvent_t, cudaStream_t) { return cudaSuccess; }
-cudaError_t cudaEventRecordWithFlags(cudaEvent_t, cudaStream_t, unsigned) { return cudaSuccess; }
-cudaError_t cudaEventQuery(cudaEvent_t) { return stand_in_is_stalled ? cudaErrorNotReady : cudaSuccess; }
-cudaError_t cudaEventSynchronize(cudaEvent_t) { return cudaSuccess; }
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t) { return answer(to_flag(event), stand_in_is_stalled); }
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t, unsigned) { return cudaEventRecord(event); }
+cudaError_t cudaEventQuery(cudaEvent_t event) { return is_pending(event) ? cudaErrorNotReady : cudaSuccess; }
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return answer(milliseconds, 1); }
-cudaError_t cudaEventDestroy(cudaEvent_t) { return cudaSuccess; }
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  *event = reinterpret_cast<cudaEvent_t>(new std::atomic<bool>);
+  return ensure_context();
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  if (is_pending(event)) count_wait();
+  return answer(to_flag(event), false);
+}
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete to_flag(event);
+  return cudaSuccess;
+}
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   *least = 0;

@@ -17,5 +17,8 @@ int get_current_gpu();
 // Returns the machine's number of the GPU that holds an address, or -1.
 int find_gpu(const void* address);
 
+// Counts a kernel, a copy or an operation of NCCL that this process begins.
+extern "C" void stand_in_add_launch();
+
 // Appends a line to the file that records.py reads. `subject` tells communicators or page locks apart.
 void record(const char* event, int gpu, const void* subject = nullptr);

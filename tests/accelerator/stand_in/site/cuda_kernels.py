@@ -109,6 +109,7 @@ def compute_on_cpu(name: str, overload: str, arguments: list[Any], options: dict
 def run_kernel(name: str, overload: str, /, *arguments: Any, **options: Any) -> Any:
     if error := _runtime.cudaGetLastError():
         raise RuntimeError(f"CUDA error {error} of an earlier call, noticed in {name}")
+    _runtime.stand_in_add_launch()
     launch = Launch(name)
     with torch._C.DisableTorchFunction(), torch._C._DisableAutocast():
         positional = launch.convert_argument(arguments)
@@ -127,6 +128,7 @@ def copy_(target: Tensor, source: Tensor | float, non_blocking: bool = False) ->
         if not isinstance(source, Tensor):
             return target.fill_(source)
         if target.is_cuda and source.is_cuda:
+            _runtime.stand_in_add_launch()
             view_on_cpu(target).copy_(view_on_cpu(source))
             return target
         keys = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
