@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from threading import Event, Lock
-from time import monotonic
 from typing import Any
 
 import networkx as nx
@@ -316,42 +315,30 @@ def test_a_header_is_checked_once_it_is_there_and_names_its_own_round() -> None:
     assert on_ranks(2, work, wire="colored") == 2 * [("round 3, expected 4 (in the frame of round 4)", True)]
 
 
-def test_the_host_runs_two_exchanges_ahead_and_no_further() -> None:
-    def work(world: World) -> float:
-        side = LateSide()
-        wires = on(patient(world, SHORT_S), stream=side).build_connector(epoch=0).connect([1 - world.rank])
-        link = wires.by_neighbor[1 - world.rank]
-        side.done = False
-        for round in range(3):
-            exchanged(wires, link, world.rank, claimed=round, expected=round)
-        began = monotonic()
-        with pytest.raises(BrokenLinkError, match="no answer"):
-            link.start_exchange(wires.groups[0].frame_pool.acquire(72), 72, overlapped=True)
-        wires.close()
-        return monotonic() - began
+@pytest.mark.parametrize("senders", [(0, 1), (1,)], ids=["both ways", "one way"])
+def test_the_host_runs_two_rounds_ahead_and_no_further(senders: tuple[int, ...]) -> None:
+    """The limit counted exchanges, so the host waited within each step that had more than three."""
 
-    assert all(waited_s >= SHORT_S for waited_s in on_ranks(2, work, wire="colored"))
-
-
-def test_a_host_that_only_sends_runs_two_exchanges_ahead_and_no_further() -> None:
     def work(world: World) -> None:
         side = LateSide()
-        wires = on(patient(world, SHORT_S), stream=side).build_connector(epoch=0).connect([1 - world.rank])
-        link = wires.by_neighbor[1 - world.rank]
+        driver = driver_of(on(patient(world, SHORT_S), stream=side), nx.path_graph(2))
+        other = 1 - world.rank
+        to = (other,) if world.rank in senders else ()
+        sources = (other,) if other in senders else ()
+
+        async def step(exchanges: int) -> Tensor:
+            for _ in range(exchanges):
+                await Collect(await Post(ExchangeMessages.broadcast((torch.zeros(3),), to, sources)))
+            return LOSS
+
         side.done = False
-        for _ in range(3):
-            link.start_exchange(
-                wires.groups[0].frame_pool.acquire(72), 72, overlapped=True
-            )  # over gloo, both must be there
-            link.start_exchange(
-                wires.groups[0].frame_pool.acquire(72) if world.rank else None, 0 if world.rank else 72, True
-            )(0.1)
-        if world.rank:
-            with pytest.raises(BrokenLinkError, match="no answer"):
-                link.start_exchange(wires.groups[0].frame_pool.acquire(72), 0, overlapped=True)
-            with pytest.raises(BrokenLinkError, match="no answer"):
-                link.synchronize(0.1)
-        wires.close()
+        for round, exchanges in enumerate((5, 5, 1)):
+            driver.advance({world.rank: step(exchanges)}, round)
+        with pytest.raises(LostNeighborError, match=f"waited .* for node {other} in round 3"):
+            driver.advance({world.rank: step(1)}, 3)
+        with pytest.raises(LostNeighborError, match=r"waited .*evaluation"):
+            driver.synchronize()
+        driver.close()
 
     on_ranks(2, work, wire="colored")
 

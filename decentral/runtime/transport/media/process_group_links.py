@@ -106,6 +106,7 @@ class ProcessGroupLink(Link):
         """Create the communicator by its first operation now, in this edge's turn in the global order."""
         transfer = self._transfer(self._stream.allocate(1), self._stream.allocate(1), connect_s)
         self._wait_for(transfer, connect_s)
+        self._begun.clear()
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
         self._limit_lead()
@@ -158,6 +159,7 @@ class ProcessGroupLink(Link):
 
     def _limit_lead(self) -> None:
         """Wait until the host is at most `_AHEAD` rounds ahead of the GPU, however many exchanges a round has."""
+        # Rounds go back when a script loads an earlier state.
         while self._begun and not 0 <= self._begun[-1].round - self._begun[0].round < _AHEAD:
             self._wait_for(self._begun.popleft(), self._timeout_s)
 
