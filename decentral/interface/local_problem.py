@@ -1,6 +1,6 @@
 """A node's own model and samples, as a `Computation` sees them."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any, NamedTuple, Protocol
@@ -17,6 +17,13 @@ LossFunction = Callable[[Tensor, Tensor], Tensor]
 class LossAndGradient(NamedTuple):
     loss: Tensor  # () mean loss of the minibatch
     gradient: Tensor  # (d,) flat gradient
+
+
+class ScaledGradient(NamedTuple):
+    """The gradient of a step, which the training loop has divided by a number, as clipping does."""
+
+    parts: Sequence[Tensor]  # the tensors that the optimizer will read
+    divisor: Tensor  # ()
 
 
 class Batch(NamedTuple):

@@ -181,6 +181,17 @@ class FlatOptimizer:
         return [block.of(x).data for block in self.layout]
 
 
+class OptimizerList(torch.optim.Optimizer):
+    """Base of an optimizer that only steps several others, each on its own parameters."""
+
+    optimizers: list[torch.optim.Optimizer]
+
+
+def list_joined_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers of an `OptimizerList`, or else the optimizer itself."""
+    return optimizer.optimizers if isinstance(optimizer, OptimizerList) else [optimizer]
+
+
 def describe_beyond_sgd(optimizer: torch.optim.Optimizer) -> str:
     """Return what an optimizer does beyond `x - lr (g + weight_decay x)`, for messages; empty if nothing."""
     if type(optimizer) is not torch.optim.SGD:

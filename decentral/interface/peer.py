@@ -47,6 +47,7 @@ from decentral.interface.effects import (
     Ticket,
 )
 from decentral.interface.fused import is_fusible, sum_into, sum_weights
+from decentral.interface.local_problem import ScaledGradient
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog
 from decentral.interface.written_parts import WrittenParts
@@ -141,6 +142,7 @@ class Peer:
         resets: which parameters the user's loop or a rule of sparsity has reset; see `follows_resets` of `Algorithm`.
         mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` may carry work for each piece.
         max_over_ranks: returns the largest of the numbers that this node's ranks give; all of them must call it.
+        pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
         announce: tells the user of a choice that all nodes make, once for the job; it takes an event's name and a line.
     """
 
@@ -164,6 +166,7 @@ class Peer:
     after_update: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
     resets: ResetLog = field(default_factory=ResetLog, repr=False, compare=False)
     max_over_ranks: Callable[[float], float] = field(default=float, repr=False, compare=False)
+    pop_scaled_gradient: Callable[[], ScaledGradient | None] = field(default=lambda: None, repr=False, compare=False)
     announce: Callable[[str, str], None] = field(default=lambda *_: None, repr=False, compare=False)
     mixes_in_pieces: bool = False
 

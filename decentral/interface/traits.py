@@ -153,6 +153,11 @@ class Traits:
         return True
 
     @property
+    def follows_clipping(self) -> bool:
+        """Whether a step calls `peer.pop_scaled_gradient`; only then is the loop's clipping measured."""
+        return False
+
+    @property
     def follows_resets(self) -> bool:
         """Whether a step reads `peer.resets`; only then does `wrap` watch what the loop writes to the model."""
         return False

@@ -212,6 +212,18 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
 
 
+@pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])
+def test_adams_factor_grows_on_a_schedule_of_passes(step: int, factor: float) -> None:
+    """With the whole factor from the start, a transformer at DDP's best rate stayed at the loss of bigrams."""
+    local = TorchOptimizerFactory(torch.optim.AdamW, {"lr": 1.0, "weight_decay": 0.5})
+    method = STREAMING_METHODS["streaming"](local=local, schedule="auto").for_topology(graph("complete-8"))
+    peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
+    peer.round = step - 1
+    state = method.init(torch.ones(DIMENSION), peer)
+    method.parts[0].update_(state, torch.ones(DIMENSION), peer, True)
+    assert state.x.tolist() == pytest.approx([1 - (1 - 0.9) * (factor + 0.5)] * DIMENSION)
+
+
 EXPERIMENT = {
     "nodes": 4,
     "rounds": 4,

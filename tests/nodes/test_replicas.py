@@ -143,6 +143,18 @@ def compare_with_nodes_of_one_rank(build: Build, *algorithms: Any) -> None:
         decentral.unwrap(model)
 
 
+def loosens_the_clipping_of_the_nodes_gradient() -> None:
+    model = nn.Linear(2, 1, bias=False)
+    model, optimizer = decentral.wrap(model, build_sgd(model), algorithm={"name": "streaming", "schedule": "auto"})
+    for expected in (1.0, 1.1):
+        optimizer.zero_grad()
+        model(torch.tensor([1.1, 5.0 * (-1) ** dist.get_rank()])).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        torch.testing.assert_close(model.weight.grad, torch.tensor([[expected, 0.0]]))
+    decentral.unwrap(model)
+
+
 def learns_what_nodes_of_one_rank_do() -> None:
     """Adam couples the decay with the weights, and Muon needs whole matrices, also with a gradient of several nodes."""
     compare_with_nodes_of_one_rank(build_adam, COMBINING_FIRST)
@@ -391,6 +403,7 @@ CASES = (
     chooses_one_pace_for_all_ranks,
     counts_the_bytes_of_the_node,
     accumulates_clips_and_leaves_parameters_unused,
+    loosens_the_clipping_of_the_nodes_gradient,
     skips_a_step_that_one_rank_skips,
     follows_one_clock_within_the_node,
     starts_anew_from_weights_in_one_share,

@@ -19,23 +19,24 @@ fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
 # This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `mixers/streams/`.
 
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Annotated, Any
 
 from pydantic import Field
-from torch.optim import SGD
 
-from decentral.algorithms.gossip.streaming_method import StreamingMethod
+from decentral.algorithms.gossip.streaming_method import StreamingMethod, has_whole_passes
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.updates.inner_step import (
-    OUTER_MOMENTUM,
-    SGD_OUTER_MOMENTUM,
+    GROWTH_STEPS,
+    OUTER_MOMENTA,
+    PASS_OUTER_MOMENTA,
+    GroupKind,
     InnerStep,
-    compute_inner_settings,
+    classify_group,
     has_known_momentum,
 )
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config.options import Internal
+from decentral.interface.optimizer import list_joined_optimizers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,43 +45,58 @@ class Streaming(StreamingMethod):
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
     """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
-    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum; 0 for other
+    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum; for the latter 0.9
+    with `schedule: auto` or `pass_steps`. 0.5 for a model with Muon, in place of a part of its momentum; 0 for other
     optimizers, and with `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
-    """Leave the optimizer's momentum and learning rate as they are."""
+    """Leave the optimizer's momentum and learning rate, and the clipping, as they are."""
 
-    @cached_property
-    def _moves_momentum(self) -> bool:
-        """Whether the outer momentum replaces the optimizer's own, which is then switched off.
+    @property
+    def _changed_groups(self) -> dict[GroupKind, dict[str, Any]]:
+        """The first parameter group of each kind, if the outer momentum replaces the optimizer's own; or else none.
 
-        That is possible for SGD, Adam and AdamW. `local.example` is an optimizer with the user's class and settings.
+        `local.example` is an optimizer with the user's class and settings.
         """
-        return not self.keep_optimizer and self.outer_momentum != 0 and has_known_momentum(self.local.example)
+        if self.keep_optimizer or self.outer_momentum == 0:
+            return {}
+        optimizer = self.local.example
+        groups = optimizer.param_groups if has_known_momentum(optimizer) else []
+        return {classify_group(group): group for group in reversed(groups)}
+
+    @property
+    def follows_clipping(self) -> bool:
+        return "SGD" in self._changed_groups  # the steps of the others do not depend on the gradients' scale
 
     @property
     def _momentum(self) -> float:
         """The outer momentum mu: the option if it is given, or else the default for the optimizer."""
         if self.outer_momentum is not None:
             return self.outer_momentum
-        if not self._moves_momentum:
-            return 0.0
-        return SGD_OUTER_MOMENTUM if isinstance(self.local.example, SGD) else OUTER_MOMENTUM
+        defaults = PASS_OUTER_MOMENTA if has_whole_passes(self.schedule) else OUTER_MOMENTA
+        return min((defaults[kind] for kind in self._changed_groups), default=0.0)
 
     def build_rule(self) -> UpdateRule:
-        return InnerStep(outer_momentum=self._momentum) if self._moves_momentum else UpdateRule()
+        if not self._changed_groups:
+            return UpdateRule()
+        return InnerStep(
+            outer_momentum=self._momentum,
+            splits_momentum="Muon" in self._changed_groups,
+            growth_steps=GROWTH_STEPS if has_whole_passes(self.schedule) else 1,
+        )
 
     def build_mixer(self, **options: Any) -> Mixer:
         return super().build_mixer(outer_momentum=self._momentum, grows_momentum=True, **options)
 
     def describe_changes(self, name: str, nodes: int) -> str:
-        optimizer = self.local.example
-        kind = type(optimizer).__name__
-        if self._moves_momentum:
-            settings_at_rate_one = {**optimizer.param_groups[0], "lr": 1}
-            factor = compute_inner_settings(settings_at_rate_one, self._momentum, nodes)["lr"]
+        kind = " and ".join(type(optimizer).__name__ for optimizer in list_joined_optimizers(self.local.example))
+        rule, _ = self.parts
+        if isinstance(rule, InnerStep):
+            factors = [rule.compute_settings(group | {"lr": 1}, nodes)["lr"] for group in self._changed_groups.values()]
+            factor = " or ".join(sorted({f"{factor:.3g}" for factor in factors}))
+            momentum = "with less momentum" if rule.splits_momentum else "without momentum"
             return (
-                f"{name} steps {kind} without momentum and at {factor:.3g} times its learning rate, below an outer "
+                f"{name} steps {kind} {momentum} and at {factor} times its learning rate, below an outer "
                 f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone"
             )
         if self.keep_optimizer or self.outer_momentum is not None:

@@ -27,6 +27,11 @@ def _get_schedule_kind(schedule: object) -> str:
     return type(schedule).__name__ if isinstance(schedule, PassSchedule | FragmentSchedule) else "auto"
 
 
+def has_whole_passes(schedule: Any) -> bool:
+    """Return whether the option `schedule` is auto, or has `pass_steps`."""
+    return schedule is not None and _get_schedule_kind(schedule) != "FragmentSchedule"
+
+
 Schedule = Annotated[
     Annotated[Literal["auto"], Tag("auto")]
     | Annotated[PassSchedule, Tag("PassSchedule")]

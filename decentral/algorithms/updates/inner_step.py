@@ -1,58 +1,118 @@
-"""The local step below an outer momentum mu: the optimizer's, without its own momentum, and at a smaller rate.
+"""The local step below an outer momentum mu: the optimizer's, with less momentum of its own, and at a smaller rate.
 
 Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that suits all-reduce on the n nodes that train
 suits here:
 
     SGD with momentum beta     lr (1 - mu) / (1 - beta)       the same way for each gradient, in the end
-    Adam and AdamW             lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so Adam
-                                                              takes shorter steps along it; the power is fitted
+    Adam, AdamW and Muon       lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so they
+                                                              take shorter steps along it; the power is fitted
+
+In the first steps of a training, the nodes' gradients nearly agree, and that factor would overshoot a rate that is
+tuned to its limit. So on a schedule of whole passes, the power grows from 0 to 1/3 in `GROWTH_STEPS` steps.
+
+Noise also shortens the steps of SGD if they are clipped, so the threshold gets the factor n^(1/3) (`clipping.py`).
 
 Decoupled weight decay has no noise, so it is divided by n^(1/3), and weights shrink as under all-reduce. Decay that is
 added to the gradient, as by SGD and by default by Adam, is a part of the loss. It stays, or the minimum would move.
+
+SGD and Adam step without their own momentum. Muon needs its own, to take out noise before it orthogonalizes. So a model
+with Muon has a smaller mu, and each of its optimizers keeps the rest b of its momentum: (1 - b) (1 - mu) = 1 - beta.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
+import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
+from decentral.algorithms.updates.clipping import ClipHistory
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.interface.optimizer import list_joined_optimizers
 from decentral.interface.peer import Peer
+from decentral.optim.muon import Muon
 
-OUTER_MOMENTUM, SGD_OUTER_MOMENTUM = 0.8, 0.88
-"""The defaults for Adam and AdamW, and for SGD. At 0.9, runs of few passes over non-IID data lose again."""
+GroupKind = Literal["SGD", "Adam", "Muon"]
+
+OUTER_MOMENTUM, SGD_OUTER_MOMENTUM, MUON_OUTER_MOMENTUM = 0.8, 0.88, 0.5
+"""The defaults for Adam and AdamW, for SGD, and for Muon. At 0.9, runs of few passes over non-IID data lose again."""
+OUTER_MOMENTA = {"SGD": SGD_OUTER_MOMENTUM, "Adam": OUTER_MOMENTUM, "Muon": MUON_OUTER_MOMENTUM}
+"""The same by the kind of a parameter group. A model has the smallest of its groups'."""
+PASS_OUTER_MOMENTA = OUTER_MOMENTA | {"Adam": 0.9}
+"""The same on a schedule of whole passes. These are short, and less momentum would not bear Adam's highest rates."""
+GROWTH_STEPS = 100
+_KNOWN_CLASSES = (SGD, Adam, AdamW, Muon, getattr(torch.optim, "Muon", Muon))  # torch has its own since 2.9
 
 
 def has_known_momentum(optimizer: Optimizer) -> bool:
     """Whether an optimizer's momentum can move to the outer step."""
-    return isinstance(optimizer, SGD | Adam | AdamW)
+    return all(isinstance(part, _KNOWN_CLASSES) for part in list_joined_optimizers(optimizer))
 
 
-def compute_inner_settings(group: Mapping[str, Any], outer_momentum: float, nodes: int) -> dict[str, Any]:
-    """Return the settings that replace those of a parameter group during a step."""
-    if "betas" in group:
-        noise_factor = nodes ** (1 / 3)
-        settings = {"lr": group["lr"] * ((1 - outer_momentum) * noise_factor), "betas": (0.0, group["betas"][1])}
-        if group["decoupled_weight_decay"]:
-            settings["weight_decay"] = group["weight_decay"] / noise_factor
-        return settings
-    reach = (1 - group["dampening"]) / (1 - group["momentum"]) if 0 < group["momentum"] < 1 else 1
-    return {"lr": group["lr"] * ((1 - outer_momentum) * reach), "momentum": 0}
+def classify_group(group: Mapping[str, Any]) -> GroupKind:
+    """Return what steps a parameter group of an optimizer with a known momentum."""
+    if "ns_coefficients" in group:
+        return "Muon"
+    return "Adam" if "betas" in group else "SGD"
+
+
+def compute_noise_factor(nodes: float) -> float:
+    """Return how much longer a node's gradient is taken to be than the mean of all nodes' gradients."""
+    return float(nodes ** (1 / 3))
+
+
+def compute_inner_settings(
+    group: Mapping[str, Any], outer_momentum: float, nodes: float, *, splits_momentum: bool = False
+) -> dict[str, Any]:
+    """Return the settings that replace those of a parameter group during a step.
+
+    Args:
+        splits_momentum: whether the group keeps the part of its momentum that the outer one does not replace.
+    """
+    kind = classify_group(group)
+    momentum = group["betas"][0] if kind == "Adam" else group["momentum"]
+    rest = max((momentum - outer_momentum) / (1 - outer_momentum), 0.0) if splits_momentum else 0.0
+    settings: dict[str, Any] = {"betas": (rest, group["betas"][1])} if kind == "Adam" else {"momentum": rest}
+    if kind == "SGD":
+        factor = _compute_reach(momentum, group["dampening"]) / _compute_reach(rest, group["dampening"])
+    else:
+        factor = compute_noise_factor(nodes)
+        if kind == "Muon" or group["decoupled_weight_decay"]:
+            settings["weight_decay"] = group["weight_decay"] / factor
+    return settings | {"lr": group["lr"] * ((1 - outer_momentum) * factor)}
+
+
+def _compute_reach(momentum: float, dampening: float) -> float:
+    """Return how many times SGD applies a gradient, over all later steps."""
+    return (1 - dampening) / (1 - momentum) if 0 < momentum < 1 else 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class InnerStep(UpdateRule):
-    """Changes the settings for the step only, so that schedulers and checkpoints see the user's."""
+    """Changes the settings for the step only, so that schedulers and checkpoints see the user's.
+
+    Its state is a `ClipHistory`, or None until the training loop has scaled a gradient.
+    """
 
     reads_gradient: ClassVar[bool] = False
 
     outer_momentum: float
+    splits_momentum: bool = False  # whether the optimizers keep a part of their own momentum
+    growth_steps: int = 1  # in which the factor for noise reaches its size
+
+    def compute_settings(self, group: Mapping[str, Any], nodes: float) -> dict[str, Any]:
+        """Return the settings that replace those of a parameter group during a step of so many nodes."""
+        return compute_inner_settings(group, self.outer_momentum, nodes, splits_momentum=self.splits_momentum)
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        nodes = peer.nodes - peer.absent
+        if (scaled := peer.pop_scaled_gradient()) is not None:
+            state.rule = state.rule or ClipHistory.start_on(scaled.divisor.device)
+            state.rule.loosen_(scaled, compute_noise_factor(nodes))
         groups = state.local.groups
-        inner = [compute_inner_settings(group, self.outer_momentum, peer.nodes - peer.absent) for group in groups]
+        growth = min((peer.round + 1) / self.growth_steps, 1)
+        inner = [self.compute_settings(group, nodes**growth) for group in groups]
         given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
         try:
             for group, settings in zip(groups, inner, strict=True):

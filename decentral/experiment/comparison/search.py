@@ -9,7 +9,8 @@ from itertools import cycle, islice
 from math import inf, isclose
 from typing import Any, Literal, NamedTuple
 
-from decentral.algorithms.updates.inner_step import OUTER_MOMENTUM, SGD_OUTER_MOMENTUM
+from decentral.algorithms.gossip.streaming_method import has_whole_passes
+from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, OUTER_MOMENTUM, PASS_OUTER_MOMENTA
 from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.tuning import Candidate, TuningResult
 
@@ -23,8 +24,8 @@ SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server
 FACTOR = 1.5
 """Factor by which one move changes a setting."""
 BITS = (2, 4, 8, 16)
-_OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
-"""The first `outer_momentum` of a search, by optimizer; other optimizers have `OUTER_MOMENTUM`. A script's optimizer is
+_KINDS = {"torch.optim.SGD": "SGD", "torch.optim.Muon": "Muon", "decentral.optim.Muon": "Muon"}
+"""Whose default is the first `outer_momentum` of a search, by optimizer; others have Adam's. A script's optimizer is
 not known, so "default" stands for leaving the option unset, and `move` goes on from `OUTER_MOMENTUM`."""
 
 
@@ -40,7 +41,8 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
     if "bits" in options and options["bits"] is None:
         options["bits"] = "auto" if topology == "auto" else 16
     if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
-        options["outer_momentum"] = _OUTER_MOMENTA.get(optimizer, OUTER_MOMENTUM)
+        defaults = PASS_OUTER_MOMENTA if has_whole_passes(options["schedule"]) else OUTER_MOMENTA
+        options["outer_momentum"] = "default" if optimizer is None else defaults[_KINDS.get(optimizer, "Adam")]
     if section.name == "ddp" and options["compression"] != "low-rank":
         del options["rank"]
     if section.name == "allreduce" and options["every"] == 1:  # speed-ups and the limit refer to the plain method

@@ -80,6 +80,8 @@ class HostedNodes:
         node.register_step_hook(begin_objective_step)
         if objective.sparsity is not None:
             node.peer.resets.pruning = objective.sparsity.plan_pruning(start)
+        objective.keeps_clipped = self.algorithm.stepping_method.follows_clipping
+        node.peer.pop_scaled_gradient = objective.pop_clipped
         node.tracer = self.tracer
         node.shared["objective"] = SharedObjective(objective)
         return node

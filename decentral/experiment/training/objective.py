@@ -17,7 +17,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.adaptive_batches import AdaptiveBatches
 from decentral.experiment.training.precision import FULL_PRECISION, Precision
 from decentral.experiment.training.sparsity import NodeSparsity, deploy_vector
-from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples, use_evaluation_mode
+from decentral.interface.local_problem import Batch, LossFunction, ScaledGradient, UnlabeledSamples, use_evaluation_mode
 from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
@@ -57,6 +57,7 @@ class Objective:
         penalty: computes the regularizers' term, which counts in the gradient but not in the reported loss.
         sparsity: the rule and masks with which the module computes.
         max_grad_norm: the norm to which each gradient that the method gets is clipped.
+        keeps_clipped: whether `pop_clipped` is to return that gradient.
         on_gradient: called with each gradient that the method gets.
         estimate_statistics: returns, for a vector and a round, the running statistics to save in place of the module's.
         step: the round, or in an asynchronous run the node's own step.
@@ -93,6 +94,8 @@ class Objective:
         self.on_gradient: Callable[[Tensor], None] | None = None
         self.estimate_statistics: Callable[[Tensor, int], dict[str, Tensor]] = lambda _x, _round: {}
         self.max_grad_norm: float | None = None
+        self.keeps_clipped = False
+        self._clipped: ScaledGradient | None = None
         self.step = 0
         self.pass_size = MAX_PASS_SIZE
 
@@ -109,10 +112,19 @@ class Objective:
             self.adaptive_batches.observe(self.module)
         if self.max_grad_norm is not None and isinstance(answer, LossAndGradient):
             norm = torch.linalg.vector_norm(answer.gradient)
-            answer.gradient.mul_((self.max_grad_norm / (norm + 1e-6)).clamp_(max=1))  # as torch's clip_grad_norm_
+            factor = (self.max_grad_norm / (norm + 1e-6)).clamp_(max=1)  # as torch's clip_grad_norm_
+            answer.gradient.mul_(factor)
+            if self.keeps_clipped:
+                self._clipped = ScaledGradient([answer.gradient], 1 / factor)
         if self.on_gradient is not None and isinstance(answer, LossAndGradient):
             self.on_gradient(answer.gradient)
         return answer
+
+    def pop_clipped(self) -> ScaledGradient | None:
+        """Return the last gradient with what `max_grad_norm` has divided it by, and forget it."""
+        clipped = self._clipped
+        self._clipped = None
+        return clipped
 
     def next_batch(self) -> Batch:
         seed = self._forward_seed + self.batches.taken

@@ -109,6 +109,8 @@ def _resume(node: StreamingNode, x: Tensor) -> None:
     """
     state = node.state
     adopt_state(state, node.parts)
+    if state.momentum is None and node.options.has_outer_step:  # an earlier release had none for this optimizer
+        state.momentum = OuterMomentum.start_at(copy_to_host(x), node.options)
     base = copy_to_host(x) if state.momentum is None else state.momentum.anchor
     shadow = _build_shadow(node, x, base)
     state.shadow = shadow

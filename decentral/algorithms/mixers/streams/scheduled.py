@@ -156,6 +156,8 @@ class ScheduledStreams(StreamMixer):
             state.momentum = self._start_momentum(x)
             if isinstance(self.passes, PassSchedule):
                 self._set_pace(state, x, peer, *self.passes.find_pace(turn))
+        elif state.momentum is None:  # an earlier release may have saved none for this optimizer
+            state.momentum = self._start_momentum(x)
         state.next_turn = turn + 1
 
     async def _run_stages(

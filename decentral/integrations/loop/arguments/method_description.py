@@ -77,7 +77,7 @@ def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Di
     for name, text in saved.items():
         if hasattr(value, name):
             yield from _compare(text, getattr(value, name), f"{key}.{name}")
-        else:
+        elif not name.startswith("_"):  # that was no option, but a value which an earlier release had cached
             yield Difference(f"{key}.{name}", text, "a release that has this option")
     for name, default in defaults.items():
         if name not in saved and default is not MISSING:

@@ -68,6 +68,7 @@ class DDPReducer:
         on_use: called before gradients are averaged because the loop uses them.
         on_begin: called when this node begins to communicate for a step.
         on_wait: called after DDP has waited for the other ranks. With NCCL only the GPU waits, and may still do so.
+        on_average: called when the gradients have become the average, before the loop uses them.
 
     Attributes:
         waits_since: `monotonic()` at the latest gradient, from which on the node may be waiting for other ranks; None
@@ -89,6 +90,7 @@ class DDPReducer:
         on_use: Callable[[], None] = lambda: None,
         on_begin: Callable[[], None] = lambda: None,
         on_wait: Callable[[], None] = lambda: None,
+        on_average: Callable[[], None] = lambda: None,
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
@@ -104,6 +106,7 @@ class DDPReducer:
         self._on_use = on_use
         self._on_begin = on_begin
         self._on_wait = on_wait
+        self._on_average = on_average
         self.waits_since: float | None = None
         self.has_begun = False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
@@ -207,6 +210,7 @@ class DDPReducer:
         if self._is_averaged:
             self._watch.stop()
             self._averaged_version = self._read_gradient_version()
+            self._on_average()
         elif not self._is_finishing and (self._passes or self._may_average()):
             if not self._passes:
                 self._unseen_passes += 1

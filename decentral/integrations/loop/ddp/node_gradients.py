@@ -44,7 +44,9 @@ class NodeGradients(GradientHooks):
             groups,
             always=always,
             may_average=lambda: not rounds.is_suspended,
+            on_average=rounds.scaling.see_average,
         )
+        rounds.scaling.remove()  # its hooks would see this rank's own gradients
         self._world = world
         self._first_norm = 0.0  # of the last parameter's first gradient on this rank, before it is averaged
         self._first_hook = model.parameters[-1].register_hook(self._see_first_gradient)  # type: ignore[no-untyped-call]

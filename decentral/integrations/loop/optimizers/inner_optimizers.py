@@ -11,6 +11,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
+from decentral.interface.optimizer import OptimizerList
 
 
 def list_nested_optimizers(optimizer: object) -> list[Optimizer]:
@@ -35,7 +36,7 @@ def find_base_optimizer(optimizer: Optimizer) -> Optimizer:
     raise ConfigError(f"{type(optimizer).__name__} has not called Optimizer.__init__, and holds no optimizer that has")
 
 
-class JointOptimizer(Optimizer):
+class JointOptimizer(OptimizerList):
     """Presents several optimizers of separate parameters as one, with the groups and the state of all of them.
 
     Raises:

@@ -17,6 +17,7 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.scaling_watch import ScalingWatch
 from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserOptimizer
 from decentral.interface.algorithm import State
 from decentral.runtime.node import NO_END, Node
@@ -132,6 +133,7 @@ class RoundProgress(ABC):
         self._is_committed = False
         self.ranks = node.ranks
         self.gradients = GradientHooks()
+        self.scaling = ScalingWatch(())  # it has parameters if the method follows clipping
         self.log: StepLog | None = None
         self._end_reason: str | None = None  # why no further round can begin
 
@@ -277,6 +279,7 @@ class RoundProgress(ABC):
     def end(self, why: str) -> None:
         """Give up the round under way and refuse all further rounds; later errors quote `why` as the reason."""
         self.node.withdraw()
+        self.scaling.remove()
         self.gradients.close()
         self.gradients = GradientHooks()
         self._end_reason = self._end_reason or why

@@ -19,6 +19,7 @@ from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, L
 from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizers.closures import repeat_closure
+from decentral.integrations.loop.optimizers.scaling_watch import ScalingWatch
 from decentral.integrations.loop.optimizers.user_optimizer import Closure, GradientAnswer, UserOptimizer
 from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
@@ -75,6 +76,9 @@ class RoundRunner(RoundProgress):
             node.reset_watch = ResetWatch(
                 model.x, model.layout, dtypes, node.peer.resets, not algorithm.is_asynchronous
             )
+        if algorithm.stepping_method.follows_clipping and node.peer.nodes > 1 and not model.is_sharded:
+            self.scaling = ScalingWatch(model.parameters)
+            node.peer.pop_scaled_gradient = self.scaling.pop
 
         def publish_if_asked() -> None:
             if counts.is_asked:
