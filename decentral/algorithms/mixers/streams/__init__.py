@@ -5,8 +5,8 @@ A *stream* is a group of nodes that are all neighbors, its *members*. The model 
 A *pass* is an exchange of every fragment. Below 16 bits, messages hold differences to the stream's *reference*, its
 last mean. A shape `(d,)` is the whole model's, and `(n,)` a fragment's.
 
-There are two mixers, which share `stream_options`, `groups` and `outer_momentum`. For streams on a fixed schedule,
-begin with `scheduled`:
+There are two mixers, which share `stream_options`, `groups`, `outer_momentum` and `stability`. For streams on a fixed
+schedule, begin with `scheduled`:
 
     the protocol      batches, flights
     the pace          timetable, fixed_schedule, pass_schedule, pace_choice

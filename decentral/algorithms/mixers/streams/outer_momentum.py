@@ -13,7 +13,8 @@ On skewed data a node's own b would point at the optimum of its own data, and mu
 arXiv:2102.04761). That is why averages move b too. j counts the outer steps since the stream's last change, over which
 d has grown. With j = 1 and g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a
 message for it: the momentum is the group's. Where groups overlap, and on a fixed schedule, g is at most (1 - mu) / mu.
-Then all later outer steps together carry a node less than d further, whenever the next average comes.
+Then all later outer steps together carry a node less than d further, whenever the next average comes. On a few
+graphs, such as a star, g must be smaller still (`stability.py`).
 
 With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So the one vector c is stored in place of a and b. In this
 form the momentum may also grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
@@ -27,6 +28,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.stability import compute_share
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
 
@@ -104,8 +106,7 @@ class OuterMomentum:
         self.averaged[stream, part.start] = steps
         share = 0.0
         if has_stepped and momentum:
-            limit = 1.0 if is_shared else (1 - momentum) / momentum
-            share = min(1 / (1 + momentum), limit) / steps_since  # g / j
+            share = options.momentum_damping * compute_share(momentum, is_shared=is_shared) / steps_since  # g / j
         anchor_share = 1 - momentum * share if self.velocity is None else 1.0
         fused.add_(self.anchor[part], change, anchor_share)
         if self.velocity is not None:

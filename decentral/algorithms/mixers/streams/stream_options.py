@@ -14,6 +14,7 @@ from pydantic import Field
 
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.streams.groups import Groups, Stream, Width, build_streams, color_streams
+from decentral.algorithms.mixers.streams.stability import find_damping
 from decentral.compression.stream_code_table import FULL_BITS
 from decentral.config.options import InFile, Internal
 from decentral.interface.guarantees import Guarantee, Limits
@@ -95,6 +96,11 @@ class StreamMixer(StreamOptions, Mixer):
     def has_outer_step(self) -> bool:
         """Whether the options ask for an outer step: they give a momentum, or a rate other than 1."""
         return self.outer_lr != 1 or self.outer_momentum > 0
+
+    @cached_property
+    def momentum_damping(self) -> float:
+        """The factor on an average's share in the outer momentum that keeps it stable; 1 on most graphs."""
+        return find_damping(self.streams, self.outer_momentum)
 
     @property
     def largest_group(self) -> int:
