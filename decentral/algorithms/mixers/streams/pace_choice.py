@@ -34,6 +34,8 @@ DELAY_COST = 1.5
 """What each step of delay adds to that age; fitted."""
 AGE_POWER = 0.3
 """A sample teaches (1 + age) to the power of minus this. 8 nodes with IID data fit 0.22; the rest is caution."""
+FITTED_NODES = 8
+"""With more nodes than this, age counts in proportion to their number."""
 _NANOSECONDS = 10**9
 
 
@@ -110,9 +112,10 @@ def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...]) -> PassPace:
     if not times.step_s:
         return PassPace()
     colors = len(color_streams(streams))
+    nodes = len({node for stream in streams for node in stream.members})
     widths = [*TAUGHT_BY_BITS] if any(stream.adapts for stream in streams) else [PassPace().bits]
     paces = [PassPace(*timing, bits) for timing in _iterate_timings(colors) for bits in widths]
-    return max(paces, key=lambda pace: estimate_share(pace, times, colors) * estimate_teaching(pace, colors))
+    return max(paces, key=lambda pace: estimate_share(pace, times, colors) * estimate_teaching(pace, colors, nodes))
 
 
 def _iterate_timings(colors: int) -> Iterator[tuple[int, int]]:
@@ -138,10 +141,10 @@ def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
     return work_s / (sections * (offers_s + replies_s))
 
 
-def estimate_teaching(pace: PassPace, colors: int) -> float:
+def estimate_teaching(pace: PassPace, colors: int, nodes: int) -> float:
     """Return what a sample teaches at a pace, beside an exact average after each step."""
     age = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
-    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age) ** AGE_POWER)
+    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age * max(nodes / FITTED_NODES, 1)) ** AGE_POWER)
 
 
 def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
