@@ -7,6 +7,7 @@ topology: ring
 algorithm: dsgd
 compare:
   - {label: schedule auto, algorithm: {name: streaming, schedule: auto}, topology: auto}
+  - {label: pass each step, algorithm: {name: streaming, schedule: {pass_steps: 1}}, topology: auto}
   - {label: free-running, algorithm: streaming, topology: auto}
   - {label: dsgd one peer, algorithm: {name: dsgd, order: adapt-while-communicate}, topology: one_peer_exponential}
   - {label: dsgd every 4, algorithm: {name: dsgd, every: 4, overlap: 4}}

@@ -61,6 +61,15 @@ def test_slower_links_get_fewer_bits_and_then_longer_passes_in_the_background() 
     assert paces[3].delay > 0
 
 
+def test_work_on_messages_lengthens_passes_a_little_and_more_nodes_shorten_them() -> None:
+    def choose(nodes: int, wait_s: float, work_s: float) -> PassPace:
+        streams = build_streams(named("complete", nodes), "cliques", "auto")
+        return choose_pace(MeasuredTimes(1.0, wait_s, 0.0, work_s), streams)
+
+    assert [choose(4, 0.05, work_s) for work_s in (0, 0.2, 20)] == [PassPace(1), PassPace(2), PassPace(1)]
+    assert [choose(nodes, 0.5, 0) for nodes in (8, 32)] == [PassPace(2), PassPace(1)]
+
+
 def test_every_choice_is_a_valid_fixed_schedule() -> None:
     for graph, bits in (("star", "auto"), ("hypercube", 8), ("complete", 16)):
         streams = build_streams(named(graph, 8), "cliques", bits)  # type: ignore[arg-type]

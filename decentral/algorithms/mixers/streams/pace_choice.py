@@ -7,7 +7,8 @@ share of steps, which follows from the times, multiplied by what a sample teache
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import chain, combinations
+from operator import sub
 from statistics import median
 from typing import NamedTuple
 
@@ -35,39 +36,50 @@ DELAY_COST = 1.5
 AGE_POWER = 0.3
 """A sample teaches (1 + age) to the power of minus this. 8 nodes with IID data fit 0.22; the rest is caution."""
 FITTED_NODES = 8
-"""With more nodes than this, age counts in proportion to their number."""
+"""The age counts in proportion to the nodes, and fully with this many. Fewer than half as many count as half."""
+MOST_WORK_SHARE = 0.25
+"""The share of a step up to which work on messages counts. A tiny model would else get long passes on any link."""
 _NANOSECONDS = 10**9
 
 
 class MeasuredTimes(NamedTuple):
     """What all nodes know of their first steps."""
 
-    step_s: float  # the slowest node's own work, that on messages included
-    wait_s: float  # what a pass adds to that
+    step_s: float  # of the slowest node, without its pass
+    wait_s: float  # what a pass adds by waiting for the links
     latency_s: float  # of a message without numbers
+    work_s: float = 0.0  # what a pass adds by encoding, sending and adding
 
 
 @dataclass(slots=True)
 class StepTimer:
     """The times of a node's first steps. To take them, the host waits for the model's device."""
 
-    steps_s: list[float] = field(default_factory=list)  # from the end of one step to the end of the next
-    waits_s: list[float] = field(default_factory=lambda: [0.0])  # for messages, in those steps and in the present one
-    ended_s: float = 0.0
+    # For each step, three times since the end of the last: to its pass, to its end without waits, and to its end.
+    steps_s: list[tuple[float, float, float]] = field(default_factory=list)
+    step_began_s: float = 0.0
+    pass_began_s: float = 0.0
+    waited_s: float = 0.0  # in the present pass
+
+    async def begin_pass(self, peer: Peer, device: torch.device) -> None:
+        """Record the beginning of the pass with which a step ends."""
+        self.pass_began_s = await _read_clock(peer, device)
+        self.waited_s = 0.0
 
     async def collect(self, peer: Peer, device: torch.device, ticket: Ticket) -> Mapping[int, Payload]:
         """Collect an exchange, and count the time as a wait."""
         began_s = await _read_clock(peer, device)
         received = await peer.collect(ticket)
-        self.waits_s[-1] += await _read_clock(peer, device) - began_s
+        self.waited_s += await _read_clock(peer, device) - began_s
         return received
 
     async def end_step(self, peer: Peer, device: torch.device) -> bool:
         """Record the end of a step, and return whether it was the last one before the choice."""
         now_s = await _read_clock(peer, device)
-        self.steps_s.append(max(now_s - self.ended_s, self.waits_s[-1]))  # a resumed run has another clock
-        self.waits_s.append(0.0)
-        self.ended_s = now_s
+        local_s = max(self.pass_began_s - self.step_began_s, 0.0)  # a resumed run has another clock
+        whole_s = local_s + now_s - self.pass_began_s
+        self.steps_s.append((local_s, whole_s - self.waited_s, whole_s))
+        self.step_began_s = now_s
         return len(self.steps_s) == WARMUP_STEPS
 
     async def agree(self, peer: Peer, device: torch.device, streams: tuple[Stream, ...]) -> MeasuredTimes:
@@ -76,20 +88,17 @@ class StepTimer:
         graph.add_edges_from(pair for stream in streams for pair in combinations(stream.members, 2))
         neighbors = tuple(sorted(graph[peer.node]))
         hops = 2 * nx.eccentricity(graph, 0)  # at least the diameter
-        steps_s = self.steps_s[-TIMED_STEPS:]
-        work_s = [step_s - wait_s for step_s, wait_s in zip(steps_s, self.waits_s[-TIMED_STEPS - 1 : -1], strict=True)]
-        largest_s = await _spread_largest(peer, neighbors, hops, [*steps_s, *work_s])
-        steps_s = largest_s[:TIMED_STEPS]
-        work_s = largest_s[TIMED_STEPS:]
+        # A node also waits for slower nodes, which no pace would change. So each time counts at the slowest node.
+        largest_s = await _spread_largest(peer, neighbors, hops, [*chain(*self.steps_s[-TIMED_STEPS:])])
+        local_s, busy_s, whole_s = (largest_s[column::3] for column in range(3))
         probes_s = []
         for _ in range(LATENCY_PROBES):
             began_s = await _read_clock(peer, device)
             await _spread_largest(peer, neighbors, 1, [0.0])
             probes_s.append(await _read_clock(peer, device) - began_s)
         (latency_s,) = await _spread_largest(peer, neighbors, hops, [median(probes_s)])
-        # A node also waits for slower nodes, which no pace would change. So only what exceeds the slowest work counts.
-        wait_s = median(step_s - slowest_s for step_s, slowest_s in zip(steps_s, work_s, strict=True))
-        return MeasuredTimes(median(work_s), wait_s, latency_s)
+        wait_s = median(map(sub, whole_s, busy_s))
+        return MeasuredTimes(median(local_s), wait_s, latency_s, median(map(sub, busy_s, local_s)))
 
 
 async def _read_clock(peer: Peer, device: torch.device) -> float:
@@ -127,24 +136,27 @@ def _iterate_timings(colors: int) -> Iterator[tuple[int, int]]:
 
 
 def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
-    """Return the share of their time in which nodes would work at a pace, if the streams have so many colors."""
+    """Return the share of their time in which nodes would train at a pace, if the streams have so many colors."""
     latencies_s = min(2 * colors * times.latency_s, times.wait_s)
     widening = CODES[pace.bits].count_bytes(BLOCK) / CODES[PassPace().bits].count_bytes(BLOCK)
-    bytes_s = times.wait_s * widening - latencies_s  # more bits must pay also if the latency was overestimated
-    work_s = pace.pass_steps * times.step_s
+    # The links may have been busy during all of the measured pass, so further bits are charged for all of it.
+    bytes_s = times.wait_s - latencies_s + (widening - 1) * (times.wait_s + times.work_s)
+    work_s = min(times.work_s, MOST_WORK_SHARE * times.step_s)
+    step_s = times.step_s + times.work_s - work_s
     if not pace.delay:
-        return work_s / (work_s + bytes_s + latencies_s)
+        return step_s / (step_s + (work_s + bytes_s + latencies_s) / pace.pass_steps)
+    busy_s = step_s + work_s / pace.pass_steps
     sections = pace.pass_steps // pace.delay
     one_way_s = (bytes_s / sections + latencies_s / colors) / 2
-    offers_s = max(one_way_s, pace.delay // 2 * times.step_s)
-    replies_s = max(one_way_s, (pace.delay - pace.delay // 2) * times.step_s)
-    return work_s / (sections * (offers_s + replies_s))
+    offers_s = max(one_way_s, pace.delay // 2 * busy_s)
+    replies_s = max(one_way_s, (pace.delay - pace.delay // 2) * busy_s)
+    return pace.delay * step_s / (offers_s + replies_s)
 
 
 def estimate_teaching(pace: PassPace, colors: int, nodes: int) -> float:
     """Return what a sample teaches at a pace, beside an exact average after each step."""
     age = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
-    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age * max(nodes / FITTED_NODES, 1)) ** AGE_POWER)
+    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age * max(nodes / FITTED_NODES, 0.5)) ** AGE_POWER)
 
 
 def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
@@ -156,7 +168,9 @@ def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
     written = ", ".join(f"{key}: {value}" for key, value in options.items())
     period = "each step" if pace.pass_steps == 1 else f"every {pace.pass_steps} steps"
     choice = f"{period}, in the background" if pace.delay else f"right after {period}"
-    reason = f"a step takes {times.step_s:.3g} s, and a pass waits {times.wait_s:.2g} s for the links"
+    reason = (
+        f"a step takes {times.step_s:.3g} s, a pass {times.work_s:.2g} s of work and {times.wait_s:.2g} s of waiting"
+    )
     return (
         f"`schedule: auto` averages the model {choice} ({reason if times.step_s else 'the run has no clock'}); "
         f"`schedule: {{{written}}}` repeats this run"

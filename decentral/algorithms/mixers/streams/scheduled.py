@@ -138,6 +138,8 @@ class ScheduledStreams(StreamMixer):
 
     async def mix_(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
         await self._begin_turn(state, x, peer, turn)
+        if state.timer is not None:
+            await state.timer.begin_pass(peer, x.device)
         await self._run_stages(state, x, peer, turn, [*Stage])
         if isinstance(self.passes, PassSchedule):
             self._set_pace(state, x, peer, *self.passes.find_pace(turn + 1))
