@@ -14,6 +14,8 @@ GPU_PIECE_BYTES = 1 << 26
 """Size of the pieces on a GPU, where Python takes longer to begin the work on a small piece than the GPU to do it."""
 PIECES_IN_FLIGHT = 3
 """Number of pieces of a vector that may be under way at one time."""
+_MOST_JOINED = 4
+_FEWEST_MIXED = 32
 
 
 def choose_piece_bytes(device_type: str) -> int:
@@ -21,7 +23,15 @@ def choose_piece_bytes(device_type: str) -> int:
     return PIECE_BYTES if device_type == "cpu" else GPU_PIECE_BYTES
 
 
-def split_large(x: Tensor, device_type: str) -> list[slice]:
+def count_joined(nbytes: int, device_type: str) -> int:
+    """Return how many pieces of a large vector are mixed as one, each time at most a 32nd of the vector.
+
+    A piece drives Python's own data out of the core's cache, so the calls for the next take a millisecond.
+    """
+    return min(max(nbytes // (_FEWEST_MIXED * PIECE_BYTES), 1), _MOST_JOINED) if device_type == "cpu" else 1
+
+
+def split_large(x: Tensor, device_type: str, joined: int = 1) -> list[slice]:
     """Return the slices that divide `x: (d,)` into pieces for a type of device; a single slice if `x` is not large."""
-    length = choose_piece_bytes(device_type) // x.element_size() if x.nbytes > LARGE_BYTES else max(len(x), 1)
+    length = joined * choose_piece_bytes(device_type) // x.element_size() if x.nbytes > LARGE_BYTES else max(len(x), 1)
     return [slice(start, start + length) for start in range(0, max(len(x), 1), length)]

@@ -34,7 +34,7 @@ from decentral.interface.peer import (
     Ticket,
 )
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step, all_reduce_bytes, gather_bytes
-from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES, PIECES_IN_FLIGHT
+from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES, PIECES_IN_FLIGHT, count_joined
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import kind_of
 
@@ -138,7 +138,9 @@ class DryRun:
                 held_before = self.max_held_bytes
                 self._collect(self._post(messages))
                 if x.nbytes > LARGE_BYTES:  # a large vector is mixed in pieces
-                    self.max_held_bytes = max(held_before, PIECES_IN_FLIGHT * PIECE_BYTES)
+                    self.max_held_bytes = max(
+                        held_before, PIECES_IN_FLIGHT * PIECE_BYTES * count_joined(x.nbytes, "cpu")
+                    )
                 return None
             case AllReduce():
                 return self._all_reduce(effect)

@@ -282,7 +282,8 @@ class Exchanges:
 
     def _mix_pieces(self, x: Tensor, row: Row, work: PieceWork | None) -> None:
         """Mix a large vector a few pieces at a time, so that only those pieces need frames."""
-        unsent = deque(pieces.split_large(x, self._run.piece_device))
+        device_type = self._run.piece_device
+        unsent = deque(pieces.split_large(x, device_type, pieces.count_joined(x.nbytes, device_type)))
         in_flight = deque[tuple[slice, Tensor, Ticket]]()
         first_received = len(self._received_frames)
         first_sent = len(self._sent)
