@@ -29,7 +29,7 @@ from decentral.interface.algorithm import State
 from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.runtime.drivers.driver import all_reduce_bytes
 from decentral.runtime.drivers.dry_run import DryRun
-from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES
+from decentral.runtime.pieces import LARGE_BYTES, choose_piece_bytes
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
 DRY_ROUNDS = 2000  # largest number of rounds in a dry run
@@ -46,7 +46,7 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
         ConfigError: the user's own method fails, or reads the values of tensors.
     """
     peer = prepared.build_peer(node)
-    dry = DryRun(prepared.nodes)
+    dry = DryRun(prepared.nodes, prepared.task.device_name)
     begin = prepared.task.batch_policy.imitate_step if prepared.task.batch_policy else begin_step
     try:
         state = prepared.algorithm.init(prepared.meta_vector(node), peer)
@@ -149,7 +149,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     state_bytes, frame_bytes = _count_state_and_frame_bytes(prepared, node)
     task = prepared.task.for_node(node)
     frozen = sum(parameter.nbytes for parameter in task.initial_model.parameters() if not parameter.requires_grad)
-    pieces = 4 * PIECE_BYTES if vector > LARGE_BYTES else 2 * vector
+    pieces = 4 * choose_piece_bytes(task.device_name) if vector > LARGE_BYTES else 2 * vector
     is_large = vector > LARGE_BYTES and task.device_name == "cpu"
     copies = 1  # of the model, during an evaluation
     if "gradients" in prepared.diagnostics:

@@ -34,7 +34,7 @@ from decentral.interface.peer import (
     Ticket,
 )
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step, all_reduce_bytes, gather_bytes
-from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES, PIECES_IN_FLIGHT, count_joined
+from decentral.runtime.pieces import LARGE_BYTES, PIECES_IN_FLIGHT, choose_piece_bytes, count_joined
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import kind_of
 
@@ -95,6 +95,7 @@ class DryRun:
 
     Args:
         nodes: number of nodes of the run.
+        device_type: on which they would compute.
 
     Attributes:
         bytes_sent: in all steps so far, headers included.
@@ -103,12 +104,13 @@ class DryRun:
         rounds: one record for each step so far.
     """
 
-    def __init__(self, nodes: int) -> None:
+    def __init__(self, nodes: int, device_type: str = "cpu") -> None:
         self.bytes_sent = 0
         self.max_frame_bytes = 0
         self.max_held_bytes = 0
         self.rounds: list[RoundRecord] = []
         self._nodes = nodes
+        self._device_type = device_type
         self._gradients = 0  # in all rounds
         self._echoes: deque[Message] = deque()  # each sent message, as if its receiver had sent it back
         self._posted: dict[Ticket, _PostedExchange] = {}
@@ -138,9 +140,8 @@ class DryRun:
                 held_before = self.max_held_bytes
                 self._collect(self._post(messages))
                 if x.nbytes > LARGE_BYTES:  # a large vector is mixed in pieces
-                    self.max_held_bytes = max(
-                        held_before, PIECES_IN_FLIGHT * PIECE_BYTES * count_joined(x.nbytes, "cpu")
-                    )
+                    message_bytes = choose_piece_bytes(self._device_type) * count_joined(x.nbytes, self._device_type)
+                    self.max_held_bytes = max(held_before, min(PIECES_IN_FLIGHT * message_bytes, x.nbytes))
                 return None
             case AllReduce():
                 return self._all_reduce(effect)
