@@ -12,13 +12,16 @@ from tests.laws.methods import build_settings
 from tests.mpirun import mpirun
 from tests.nodes.experiment_cases import TWO_BY_TWO, read_models
 from tests.nodes.job import NODES, RANKS
+from tests.nodes.under_mpi import EXPERIMENT
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 
-def test_wrapped_loops_train_the_model_of_one_process() -> None:
-    job = mpirun(NODES * RANKS, ROOT, "-m", "tests.nodes.under_mpi")
+def test_wrapped_loops_and_an_experiment_have_the_models_of_one_process(tmp_path: Path) -> None:
+    job = mpirun(NODES * RANKS, ROOT, "-m", "tests.nodes.under_mpi", str(tmp_path / "run"))
     assert job.returncode == 0, job.stderr
+    decentral.simulate(EXPERIMENT, out=tmp_path / "simulated")
+    assert torch.allclose(read_models(tmp_path / "run"), read_models(tmp_path / "simulated"), rtol=0, atol=1e-5)
 
 
 @pytest.mark.long
@@ -31,6 +34,3 @@ def test_an_experiment_learns_by_exchanges_messages_and_pushes(name: str, tmp_pa
     assert "linked by MPI to 1" in job.stderr + job.stdout
     first, *_, last = decentral.RunResult(tmp_path / "run").curves["test_loss"]
     assert last < first
-    if name == "dsgd":
-        decentral.simulate(settings, out=tmp_path / "simulated")
-        torch.testing.assert_close(read_models(tmp_path / "run"), read_models(tmp_path / "simulated"))
