@@ -52,12 +52,13 @@ class Method(NamedTuple):
 
 PLAIN = Method(lambda model, optimizer: (model, optimizer), first_steps=1)
 METHODS = {
-    "ddp": Method(lambda model, optimizer: (DistributedDataParallel(model), optimizer)),
     "dsgd": Method(
         decentral.wrap, sizes=(pieces.PIECES_IN_FLIGHT * PIECE, (pieces.PIECES_IN_FLIGHT + 1) * PIECE), first_steps=2
     ),
     "auto": Method(lambda *given: decentral.wrap(*given, **AUTO), PassPace()),
     "auto-delayed": Method(lambda *given: decentral.wrap(*given, **AUTO), PassPace(2, 2)),
+    # Last, since DDP leaves memory behind. Its count is too low: these models have too few buckets to extrapolate.
+    "ddp": Method(lambda model, optimizer: (DistributedDataParallel(model), optimizer)),
 }
 
 
@@ -80,8 +81,7 @@ def read_counters() -> Tensor:
 
 def measure_costs(method: Method, size: int, dtype: torch.dtype, tensors: int = TENSORS) -> Tensor:
     """Return the most launches, waits and bytes to the host of a late step, and its peak of bytes on the GPU."""
-    gc.collect()
-    before_bytes = torch.cuda.memory_stats().get("requested_bytes.all.current", 0)
+    gc.collect()  # so that `wrap` closes the links of the last model
     model = Weights(size, dtype, tensors)
     model, optimizer = method.wrap(model, torch.optim.AdamW(model.parameters(), fused=True))
 
@@ -95,13 +95,14 @@ def measure_costs(method: Method, size: int, dtype: torch.dtype, tensors: int = 
     with patch.object(scheduled, "choose_pace", return_value=method.pace):
         for _ in range(method.first_steps):
             take_step()
+    gc.collect()
     torch.cuda.reset_peak_memory_stats()
     records.stall(True)  # a host that polls for the GPU would not get on
     try:
         counts = torch.stack([take_step() for _ in range(STALLED_STEPS)]).amax(0)
     finally:
         records.stall(False)
-    peak_bytes = torch.cuda.memory_stats()["requested_bytes.all.peak"] - before_bytes
+    peak_bytes = torch.cuda.memory_stats()["requested_bytes.all.peak"]
     return torch.tensor([*counts, peak_bytes], dtype=torch.float64)
 
 

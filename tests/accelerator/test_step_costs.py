@@ -10,7 +10,7 @@ from tests.accelerator.jobs import run_job
 pytestmark = [pytest.mark.stand_in, pytest.mark.timeout(900)]
 JOBS = {
     "float32": (3, "", {"dsgd": 1.0, "auto": 10.5, "auto-delayed": 14.5}),
-    "bfloat16": (2, "--dtype bfloat16", {"auto": 15.0}),
+    "bfloat16": (2, "--dtype bfloat16", {"auto": 15.5}),
 }
 """The ranks and options of a job, and its methods with their most bytes a parameter beyond a plain loop."""
 
