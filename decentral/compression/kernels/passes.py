@@ -104,5 +104,5 @@ def _replace(values: tl.tuple, PLACE: tl.constexpr, value: tl.tensor) -> tl.tupl
     """Return a tuple with one item replaced."""
     replaced = ()
     for place in tl.static_range(len(values)):
-        replaced += (value if place == PLACE else values[place],)
+        replaced += (value if place == PLACE else values[place],)  # type: ignore[assignment]
     return replaced
