@@ -222,6 +222,8 @@ def test_adams_factor_grows_on_a_schedule_of_passes(step: int, factor: float) ->
     state = method.init(torch.ones(DIMENSION), peer)
     method.parts[0].update_(state, torch.ones(DIMENSION), peer, True)
     assert state.x.tolist() == pytest.approx([1 - (1 - 0.9) * (factor + 0.5)] * DIMENSION)
+    (moments,) = state.local.optimizer.state.values()
+    assert moments["exp_avg"].tolist() == pytest.approx([1 - 0.9 / 3] * DIMENSION)
 
 
 EXPERIMENT = {

@@ -26,7 +26,6 @@ from pydantic import Field
 from decentral.algorithms.gossip.streaming_method import StreamingMethod, has_whole_passes
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.updates.inner_step import (
-    GROWTH_STEPS,
     OUTER_MOMENTA,
     PASS_OUTER_MOMENTA,
     GroupKind,
@@ -82,7 +81,7 @@ class Streaming(StreamingMethod):
         return InnerStep(
             outer_momentum=self._momentum,
             splits_momentum="Muon" in self._changed_groups,
-            growth_steps=GROWTH_STEPS if has_whole_passes(self.schedule) else 1,
+            has_whole_passes=has_whole_passes(self.schedule),
         )
 
     def build_mixer(self, **options: Any) -> Mixer:
@@ -92,9 +91,10 @@ class Streaming(StreamingMethod):
         kind = " and ".join(type(optimizer).__name__ for optimizer in list_joined_optimizers(self.local.example))
         rule, _ = self.parts
         if isinstance(rule, InnerStep):
-            factors = [rule.compute_settings(group | {"lr": 1}, nodes)["lr"] for group in self._changed_groups.values()]
+            groups = self._changed_groups.values()
+            factors = [rule.compute_settings(group | {"lr": 1}, nodes)["lr"] for group in groups]
             factor = " or ".join(sorted({f"{factor:.3g}" for factor in factors}))
-            momentum = "with less momentum" if rule.splits_momentum else "without momentum"
+            momentum = "with less momentum" if any(map(rule.compute_rest, groups)) else "without momentum"
             return (
                 f"{name} steps {kind} {momentum} and at {factor} times its learning rate, below an outer "
                 f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone"

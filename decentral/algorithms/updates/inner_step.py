@@ -7,9 +7,6 @@ suits here:
     Adam, AdamW and Muon       lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so they
                                                               take shorter steps along it; the power is fitted
 
-In the first steps of a training, the nodes' gradients nearly agree, and that factor would overshoot a rate that is
-tuned to its limit. So on a schedule of whole passes, the power grows from 0 to 1/3 in `GROWTH_STEPS` steps.
-
 Noise also shortens the steps of SGD if they are clipped, so the threshold gets the factor n^(1/3) (`clipping.py`).
 
 Decoupled weight decay has no noise, so it is divided by n^(1/3), and weights shrink as under all-reduce. Decay that is
@@ -17,6 +14,11 @@ added to the gradient, as by SGD and by default by Adam, is a part of the loss. 
 
 SGD and Adam step without their own momentum. Muon needs its own, to take out noise before it orthogonalizes. So a model
 with Muon has a smaller mu, and each of its optimizers keeps the rest b of its momentum: (1 - b) (1 - mu) = 1 - beta.
+
+A schedule of whole passes may average after each step. A rate that is tuned to its limit then overshoots, unless:
+
+    the power of n grows from 0 to 1/3 in the first steps     the nodes' gradients nearly agree at first
+    Adam keeps a third of beta                                Nesterov's step hardly damps a gradient that alternates
 """
 
 from collections.abc import Mapping
@@ -42,6 +44,7 @@ OUTER_MOMENTA = {"SGD": SGD_OUTER_MOMENTUM, "Adam": OUTER_MOMENTUM, "Muon": MUON
 PASS_OUTER_MOMENTA = OUTER_MOMENTA | {"Adam": 0.9}
 """The same on a schedule of whole passes. These are short, and less momentum would not bear Adam's highest rates."""
 GROWTH_STEPS = 100
+"""The steps in which the power of n grows."""
 _KNOWN_CLASSES = (SGD, Adam, AdamW, Muon, getattr(torch.optim, "Muon", Muon))  # torch has its own since 2.9
 
 
@@ -62,20 +65,18 @@ def compute_noise_factor(nodes: float) -> float:
     return float(nodes ** (1 / 3))
 
 
-def compute_inner_settings(
-    group: Mapping[str, Any], outer_momentum: float, nodes: float, *, splits_momentum: bool = False
-) -> dict[str, Any]:
-    """Return the settings that replace those of a parameter group during a step.
+def _get_momentum(group: Mapping[str, Any]) -> Any:
+    return group["betas"][0] if classify_group(group) == "Adam" else group["momentum"]
 
-    Args:
-        splits_momentum: whether the group keeps the part of its momentum that the outer one does not replace.
-    """
+
+def compute_inner_settings(
+    group: Mapping[str, Any], outer_momentum: float, nodes: float, rest: float = 0.0
+) -> dict[str, Any]:
+    """Return the settings that replace those of a parameter group during a step, in which its momentum is `rest`."""
     kind = classify_group(group)
-    momentum = group["betas"][0] if kind == "Adam" else group["momentum"]
-    rest = max((momentum - outer_momentum) / (1 - outer_momentum), 0.0) if splits_momentum else 0.0
     settings: dict[str, Any] = {"betas": (rest, group["betas"][1])} if kind == "Adam" else {"momentum": rest}
     if kind == "SGD":
-        factor = _compute_reach(momentum, group["dampening"]) / _compute_reach(rest, group["dampening"])
+        factor = _compute_reach(group["momentum"], group["dampening"]) / _compute_reach(rest, group["dampening"])
     else:
         factor = compute_noise_factor(nodes)
         if kind == "Muon" or group["decoupled_weight_decay"]:
@@ -98,12 +99,19 @@ class InnerStep(UpdateRule):
     reads_gradient: ClassVar[bool] = False
 
     outer_momentum: float
-    splits_momentum: bool = False  # whether the optimizers keep a part of their own momentum
-    growth_steps: int = 1  # in which the factor for noise reaches its size
+    splits_momentum: bool = False  # as in a model with Muon
+    has_whole_passes: bool = False
+
+    def compute_rest(self, group: Mapping[str, Any]) -> float:
+        """Return the momentum with which a parameter group steps."""
+        momentum = float(_get_momentum(group))
+        if self.splits_momentum:
+            return max((momentum - self.outer_momentum) / (1 - self.outer_momentum), 0.0)
+        return momentum / 3 if self.has_whole_passes and classify_group(group) == "Adam" else 0.0
 
     def compute_settings(self, group: Mapping[str, Any], nodes: float) -> dict[str, Any]:
         """Return the settings that replace those of a parameter group during a step of so many nodes."""
-        return compute_inner_settings(group, self.outer_momentum, nodes, splits_momentum=self.splits_momentum)
+        return compute_inner_settings(group, self.outer_momentum, nodes, self.compute_rest(group))
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         nodes = peer.nodes - peer.absent
@@ -111,7 +119,7 @@ class InnerStep(UpdateRule):
             state.rule = state.rule or ClipHistory.start_on(scaled.divisor.device)
             state.rule.loosen_(scaled, compute_noise_factor(nodes))
         groups = state.local.groups
-        growth = min((peer.round + 1) / self.growth_steps, 1)
+        growth = min((peer.round + 1) / GROWTH_STEPS, 1) if self.has_whole_passes else 1
         inner = [self.compute_settings(group, nodes**growth) for group in groups]
         given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
         try:
