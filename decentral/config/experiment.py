@@ -230,7 +230,8 @@ class Experiment(Section):
     model: Models
     optimizer: Annotated[Optimizer, NameShorthand] = Optimizer()
     max_grad_norm: float | None = Field(None, gt=0)
-    """Norm to which a node's gradient is clipped, for all methods; ddp clips the mean of all nodes'."""
+    """Norm to which a node's gradient is clipped, for all methods; ddp clips the mean of all nodes'. streaming
+    raises it for SGD, to the same effect."""
     regularizers: Regularizers | None = None
     """Noise in the model's layers and penalties on its weights: one, or a list; none by default."""
     sparsity: SparsitySection | None = None

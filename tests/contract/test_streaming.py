@@ -23,6 +23,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
 from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.optim import Muon
 from decentral.runtime.simulator import SimulatedLink, VirtualTime
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import play_freely
@@ -177,7 +178,7 @@ def test_groups_that_cannot_work_are_refused(groups: list[list[int]], message: s
 
 
 DECOUPLED = {"decoupled_weight_decay": True}
-INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
+INNER_ADAM = {"lr": 0.04, "betas": (0.3, 0.999)}
 
 
 @pytest.mark.parametrize(
@@ -185,7 +186,7 @@ INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
     [
         ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.12}, 0.88),
         ("SGD", {}, {"outer_momentum": 0.5}, {"lr": 0.05}, 0.5),
-        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95), "weight_decay": 0.005}, 0.8),
+        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.3, 0.95), "weight_decay": 0.005}, 0.8),
         ("Adam", DECOUPLED | {"weight_decay": 0.5}, {}, DECOUPLED | INNER_ADAM | {"weight_decay": 0.25}, 0.8),
         ("Adam", {"weight_decay": 0.5}, {}, INNER_ADAM | {"weight_decay": 0.5}, 0.8),
         ("SGD", {"momentum": 0.9, "weight_decay": 0.5}, {}, {"lr": 0.12, "weight_decay": 0.5}, 0.88),
@@ -194,12 +195,13 @@ INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
         ("RMSprop", {}, {}, None, 0),
     ],
 )
-def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
+def test_the_optimizer_steps_with_less_momentum_and_keeps_its_settings(
     kind: str, given: dict[str, Any], options: dict[str, Any], inner: dict[str, Any] | None, momentum: float
 ) -> None:
     constructor, given = getattr(torch.optim, kind), given | {"lr": 0.1}
     method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **options)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
+    peer.round = 100  # the factor has grown
     state, expected = method.init(torch.ones(DIMENSION), peer), torch.nn.Parameter(torch.ones(DIMENSION))
     optimizer, (rule, mixer) = constructor([expected], **inner or given), method.parts
     for gradient in torch.randn(3, DIMENSION, generator=torch.Generator().manual_seed(0)):
@@ -209,11 +211,11 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     torch.testing.assert_close(state.x, expected.detach())
     assert mixer.outer_momentum == momentum
     assert {key: state.local.settings[key] for key in given} == given
-    assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
+    assert ("times its learning rate" in method.describe_changes("streaming", 8)) == (inner is not None)
 
 
 @pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])
-def test_adams_factor_grows_on_a_schedule_of_passes(step: int, factor: float) -> None:
+def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None:
     """With the whole factor from the start, a transformer at DDP's best rate stayed at the loss of bigrams."""
     local = TorchOptimizerFactory(torch.optim.AdamW, {"lr": 1.0, "weight_decay": 0.5})
     method = STREAMING_METHODS["streaming"](local=local, schedule="auto").for_topology(graph("complete-8"))
@@ -224,6 +226,14 @@ def test_adams_factor_grows_on_a_schedule_of_passes(step: int, factor: float) ->
     assert state.x.tolist() == pytest.approx([1 - (1 - 0.9) * (factor + 0.5)] * DIMENSION)
     (moments,) = state.local.optimizer.state.values()
     assert moments["exp_avg"].tolist() == pytest.approx([1 - 0.9 / 3] * DIMENSION)
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="Muon needs torch 2.9")
+@pytest.mark.parametrize(("schedule", "momentum"), [("auto", 0.5), (None, 0), ({"delay": 2}, 0)])
+def test_muon_has_an_outer_momentum_only_with_whole_passes(schedule: Any, momentum: float) -> None:
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(Muon), schedule=schedule)
+    assert method.parts[1].outer_momentum == momentum
+    assert ("times its learning rate" in method.describe_changes("streaming", 8)) == bool(momentum)
 
 
 EXPERIMENT = {

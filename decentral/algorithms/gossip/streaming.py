@@ -44,12 +44,16 @@ class Streaming(StreamingMethod):
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
     """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
-    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum; for the latter 0.9
-    with `schedule: auto` or `pass_steps`. 0.5 for a model with Muon, in place of a part of its momentum; 0 for other
-    optimizers, and with `keep_optimizer`."""
+    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum. With
+    `schedule: auto` or `pass_steps`, 0.9 for Adam or AdamW, and 0.5 for a model with Muon. 0 for other optimizers,
+    and with `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate, and the clipping, as they are."""
+
+    @property
+    def _default_momenta(self) -> dict[str, float]:
+        return PASS_OUTER_MOMENTA if has_whole_passes(self.schedule) else OUTER_MOMENTA
 
     @property
     def _changed_groups(self) -> dict[GroupKind, dict[str, Any]]:
@@ -61,7 +65,8 @@ class Streaming(StreamingMethod):
             return {}
         optimizer = self.local.example
         groups = optimizer.param_groups if has_known_momentum(optimizer) else []
-        return {classify_group(group): group for group in reversed(groups)}
+        by_kind = {classify_group(group): group for group in reversed(groups)}
+        return by_kind if by_kind.keys() <= self._default_momenta.keys() else {}
 
     @property
     def follows_clipping(self) -> bool:
@@ -72,17 +77,12 @@ class Streaming(StreamingMethod):
         """The outer momentum mu: the option if it is given, or else the default for the optimizer."""
         if self.outer_momentum is not None:
             return self.outer_momentum
-        defaults = PASS_OUTER_MOMENTA if has_whole_passes(self.schedule) else OUTER_MOMENTA
-        return min((defaults[kind] for kind in self._changed_groups), default=0.0)
+        return min((self._default_momenta[kind] for kind in self._changed_groups), default=0.0)
 
     def build_rule(self) -> UpdateRule:
         if not self._changed_groups:
             return UpdateRule()
-        return InnerStep(
-            outer_momentum=self._momentum,
-            splits_momentum="Muon" in self._changed_groups,
-            has_whole_passes=has_whole_passes(self.schedule),
-        )
+        return InnerStep(outer_momentum=self._momentum, splits_momentum="Muon" in self._changed_groups)
 
     def build_mixer(self, **options: Any) -> Mixer:
         return super().build_mixer(outer_momentum=self._momentum, grows_momentum=True, **options)

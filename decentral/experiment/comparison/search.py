@@ -42,7 +42,8 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
         options["bits"] = "auto" if topology == "auto" else 16
     if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
         defaults = PASS_OUTER_MOMENTA if has_whole_passes(options["schedule"]) else OUTER_MOMENTA
-        options["outer_momentum"] = "default" if optimizer is None else defaults[_KINDS.get(optimizer, "Adam")]
+        default = defaults.get(_KINDS.get(optimizer or "", "Adam"), OUTER_MOMENTUM)
+        options["outer_momentum"] = "default" if optimizer is None else default
     if section.name == "ddp" and options["compression"] != "low-rank":
         del options["rank"]
     if section.name == "allreduce" and options["every"] == 1:  # speed-ups and the limit refer to the plain method

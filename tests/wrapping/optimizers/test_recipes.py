@@ -96,21 +96,22 @@ def test_optimizers_beside_muon_each_keep_the_rest_of_their_momentum() -> None:
         seen: list[dict[str, Any]] = []
         for optimizer in optimizers:
             optimizer.register_step_pre_hook(lambda stepping, *_: seen.append({**stepping.param_groups[0]}))
-        _, joint = session.wrap(model, optimizers, algorithm={"name": "streaming", "schedule": {"delay": 0}})
+        _, joint = session.wrap(model, optimizers, algorithm=EACH_STEP)
         model(torch.ones(2)).backward()
         joint.step()
         return seen
 
     with pytest.warns(Notice, match="Muon and AdamW and SGD with less momentum .* outer momentum of 0.5;"):
         (muon, adam, sgd), _ = in_sessions(work, 2)
+    factor = FACTOR**0.01  # in the first of a hundred steps
     assert [muon["momentum"], adam["betas"][0], sgd["momentum"]] == pytest.approx([0.9, 0.8, 0.8])
-    assert [muon["lr"], adam["lr"], sgd["lr"]] == pytest.approx([FACTOR / 2, FACTOR / 2, 1])
-    assert [muon["weight_decay"], adam["weight_decay"]] == pytest.approx([0.1 / FACTOR, 0.01 / FACTOR])
+    assert [muon["lr"], adam["lr"], sgd["lr"]] == pytest.approx([factor / 2, factor / 2, 1])
+    assert [muon["weight_decay"], adam["weight_decay"]] == pytest.approx([0.1 / factor, 0.01 / factor])
 
 
 @pytest.mark.parametrize("algorithm", [EACH_STEP, "streaming"], ids=["scheduled", "free"])
 def test_a_state_without_an_outer_momentum_gets_one(algorithm: Any) -> None:
-    """Releases saved none for Muon and for lists of optimizers, whose smaller inner rate now relies on it."""
+    """Releases saved none for lists of optimizers, whose smaller inner rate now relies on it."""
 
     def work(session: Session) -> list[bool]:
         model = nn.Linear(2, 1, bias=False)
