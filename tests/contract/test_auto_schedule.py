@@ -138,6 +138,12 @@ def test_an_experiment_repeats_by_the_written_schedule_without_its_clock(event_l
     assert chosen.curves["test_loss"][-1] == repeated.curves["test_loss"][-1]
 
 
+def test_a_simulation_without_a_clock_keeps_a_pass_after_each_step(event_log: EventLog) -> None:
+    LOGGER.setLevel(logging.INFO)
+    decentral.simulate(EXPERIMENT, algorithm=AUTO, rounds=WARMUP_STEPS)
+    assert read_written_schedule(event_log) == {"pass_steps": 1}
+
+
 def test_survival_needs_a_fixed_schedule() -> None:
     with pytest.raises(ConfigError, match="found `schedule: auto` with `survive`"):
         decentral.simulate(EXPERIMENT, algorithm=AUTO, transport={"survive": True})

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.interface.peer import Effect, LossAndGradient, Now, Peer, Poll, Push, Receive
+from decentral.interface.peer import Effect, LossAndGradient, Peer, Poll, Push, Receive
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
@@ -126,7 +126,7 @@ def test_an_async_generator_is_no_step() -> None:
 
 
 @pytest.mark.parametrize(
-    "effect", [Poll(()), Push({}, (), 0), Now(), Receive((), wait=False)], ids=lambda effect: type(effect).__name__
+    "effect", [Poll(()), Push({}, (), 0), Receive((), wait=False)], ids=lambda effect: type(effect).__name__
 )
 def test_effects_of_nodes_that_do_not_wait_are_refused_in_lockstep(effect: Effect[Any]) -> None:
     closed = []
