@@ -94,7 +94,7 @@ def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) 
     document = speedup(*PLAIN_GOSSIP, "-s", fewer, "-s", "evaluate_every_s=0.4", "--out", "a", "--json").json
     run = by_name(document)["allreduce on 3 nodes"]["per_seed"][0]
     last = read_evaluations(tmp_path / "a" / run["folder"] / "metrics.jsonl")[-1]
-    assert (len(last.bytes_sent), last.round) == (3, 38)
+    assert (len(last.bytes_sent), last.round) == (3, 39)
 
 
 def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from tests.cli.conftest import Command
 from tests.hosts.jobs import wait_until
 from tests.wrapping.test_supervised_script import start
 
-TRAINING = Report("here", 1, Activity.TRAINING, 0.1, 90, 0, 100, 20.0, 0.0, [1], [2], 5.0, "link")
+TRAINING = Report("here", 1, Activity.TRAINING, 0.1, 90, 0, 100, 20.0, 0.0, None, [1], [2], 5.0, "link")
 
 
 def write_reports(store: object) -> None:
