@@ -31,7 +31,7 @@ TAUGHT_BY_BITS = {2: 0.99, 4: 1.0}
 """What a sample teaches, beside exact messages, by the bits among which the nodes choose."""
 PASS_COST = 0.5
 """What each further step of a pass adds to the mean age of the other nodes' steps in a model."""
-DELAY_COST = 1.5
+DELAY_COST = 3.0
 """What each step of delay adds to that age; fitted."""
 AGE_POWER = 0.3
 """A sample teaches (1 + age) to the power of minus this. 8 nodes with IID data fit 0.22; the rest is caution."""
