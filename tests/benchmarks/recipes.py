@@ -156,7 +156,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, help="their number; by default the task's")
     parser.add_argument("--ratios", type=float, nargs="+", default=RATIOS)
     parser.add_argument("--options", type=yaml.safe_load, nargs="+", default=[{}], help="of streaming, a row each")
-    parser.add_argument("--kept", type=Path, default=Path("runs/recipes.jsonl"), help="delete it to measure anew")
+    parser.add_argument("--kept", type=Path, default=Path("docs/recipes.jsonl"), help="delete it to measure anew")
     given = parser.parse_args()
     if unknown := [name for name in given.tasks if name not in RECIPES]:
         parser.error(f"found the task {unknown[0]}; give some of {', '.join(RECIPES)}")
