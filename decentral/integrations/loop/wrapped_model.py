@@ -193,6 +193,10 @@ class WrappedModel:
         if self.optimizer.state or not self._was_optimizer_read:  # accelerate reads a new one's state, and loads it
             self._loaded.add("optimizer")
 
+    def accept_partial_load(self) -> None:
+        """Do not warn that the optimizer's state was loaded without the method's; the caller has told the reason."""
+        self._loaded.clear()
+
     def use_average(
         self, patience_s: float, matching: WeightMatching | None = None
     ) -> AbstractContextManager[nn.Module]:
