@@ -178,7 +178,7 @@ def test_groups_that_cannot_work_are_refused(groups: list[list[int]], message: s
 
 
 DECOUPLED = {"decoupled_weight_decay": True}
-INNER_ADAM = {"lr": 0.04, "betas": (0.3, 0.999)}
+INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ INNER_ADAM = {"lr": 0.04, "betas": (0.3, 0.999)}
     [
         ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.12}, 0.88),
         ("SGD", {}, {"outer_momentum": 0.5}, {"lr": 0.05}, 0.5),
-        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.3, 0.95), "weight_decay": 0.005}, 0.8),
+        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95), "weight_decay": 0.005}, 0.8),
         ("Adam", DECOUPLED | {"weight_decay": 0.5}, {}, DECOUPLED | INNER_ADAM | {"weight_decay": 0.25}, 0.8),
         ("Adam", {"weight_decay": 0.5}, {}, INNER_ADAM | {"weight_decay": 0.5}, 0.8),
         ("SGD", {"momentum": 0.9, "weight_decay": 0.5}, {}, {"lr": 0.12, "weight_decay": 0.5}, 0.88),
@@ -195,13 +195,12 @@ INNER_ADAM = {"lr": 0.04, "betas": (0.3, 0.999)}
         ("RMSprop", {}, {}, None, 0),
     ],
 )
-def test_the_optimizer_steps_with_less_momentum_and_keeps_its_settings(
+def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     kind: str, given: dict[str, Any], options: dict[str, Any], inner: dict[str, Any] | None, momentum: float
 ) -> None:
     constructor, given = getattr(torch.optim, kind), given | {"lr": 0.1}
     method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **options)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
-    peer.round = 100  # the factor has grown
     state, expected = method.init(torch.ones(DIMENSION), peer), torch.nn.Parameter(torch.ones(DIMENSION))
     optimizer, (rule, mixer) = constructor([expected], **inner or given), method.parts
     for gradient in torch.randn(3, DIMENSION, generator=torch.Generator().manual_seed(0)):
@@ -211,7 +210,7 @@ def test_the_optimizer_steps_with_less_momentum_and_keeps_its_settings(
     torch.testing.assert_close(state.x, expected.detach())
     assert mixer.outer_momentum == momentum
     assert {key: state.local.settings[key] for key in given} == given
-    assert ("times its learning rate" in method.describe_changes("streaming", 8)) == (inner is not None)
+    assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
 
 
 @pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])

@@ -82,7 +82,11 @@ class Streaming(StreamingMethod):
     def build_rule(self) -> UpdateRule:
         if not self._changed_groups:
             return UpdateRule()
-        return InnerStep(outer_momentum=self._momentum, splits_momentum="Muon" in self._changed_groups)
+        return InnerStep(
+            outer_momentum=self._momentum,
+            splits_momentum="Muon" in self._changed_groups,
+            has_whole_passes=has_whole_passes(self.schedule),
+        )
 
     def build_mixer(self, **options: Any) -> Mixer:
         return super().build_mixer(outer_momentum=self._momentum, grows_momentum=True, **options)

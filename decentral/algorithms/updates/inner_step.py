@@ -12,10 +12,10 @@ Noise also shortens the steps of SGD if they are clipped, so the threshold gets 
 Decoupled weight decay has no noise, so it is divided by n^(1/3), and weights shrink as under all-reduce. Decay that is
 added to the gradient, as by SGD and by default by Adam, is a part of the loss. It stays, or the minimum would move.
 
-SGD steps without its own momentum. Muon needs its own, to take out noise before it orthogonalizes. So a model
+SGD and Adam step without their own momentum. Muon needs its own, to take out noise before it orthogonalizes. So a model
 with Muon has a smaller mu, and each of its optimizers keeps the rest b of its momentum: (1 - b) (1 - mu) = 1 - beta.
 
-Two more rules keep a rate that is tuned to its limit from overshooting:
+On a schedule of whole passes, two more rules keep a rate that is tuned to its limit from overshooting:
 
     the power of n grows from 0 to 1/3 in the first steps     the nodes' gradients nearly agree at first
     Adam keeps a third of beta                                Nesterov's step hardly damps a gradient that alternates
@@ -101,13 +101,14 @@ class InnerStep(UpdateRule):
 
     outer_momentum: float
     splits_momentum: bool = False  # as in a model with Muon
+    has_whole_passes: bool = False
 
     def compute_rest(self, group: Mapping[str, Any]) -> float:
         """Return the momentum with which a parameter group steps."""
         momentum = float(_get_momentum(group))
         if self.splits_momentum:
             return max((momentum - self.outer_momentum) / (1 - self.outer_momentum), 0.0)
-        return momentum / 3 if classify_group(group) == "Adam" else 0.0
+        return momentum / 3 if self.has_whole_passes and classify_group(group) == "Adam" else 0.0
 
     def compute_settings(self, group: Mapping[str, Any], nodes: float) -> dict[str, Any]:
         """Return the settings that replace those of a parameter group during a step of so many nodes."""
@@ -119,7 +120,7 @@ class InnerStep(UpdateRule):
             state.rule = state.rule or ClipHistory.start_on(scaled.divisor.device)
             state.rule.loosen_(scaled, compute_noise_factor(nodes))
         groups = state.local.groups
-        growth = min((peer.round + 1) / GROWTH_STEPS, 1)
+        growth = min((peer.round + 1) / GROWTH_STEPS, 1) if self.has_whole_passes else 1
         inner = [self.compute_settings(group, nodes**growth) for group in groups]
         given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
         try:
