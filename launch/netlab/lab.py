@@ -22,6 +22,7 @@ PROGRAM = Path(__file__).parent
 PORT = 29400
 
 _FRAME_BYTES = 1514
+_MOST_OFFLOADED_FRAMES = 65535  # in one packet; the kernel's limit
 _BURST_S = 400e-6  # what a link may send at once after a pause, as time at its rate
 _QUEUE_S = 50e-3  # what may wait in front of a link
 _ROUTED_BURST_S = 2e-3
@@ -180,5 +181,8 @@ class Lab:
             iproute.shape(namespace, INTERFACE, _ROUTED_SHARE * rate, burst, burst + queue)
             return
         burst = max(int((self.link.burst_s or _BURST_S) * rate / 8), 3 * _FRAME_BYTES)
+        # tbf would cut a packet that exceeds the burst into single frames, at three times the processor's work.
+        frames = min(burst // _FRAME_BYTES, _MOST_OFFLOADED_FRAMES)
+        iproute.ip("link", "set", INTERFACE, "gso_max_segs", str(frames), namespace=namespace)
         iproute.shape(namespace, INTERFACE, rate, burst, burst + queue)
         iproute.shape(self.names.hub, f"port{host}", rate, burst, burst + queue)
