@@ -1,6 +1,5 @@
 """`decentral bench step`, `memory` and `startup`: compare the methods' steps and memory, and short programs."""
 
-import json as jsonlib
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -8,9 +7,9 @@ from typing import Annotated
 
 import typer
 
+from decentral.cli.bench_job import Document, Progress, run_benchmark
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Jitter, Latency, Loss, Netlab, Out, Overrides, Rate
-from decentral.config.notices import print_stderr
 from decentral.experiment.report.console import print_table, stdout
 
 app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_is_help=True)
@@ -40,40 +39,36 @@ def step(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.step import bench_step
-    from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.report.progress import LINE_EVERY_S
-    from decentral.experiment.results.run_folder import write_json
+    from decentral.experiment.jobs.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     overrides = set_ or []
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
     loaded = load_experiment(file, overrides)
 
-    shown_s = -inf
-
-    def report(line: str) -> None:
-        nonlocal shown_s
-        if monotonic() - shown_s >= LINE_EVERY_S:
-            print_stderr(line)
-            shown_s = monotonic()
-
-    def work(world: World, folder: Path) -> None:
-        on_progress = report if world.rank == 0 else lambda _: None
-        document = bench_step(world, loaded.experiment, repetitions, steps, rivals, only or (), on_progress)
-        if world.rank == 0:
-            write_json(folder / "bench.json", document)
+    def measure(world: World, _: Path, report: Progress) -> Document:
+        return bench_step(world, loaded.experiment, repetitions, steps, rivals, only or (), _limit_rate(report))
 
     more = ["--repetitions", str(repetitions), "--steps", str(steps), "--rivals" if rivals else "--no-rivals"]
     more += [word for name in only or () for word in ("--only", name)]
-    invocation = ranks.Invocation("bench step", file, overrides, more)
-    folder = ranks.run_on_ranks(invocation, loaded, work, out=out, lab=lab)
-    if folder is not None:
-        document = jsonlib.loads((folder / "bench.json").read_text())
-        if json:
-            print_json(document)
-        else:
-            _print(document, folder)
+    invocation = Invocation("bench step", file, overrides, more)
+    run_benchmark(invocation, loaded, measure, _print, out=out, as_json=json, lab=lab)
+
+
+def _limit_rate(report: Progress) -> Progress:
+    """Return a function that passes a line on, unless it has passed one on a short time ago."""
+    from decentral.experiment.report.progress import LINE_EVERY_S
+
+    shown_s = -inf
+
+    def report_if_due(line: str) -> None:
+        nonlocal shown_s
+        if monotonic() - shown_s >= LINE_EVERY_S:
+            report(line)
+            shown_s = monotonic()
+
+    return report_if_due
 
 
 @app.command("memory")
@@ -81,25 +76,18 @@ def memory(file: File, set_: Overrides = None, out: Out = None, json: AsJson = F
     """Measure a rank's peak memory: in a plain loop, with DDP, in a wrapped loop of each method, and in train."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.memory import bench_memory
-    from decentral.experiment.jobs import ranks
-    from decentral.experiment.results.run_folder import write_json
+    from decentral.experiment.jobs.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     loaded = load_experiment(file, set_ or [])
 
-    def work(world: World, folder: Path) -> None:
-        document = bench_memory(world, loaded.experiment, folder, print_stderr if world.rank == 0 else lambda _: None)
-        if world.rank == 0:
-            write_json(folder / "bench.json", document)
+    def measure(world: World, folder: Path, report: Progress) -> Document:
+        return bench_memory(world, loaded.experiment, folder, report)
 
-    if (
-        folder := ranks.run_on_ranks(ranks.Invocation("bench memory", file, set_ or []), loaded, work, out=out)
-    ) is None:
-        return
-    document = jsonlib.loads((folder / "bench.json").read_text())
-    if json:
-        print_json(document)
-        return
+    run_benchmark(Invocation("bench memory", file, set_ or []), loaded, measure, _print_memory, out=out, as_json=json)
+
+
+def _print_memory(document: Document, _: Path) -> None:
     rows = {**document["peak_bytes"], "as explain predicts that": document["explained_bytes"]}
     cells = [(name, f"{peak / 1e6:,.0f}", f"{peak / document['parameter_bytes']:.2f}") for name, peak in rows.items()]
     print_table((f"a rank of {document['nodes']}", "peak, MB", "times the parameters"), cells)
@@ -130,13 +118,13 @@ def _prediction_cells(row: dict[str, float]) -> tuple[str, str]:
     return f"{row['predicted_ms']:.1f}", f"{row['predicted_over_measured']:.2f}x"
 
 
-def _print(document: dict[str, object], folder: Path) -> None:
+def _print(document: Document, folder: Path) -> None:
     from decentral.experiment.report.quantities import format_value, in_bytes
     from decentral.experiment.report.tables import describe_network
     from decentral.experiment.report.transport_note import summarize_transports
     from decentral.experiment.results.comparison import Network
 
-    subjects: list[dict[str, float]] = document["subjects"]  # type: ignore[assignment]
+    subjects: list[dict[str, float]] = document["subjects"]
     titles = ("one step", "median", "from, to", "efficiency", "over DDP", "overhead", "sent", "predicted", "ratio")
     digits = 2 if subjects[0]["median_ms"] < 10 else 1
     rows = [
@@ -158,8 +146,8 @@ def _print(document: dict[str, object], folder: Path) -> None:
         "steps; times in ms; ratio: predicted over measured median"
     )
     if document["network"] is not None:
-        carried = f"with all hosts sending at once, {8e-6 * float(document['carried_bytes_s']):.0f} Mbit/s each"  # type: ignore[arg-type]
+        carried = f"with all hosts sending at once, {8e-6 * float(document['carried_bytes_s']):.0f} Mbit/s each"
         stdout().print(f"network lab: {describe_network(Network.model_validate(document['network']))}; {carried}")
     print_table(titles, rows)
-    stdout().print(summarize_transports(document["transports"]), style="dim")  # type: ignore[arg-type]
+    stdout().print(summarize_transports(document["transports"]), style="dim")
     stdout().print(f"recorded in {folder}")

@@ -1,15 +1,13 @@
 """`decentral bench cluster`: the share of steps that each method keeps on a cluster's network."""
 
-import json as jsonlib
 from math import isnan
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json
+from decentral.cli.bench_job import Document, Progress, run_benchmark
 from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
-from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -45,9 +43,8 @@ def cluster(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.cluster import ClusterLoop, bench_cluster, select_rows
-    from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.results.run_folder import write_json
+    from decentral.experiment.jobs.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     numbers = {"--parameters": parameters, "--step-s": step_s, "--step-jitter": step_jitter}
@@ -59,25 +56,15 @@ def cluster(
     names = select_rows(loaded.experiment, only or ())
     loop = ClusterLoop(round(parameters), step_s, step_jitter, steps, repetitions)
 
-    def work(world: World, folder: Path) -> None:
-        report = print_stderr if world.rank == 0 else lambda _: None
-        document = bench_cluster(world, loaded.experiment, loop, names, report)
-        if world.rank == 0:
-            write_json(folder / "bench.json", document)
+    def measure(world: World, _: Path, report: Progress) -> Document:
+        return bench_cluster(world, loaded.experiment, loop, names, report)
 
     more = [f"{option}={number}" for option, number in numbers.items()] + [f"--only={name}" for name in only or ()]
-    invocation = ranks.Invocation("bench cluster", file, set_ or [], more)
-    folder = ranks.run_on_ranks(invocation, loaded, work, out=out, lab=lab)
-    if folder is None:
-        return
-    document = jsonlib.loads((folder / "bench.json").read_text())
-    if json:
-        print_json(document)
-    else:
-        _print(document)
+    invocation = Invocation("bench cluster", file, set_ or [], more)
+    run_benchmark(invocation, loaded, measure, _print, out=out, as_json=json, lab=lab)
 
 
-def _print(document: dict[str, Any]) -> None:
+def _print(document: Document, _: Path) -> None:
     from decentral.experiment.report.tables import describe_network
     from decentral.experiment.results.comparison import Network
 

@@ -1,14 +1,12 @@
 """`decentral bench large`: what each method costs with a large model."""
 
-import json as jsonlib
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json
+from decentral.cli.bench_job import Document, Progress, run_benchmark
 from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
-from decentral.config.notices import print_stderr
 from decentral.experiment.report.console import print_table, stdout
 
 _COLUMNS = {
@@ -43,9 +41,8 @@ def large(
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.large import LargeLoop, bench_large, check_nodes
-    from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.results.run_folder import write_json
+    from decentral.experiment.jobs.ranks import Invocation
     from decentral.runtime.launch.world import World
 
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
@@ -53,23 +50,15 @@ def large(
     check_nodes(loaded.experiment.nodes)  # here it is told once, not by each rank
     loop = LargeLoop(round(parameters), step_s, steps)
 
-    def work(world: World, folder: Path) -> None:
-        document = bench_large(world, loaded.experiment, loop, print_stderr if world.rank == 0 else lambda _: None)
-        if world.rank == 0:
-            write_json(folder / "bench.json", document)
+    def measure(world: World, _: Path, report: Progress) -> Document:
+        return bench_large(world, loaded.experiment, loop, report)
 
     more = ["--parameters", str(parameters), "--step-s", str(step_s), "--steps", str(steps)]
-    folder = ranks.run_on_ranks(ranks.Invocation("bench large", file, set_ or [], more), loaded, work, out=out, lab=lab)
-    if folder is None:
-        return
-    document = jsonlib.loads((folder / "bench.json").read_text())
-    if json:
-        print_json(document)
-    else:
-        _print(document)
+    invocation = Invocation("bench large", file, set_ or [], more)
+    run_benchmark(invocation, loaded, measure, _print, out=out, as_json=json, lab=lab)
 
 
-def _print(document: dict[str, Any]) -> None:
+def _print(document: Document, _: Path) -> None:
     stdout().print(
         f"{document['nodes']} ranks, {document['parameters']:,} parameters, transport {document['transport']}; "
         f"each gradient is a sleep of {document['sleep_s']:g} s"
