@@ -61,7 +61,7 @@ def check_overlap(overlap: int, every: int, order: str, mixer: Mixer, mixer_name
 async def begin_exchange(state: OverlapState, mixer: Mixer, peer: Peer, turn: int, last_round: int) -> None:
     """Send the model, before a gradient, for the mixing at the end of `last_round`."""
     sent = state.x
-    if type(mixer).wait is not Mixer.wait:
+    if mixer.rereads_sent_model:
         state.snapshot = sent.clone() if state.snapshot is None else state.snapshot.copy_(sent)
         sent = peer.meter.mark(state.snapshot)
     # Compressors draw their random numbers by the round, which must be the one in which the message is decoded.

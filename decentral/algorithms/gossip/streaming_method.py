@@ -38,6 +38,7 @@ Schedule = Annotated[
     | Annotated[FragmentSchedule, Tag("FragmentSchedule")],
     Discriminator(_get_schedule_kind),
 ]
+_SCHEDULES: TypeAdapter[Schedule] = TypeAdapter(Schedule)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +60,7 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
         for option in fields(PacingOptions):
             if getattr(self, option.name) != option.default:
                 raise ConfigError(f"found `{option.name}` with `schedule`, which sets the pace; leave one of them out")
-        schedule: Schedule = TypeAdapter(Schedule).validate_python(self.schedule)
+        schedule = _SCHEDULES.validate_python(self.schedule)
         pace = dict(schedule) if isinstance(schedule, FragmentSchedule) else {"passes": schedule}
         return self.build_part(ScheduledStreams, **pace, **options)
 

@@ -51,6 +51,11 @@ class Mixer(ABC):
         """Whether nodes go on stepping while one of them does something else; only for asynchronous mixers."""
         return False
 
+    @property
+    def rereads_sent_model(self) -> bool:
+        """Whether `wait` needs x as it was at `start`; by default, whether the mixer has a `wait` of its own."""
+        return type(self).wait is not Mixer.wait
+
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
         """Return the mixer's state: None, or a dataclass of tensors and numbers."""
         return None
