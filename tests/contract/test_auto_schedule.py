@@ -55,7 +55,7 @@ def read_written_schedule(log: EventLog) -> dict[str, int]:
 
 def test_slower_links_get_fewer_bits_and_then_longer_passes_in_the_background() -> None:
     streams = build_streams(named("complete", 8), "cliques", "auto")
-    paces = [choose_pace(MeasuredTimes(1.0, wait_s, 0.0), streams) for wait_s in (0.001, 0.12, 5, 50)]
+    paces = [choose_pace(MeasuredTimes(1.0, wait_s, 0.0), streams, 0.9) for wait_s in (0.001, 0.12, 5, 50)]
     assert paces[:2] == [PassPace(bits=4), PassPace()]
     assert 1 < paces[2].pass_steps < paces[3].pass_steps
     assert paces[3].delay > 0
@@ -64,17 +64,25 @@ def test_slower_links_get_fewer_bits_and_then_longer_passes_in_the_background() 
 def test_work_on_messages_lengthens_passes_a_little_and_more_nodes_shorten_them() -> None:
     def choose(nodes: int, wait_s: float, work_s: float) -> PassPace:
         streams = build_streams(named("complete", nodes), "cliques", "auto")
-        return choose_pace(MeasuredTimes(1.0, wait_s, 0.0, work_s), streams)
+        return choose_pace(MeasuredTimes(1.0, wait_s, 0.0, work_s), streams, 0.9)
 
     assert [choose(4, 0.05, work_s) for work_s in (0, 0.2, 20)] == [PassPace(1), PassPace(2), PassPace(1)]
     assert [choose(nodes, 0.5, 0) for nodes in (8, 32)] == [PassPace(2), PassPace(1)]
+
+
+def test_an_optimizer_with_little_outer_momentum_keeps_shorter_passes() -> None:
+    """With a pass after every second step, a sample taught Muon a tenth less than under DDP."""
+    streams = build_streams(named("complete", 8), "cliques", "auto")
+    paces = [choose_pace(MeasuredTimes(1.0, 0.4, 0.0), streams, momentum) for momentum in (0.9, 0.5, 0)]
+    assert paces == [PassPace(2), PassPace(1), PassPace(1)]
 
 
 def test_every_choice_is_a_valid_fixed_schedule() -> None:
     for graph, bits in (("star", "auto"), ("hypercube", 8), ("complete", 16)):
         streams = build_streams(named(graph, 8), "cliques", bits)  # type: ignore[arg-type]
         for wait_s, latency_s in ((0, 0), (0, 1), (3, 0), (40, 5), (1e5, 0)):
-            PassSchedule(**choose_pace(MeasuredTimes(1.0, wait_s, latency_s), streams)._asdict()).check_streams(streams)
+            pace = choose_pace(MeasuredTimes(1.0, wait_s, latency_s), streams, 0.9)
+            PassSchedule(**pace._asdict()).check_streams(streams)
 
 
 def test_all_nodes_follow_the_slowest_link_of_the_graph() -> None:

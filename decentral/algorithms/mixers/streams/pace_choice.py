@@ -37,6 +37,8 @@ AGE_POWER = 0.3
 """A sample teaches (1 + age) to the power of minus this. 8 nodes with IID data fit 0.22; the rest is caution."""
 FITTED_NODES = 8
 """The age counts in proportion to the nodes, and fully with this many. Fewer than half as many count as half."""
+FITTED_MOMENTUM = 0.8
+"""Below this outer momentum the age counts twice: a second step of a pass costs Muon 10 %, and SGD and Adam 5 %."""
 MOST_WORK_SHARE = 0.25
 """The share of a step up to which work on messages counts. A tiny model would else get long passes on any link."""
 _NANOSECONDS = 10**9
@@ -116,7 +118,7 @@ async def _spread_largest(peer: Peer, neighbors: tuple[int, ...], hops: int, sec
     return [nanoseconds / _NANOSECONDS for nanoseconds in largest.tolist()]
 
 
-def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...]) -> PassPace:
+def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...], outer_momentum: float) -> PassPace:
     """Return the pace that should be fastest to a loss. A simulation without a clock keeps that of the first steps."""
     if not times.step_s:
         return PassPace()
@@ -124,7 +126,12 @@ def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...]) -> PassPace:
     nodes = len({node for stream in streams for node in stream.members})
     widths = [*TAUGHT_BY_BITS] if any(stream.adapts for stream in streams) else [PassPace().bits]
     paces = [PassPace(*timing, bits) for timing in _iterate_timings(colors) for bits in widths]
-    return max(paces, key=lambda pace: estimate_share(pace, times, colors) * estimate_teaching(pace, colors, nodes))
+    age_factor = max(nodes / FITTED_NODES, 0.5) * (2 if outer_momentum < FITTED_MOMENTUM else 1)
+
+    def estimate_speed(pace: PassPace) -> float:
+        return estimate_share(pace, times, colors) * estimate_teaching(pace, colors, age_factor)
+
+    return max(paces, key=estimate_speed)
 
 
 def _iterate_timings(colors: int) -> Iterator[tuple[int, int]]:
@@ -153,10 +160,10 @@ def estimate_share(pace: PassPace, times: MeasuredTimes, colors: int) -> float:
     return pace.delay * step_s / (offers_s + replies_s)
 
 
-def estimate_teaching(pace: PassPace, colors: int, nodes: int) -> float:
+def estimate_teaching(pace: PassPace, colors: int, age_factor: float) -> float:
     """Return what a sample teaches at a pace, beside an exact average after each step."""
     age = PASS_COST * (pace.pass_steps - 1) + DELAY_COST * colors * pace.delay
-    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age * max(nodes / FITTED_NODES, 0.5)) ** AGE_POWER)
+    return float(TAUGHT_BY_BITS[pace.bits] / (1 + age * age_factor) ** AGE_POWER)
 
 
 def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:

@@ -145,7 +145,7 @@ class ScheduledStreams(StreamMixer):
             self._set_pace(state, x, peer, *self.passes.find_pace(turn + 1))
         elif state.timer is not None and await state.timer.end_step(peer, x.device):
             times = await state.timer.agree(peer, x.device, self.streams)
-            pace = choose_pace(times, self.streams)
+            pace = choose_pace(times, self.streams, self.outer_momentum)
             peer.announce("schedule", describe_choice(pace, times, turn + 1))
             self._set_pace(state, x, peer, pace, turn + 1)
 
