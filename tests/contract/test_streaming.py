@@ -201,6 +201,7 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     constructor, given = getattr(torch.optim, kind), given | {"lr": 0.1}
     method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **options)
     peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
+    peer.round = 100  # the factor has grown
     state, expected = method.init(torch.ones(DIMENSION), peer), torch.nn.Parameter(torch.ones(DIMENSION))
     optimizer, (rule, mixer) = constructor([expected], **inner or given), method.parts
     for gradient in torch.randn(3, DIMENSION, generator=torch.Generator().manual_seed(0)):
@@ -225,6 +226,21 @@ def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None
     assert state.x.tolist() == pytest.approx([1 - (1 - 0.9) * (factor + 0.5)] * DIMENSION)
     (moments,) = state.local.optimizer.state.values()
     assert moments["exp_avg"].tolist() == pytest.approx([1 - 0.9 / 3] * DIMENSION)
+
+
+@pytest.mark.parametrize(("is_released", "factor"), [(False, 2**0.2), (True, 2)])
+def test_free_running_streams_let_the_factor_grow_unless_a_release_has_begun_the_run(
+    is_released: bool, factor: float
+) -> None:
+    """Such a run has had the whole factor. With a smaller one, it trained on to a loss that was a fifth higher."""
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(torch.optim.Adam, {"lr": 1.0}))
+    peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
+    peer.round = 19
+    state = method.init(torch.ones(DIMENSION), peer)
+    if is_released:
+        state.rule = None
+    method.parts[0].update_(state, torch.ones(DIMENSION), peer, True)
+    assert state.x.tolist() == pytest.approx([1 - (1 - 0.8) * factor] * DIMENSION)
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="Muon needs torch 2.9")

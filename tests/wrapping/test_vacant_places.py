@@ -12,7 +12,7 @@ from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 
-def test_the_rate_of_adam_goes_by_the_nodes_that_train() -> None:
+def test_the_rate_of_adam_goes_by_the_nodes_that_train(monkeypatch: pytest.MonkeyPatch) -> None:
     """`streaming` multiplies it by 0.2 n^(1/3); the outer momentum may add a quarter to the first step."""
 
     def work(world: World) -> float:
@@ -29,5 +29,6 @@ def test_the_rate_of_adam_goes_by_the_nodes_that_train() -> None:
             session.close()
         return model.weight.item()
 
+    monkeypatch.setattr("decentral.algorithms.updates.inner_step.GROWTH_STEPS", 1)
     (weight,) = on_ranks(1, work, wire="auto", survive=True)
     assert 0.199 < -weight < 0.251

@@ -15,10 +15,10 @@ added to the gradient, as by SGD and by default by Adam, is a part of the loss. 
 SGD and Adam step without their own momentum. Muon needs its own, to take out noise before it orthogonalizes. So a model
 with Muon has a smaller mu, and each of its optimizers keeps the rest b of its momentum: (1 - b) (1 - mu) = 1 - beta.
 
-On a schedule of whole passes, two more rules keep a rate that is tuned to its limit from overshooting:
+Two more rules keep a rate that is tuned to its limit from overshooting:
 
     the power of n grows from 0 to 1/3 in the first steps     the nodes' gradients nearly agree at first
-    Adam keeps a third of beta                                Nesterov's step hardly damps a gradient that alternates
+    with whole passes, Adam keeps a third of beta             Nesterov's step hardly damps a gradient that alternates
 """
 
 from collections.abc import Mapping
@@ -90,18 +90,24 @@ def _compute_reach(momentum: float, dampening: float) -> float:
     return (1 - dampening) / (1 - momentum) if 0 < momentum < 1 else 1
 
 
+@dataclass(slots=True)
+class InnerState:
+    growth_steps: int = GROWTH_STEPS
+    clips: ClipHistory | None = None  # None until the training loop has scaled a gradient
+
+
 @dataclass(frozen=True, kw_only=True)
 class InnerStep(UpdateRule):
-    """Changes the settings for the step only, so that schedulers and checkpoints see the user's.
-
-    Its state is a `ClipHistory`, or None until the training loop has scaled a gradient.
-    """
+    """Changes the settings for the step only, so that schedulers and checkpoints see the user's."""
 
     reads_gradient: ClassVar[bool] = False
 
     outer_momentum: float
     splits_momentum: bool = False  # as in a model with Muon
     has_whole_passes: bool = False
+
+    def init(self, x: Tensor, peer: Peer) -> InnerState:  # noqa: ARG002
+        return InnerState()
 
     def compute_rest(self, group: Mapping[str, Any]) -> float:
         """Return the momentum with which a parameter group steps."""
@@ -116,11 +122,14 @@ class InnerStep(UpdateRule):
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         nodes = peer.nodes - peer.absent
+        if state.rule is None:  # as release 0.3 has saved it, whose runs began with the whole factor
+            state.rule = InnerState(growth_steps=1)
+        kept: InnerState = state.rule
         if (scaled := peer.pop_scaled_gradient()) is not None:
-            state.rule = state.rule or ClipHistory.start_on(scaled.divisor.device)
-            state.rule.loosen_(scaled, compute_noise_factor(nodes))
+            kept.clips = kept.clips or ClipHistory.start_on(scaled.divisor.device)
+            kept.clips.loosen_(scaled, compute_noise_factor(nodes))
         groups = state.local.groups
-        growth = min((peer.round + 1) / GROWTH_STEPS, 1) if self.has_whole_passes else 1
+        growth = min((peer.round + 1) / kept.growth_steps, 1)
         inner = [self.compute_settings(group, nodes**growth) for group in groups]
         given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
         try:
