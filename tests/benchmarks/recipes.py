@@ -10,13 +10,11 @@ between which the share is interpolated. Each run is kept, so the command goes o
 
 import argparse
 import json
-import logging
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import product
-from logging.handlers import BufferingHandler
 from math import inf
 from pathlib import Path
 from statistics import mean
@@ -27,10 +25,12 @@ import yaml
 
 from decentral.errors import DivergedError
 from decentral.experiment.api.settings import load
+from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.scoring import score
 from tests.benchmarks.cluster import keep, read_kept
+from tests.benchmarks.line_speeds.runs import read_choice
 from tests.benchmarks.recipe_tasks import RECIPES, Recipe
 
 RATIOS = (0.9, 3.5)
@@ -49,34 +49,33 @@ def prepare(experiment: dict[str, Any]) -> PreparedRun:
     return prepare_main_method(load(experiment).experiment)
 
 
+def keep_few_tests(prepared: PreparedRun) -> PreparedRun:
+    """Return the run with two test samples. It scores each node's model, which could take as long as the training."""
+    data = prepared.task.data
+    few_tests = replace(data, test_inputs=data.test_inputs[:2], test_targets=data.test_targets[:2])
+    return replace(prepared, task=replace(prepared.task, data=few_tests))
+
+
 def train(experiment: dict[str, Any]) -> float:
     """Return the last test loss of the mean of all nodes' weights and running statistics."""
     prepared = prepare(experiment)
-    data = prepared.task.data
-    # The run scores each node's model too, which on all test samples would take as long as the training.
-    few_tests = replace(data, test_inputs=data.test_inputs[:2], test_targets=data.test_targets[:2])
     try:
-        modules = [*simulate(replace(prepared, task=replace(prepared.task, data=few_tests)), lambda _: None).values()]
+        modules = [*simulate(keep_few_tests(prepared), lambda _: None).values()]
     except DivergedError:
         return inf
     for first, *others in zip(*(module.state_dict().values() for module in modules), strict=True):
         if first.is_floating_point() and not all(torch.equal(first, other) for other in others):
             first.copy_(sum(others, first) / len(modules))
-    return score(modules[0], data, pass_size=prepared.task.pass_size).loss
+    return score(modules[0], prepared.task.data, pass_size=prepared.task.pass_size).loss
 
 
-def find_choice(experiment: dict[str, Any]) -> str:
+def find_choice(experiment: dict[str, Any]) -> dict[str, int]:
     """Return the fixed schedule that `schedule: auto` chooses in an experiment."""
-    events = BufferingHandler(1000)
-    logger = logging.getLogger("decentral")
-    logger.addHandler(events)
-    train(
-        experiment
-        | {"rounds": CHOICE_STEPS, "batch_size": 1, "optimizer": experiment["optimizer"] | {"schedule": "constant"}}
-    )
-    logger.removeHandler(events)
-    (line,) = (record.getMessage() for record in events.buffer if vars(record).get("event") == "schedule")
-    return line[line.rindex("{") : line.rindex("}") + 1]
+    optimizer = experiment["optimizer"] | {"schedule": "constant"}
+    rows: list[Evaluation] = []
+    prepared = prepare(experiment | {"rounds": CHOICE_STEPS, "batch_size": 1, "optimizer": optimizer})
+    simulate(keep_few_tests(prepared), rows.append)
+    return read_choice(rows[-1])
 
 
 @dataclass
@@ -135,10 +134,10 @@ class Study:
         clock = {"clock": {"gradient_s": 1, "latency_s": 0, "rate_bit_s": None, "rates": rates}}
         method = {"algorithm": algorithm, "topology": "auto"}
         runs = [self.recipe.build_experiment(self.nodes, seed, self.rate_factor, 1) | method for seed in self.seeds]
-        schedule = str(algorithm["schedule"] or f"free-running at {ratio}")
+        schedule = algorithm["schedule"] or f"free-running at {ratio}"
         if schedule == "auto":
             schedule = self._recall(runs[0] | clock, partial(find_choice, runs[0] | clock))
-        return schedule, [self._recall([run, schedule], partial(train, run | clock)) for run in runs]
+        return str(schedule), [self._recall([run, schedule], partial(train, run | clock)) for run in runs]
 
     def measure(self, ratio: float, options: dict[str, Any]) -> list[str]:
         """Return the cells of a row from `schedule` on."""
@@ -162,7 +161,6 @@ def main() -> None:
         parser.error(f"found the task {unknown[0]}; give some of {', '.join(RECIPES)}")
     given.kept.parent.mkdir(parents=True, exist_ok=True)
     warnings.simplefilter("ignore")
-    logging.getLogger("decentral").setLevel(logging.INFO)
     print("task | nodes | ratio | options | schedule | rate | DDP's losses | ours | share")
     for name in given.tasks:
         recipe = RECIPES[name]

@@ -48,13 +48,13 @@ CURVES: dict[str, list[Contender]] = {
         *(Contender(CHOCO | OVERLAPPED, "hypercube", scale_rate(factor)) for factor in (1, 2)),
     ],
     "dsgd": [
-        *(Contender(DSGD | OVERLAPPED, ONE_PEER, scale_rate(factor)) for factor in (1, 2)),
+        *(Contender(DSGD | OVERLAPPED, ONE_PEER, scale_rate(factor)) for factor in (1, 2, 4)),
         Contender(DSGD | {"every": 2, "overlap": 2}, ONE_PEER, scale_rate(1)),
-        Contender(DSGD | {"every": 5, "overlap": 5}, ONE_PEER, scale_rate(1)),
+        *(Contender(DSGD | {"every": every, "overlap": every}, ONE_PEER, scale_rate(2)) for every in (2, 5)),
     ],
     "SPICE": [
         *(Contender(SPICE, CIRCLES, scale_rate(factor)) for factor in (0.5, 1, 2)),
-        Contender(SPICE | {"selected": 512}, CIRCLES, scale_rate(0.5)),
+        *(Contender(SPICE | {"selected": 512}, CIRCLES, scale_rate(factor)) for factor in (0.25, 0.5)),
         Contender(SPICE | {"outer_momentum": 0.6}, CIRCLES | {"peers": 6}, scale_rate(0.35, momentum=0.5)),
     ],
     "one node alone": [Alone(DDP | {"every": 4}, recipe=NESTEROV, steps=4 * STEPS)],

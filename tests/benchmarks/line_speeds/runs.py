@@ -4,23 +4,20 @@
 
 import fcntl
 import json
-import logging
-import re
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache
-from logging.handlers import BufferingHandler
 from math import inf
 from pathlib import Path
 from time import process_time
 from typing import Any
 
 import torch
-import yaml
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import decentral
+from decentral.algorithms.mixers.streams.pass_schedule import PassSchedule
 from decentral.config import GCIDE
 from decentral.config.resolved_methods import resolve_methods
 from decentral.data.dataset import Data
@@ -105,32 +102,32 @@ def _run(
         links = {"rate_bit_s": None, "rates": [32 * PARAMETERS / (ratio * STEP_S)] * NODES, "latency_s": LATENCY_S}
         keys["clock"] = {"gradient_s": STEP_S, "all_reduce": "fastest", **links}
     try:
-        models, rows, events = _simulate(keys, seed or 0)
+        models, rows = _simulate(keys, seed or 0)
     except decentral.DivergedError:
         return {"loss": inf}
     if seed is not None:
         return {"loss": round(_compute_test_loss(models), 4)}
     share = round(STEP_S * (rows[2].round - rows[1].round) / (rows[2].seconds - rows[1].seconds), 4)
-    choice = re.search(r"`(schedule: \{.*?\})`", events)
-    return {"share": share} | (yaml.safe_load(choice[1]) if choice else {})
+    return {"share": share} | ({"schedule": read_choice(rows[-1])} if rows[-1].schedule else {})
 
 
-def _simulate(keys: Settings, seed: int) -> tuple[list[nn.Module], list[Evaluation], str]:
-    """Return the nodes' trained models, the run's evaluations, and the text of its events."""
+def read_choice(row: Evaluation) -> dict[str, int]:
+    """Return the fixed schedule that repeats a run of `schedule: auto`, from an evaluation after its choice."""
+    return PassSchedule.model_validate(row.schedule).model_dump(exclude_defaults=True)
+
+
+def _simulate(keys: Settings, seed: int) -> tuple[list[nn.Module], list[Evaluation]]:
+    """Return the nodes' trained models, and the run's evaluations."""
     experiment = decentral.load(keys).experiment
     text = _load_text()
     # Testing every node on all samples would take as long as the training.
     data = replace(text, test_inputs=text.test_inputs[:1], test_targets=text.test_targets[:1])
     rows: list[Evaluation] = []
-    events = BufferingHandler(10_000)
-    logger = logging.getLogger("decentral")
-    logger.setLevel(logging.INFO)
-    logger.handlers = [events]
     with configure_torch(experiment):
         (prepared,) = prepare_all(experiment, resolve_methods(experiment), seed, _CONSENSUS_STEPS, data)
         assert prepared.task.parameter_count == PARAMETERS
         models = simulate(prepared, rows.append)
-    return [*models.values()], rows, "\n".join(event.getMessage() for event in events.buffer)
+    return [*models.values()], rows
 
 
 @cache
