@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.cli.console import print_json
 from decentral.config.notices import print_stderr
+from decentral.errors import ConfigError
 
 if TYPE_CHECKING:
+    from decentral.config import Experiment
     from decentral.config.loading import LoadedExperiment
     from decentral.experiment.jobs.netlab import NetworkLab
     from decentral.experiment.jobs.ranks import Invocation
@@ -42,6 +44,8 @@ def run_benchmark(
         if world.rank == 0:
             write_json(folder / "bench.json", document)
 
+    with loaded.document.locate_errors():
+        _check_plain_nodes(loaded.experiment, invocation.verb)
     folder = run_on_ranks(invocation, loaded, work, out=out, lab=lab)
     if folder is None:
         return
@@ -50,3 +54,16 @@ def run_benchmark(
         print_json(document)
     else:
         print_text(document, folder)
+
+
+def _check_plain_nodes(experiment: "Experiment", verb: str) -> None:
+    """Raise ConfigError unless all methods train on all nodes, each of one rank, and without `survive`."""
+    from decentral.config.resolved_methods import resolve_methods
+    from decentral.experiment.setup.node_ranks import refuse_several_ranks
+
+    if experiment.transport.survive:
+        at = (*experiment.transport.path, "survive")
+        raise ConfigError(f"survive is for train and speedup, not for {verb}; leave survive out", at)
+    refuse_several_ranks(experiment, verb)
+    if sized := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
+        raise ConfigError(f"found `nodes` in {sized[0]}, but all processes train in {verb}; remove it")

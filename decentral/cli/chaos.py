@@ -59,7 +59,7 @@ def chaos(
         refuse_several_ranks(experiment, "chaos")
         steps = load_consensus_steps(None, log=log_consensus_step)
         prepared = prepare_main_method(experiment, steps)
-        check_transport_support(prepared, experiment.transport)
+        check_transport_support(prepared)
     folder = create_run_folder(out, experiment.name)
     rounds = folder / "rounds"
     rounds.mkdir()

@@ -8,7 +8,6 @@ from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.config.refusals import RefusedMethodsError
-from decentral.errors import Notice
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
@@ -72,11 +71,9 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
         check_transport_device(experiment.transport, CPU)
     methods = resolve_methods(experiment)
     main_label = methods[0].label
-    if experiment.transport.survive:
-        methods = methods[:1]
 
     def check_run(run: "PreparedRun") -> None:
-        check_transport_support(run, experiment.transport)
+        check_transport_support(run)
         if run.label == main_label:
             is_checkpointed(run)
 
@@ -87,6 +84,4 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
         if any(main_label in refusal.labels for refusal in error.refusals):
             raise
         raise RefusedMethodsError(error.refusals, "`decentral speedup` only: train accepts this file") from error
-    if experiment.transport.survive:
-        warnings.warn("`decentral speedup` would refuse transport.survive, which is for train", Notice, stacklevel=2)
     return prepared

@@ -1,6 +1,5 @@
 """`decentral explain FILE`: show an experiment's graphs and predict its costs without running it."""
 
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -81,13 +80,11 @@ def explain(
     experiment = loaded.experiment
     with loaded.document.locate_errors():
         methods = resolve_methods(experiment)
-        # Only `train` survives, or has several ranks a node; compared methods may name the schedule yet to be written.
-        if experiment.transport.survive or experiment.ranks_per_node != 1 or refine:
+        if refine:  # compared methods may name the schedule that is yet to be written
             methods = methods[:1]
-        check = partial(check_transport_support, transport=experiment.transport)
         sites = load_present_sites(experiment)
-        prepared = prepare_all(experiment, methods, experiment.seeds[0], data=sites, check=check)
-        plans = [describe_cost(method, experiment.transport) for method in prepared]
+        prepared = prepare_all(experiment, methods, experiment.seeds[0], data=sites, check=check_transport_support)
+        plans = [describe_cost(method, method.experiment.transport) for method in prepared]
         noise_estimate = gradient_noise.estimate_noise(prepared[0].task) if noise else None
         prediction = passes = None
         if request is not None:

@@ -38,7 +38,8 @@ class Transport(Section):
     emulate: NetworkOrName = None
     """A network to whose rates and latencies the messages between processes of one machine are paced, over gloo."""
     survive: bool = False
-    """Whether `train` goes on when nodes fail or stand still; over tcp or shared memory."""
+    """Whether `train` goes on when nodes fail or stand still; over tcp or shared memory. `speedup` measures what that
+    costs, beside baselines without it; there a process that dies ends the job."""
     patience_s: float = Field(5.0, gt=0, le=86_400)
     """Seconds that a node waits for a neighbor that stands still or lags, with `survive`."""
     late: Literal["skip", "drop", "wait"] = "skip"
@@ -149,7 +150,8 @@ class Method(Section):
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
     nodes: int | None = Field(None, ge=1)
-    """Leaves the last nodes out, such as slow ones: so many share all samples. Only in simulated runs."""
+    """Number of first nodes that train, on all samples. With 1 and `algorithm: allreduce`, the baseline is one node
+    that sends nothing. Other numbers leave the last nodes out, such as slow ones, and need a simulation."""
     order: DataOrder | None = None
     """Order of this method's samples; `default` for that without the key."""
     adaptive_batch: AdaptiveBatch | None = None
@@ -170,8 +172,8 @@ class Experiment(Section):
     nodes: int = Field(ge=1, le=100_000)
     """Number of nodes; on real processes, each has `ranks_per_node` ranks."""
     ranks_per_node: Annotated[int, Field(ge=1, le=1024)] | Literal["host"] = 1
-    """Ranks of each node in `train`; host: all that the launcher starts on a host. They divide each minibatch, average
-    their gradients, and exchange a share of the model each. A simulated node is the same with any number."""
+    """Ranks of each node; host: all that the launcher starts on a host. They divide each minibatch, average their
+    gradients, and exchange a share of the model each. A simulated node is the same with any number."""
     rounds: int = Field(ge=1, le=10**9)
     """Rounds to train; in a round every node takes one step."""
     batch_size: Annotated[int, Field(ge=1)] | Annotated[list[Annotated[int, Field(ge=1)]], Field(min_length=1)] = 32
@@ -278,3 +280,9 @@ class Experiment(Section):
     def folder(self) -> Path:
         """Folder in which relative paths start."""
         return self._folder
+
+    def without_survival(self) -> "Experiment":
+        """Return the experiment with `transport.survive` turned off."""
+        if not self.transport.survive:
+            return self
+        return self.model_copy(update={"transport": self.transport.model_copy(update={"survive": False})})

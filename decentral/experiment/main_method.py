@@ -29,12 +29,12 @@ from decentral.experiment.comparison.compare import (
     write_comparison,
 )
 from decentral.experiment.comparison.tuning import Progress
-from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison, Evaluation
+from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison
 from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.round_log import open_round_log
 from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
 from decentral.experiment.results.shared_record import SharedMetricsWriter
-from decentral.experiment.run import check_simulatable, experiment_digest, follow_first_rank, run_rank, simulate
+from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.setup.simulator_setup import clock_kind
@@ -107,7 +107,7 @@ def follow_main_method(world: World, experiment: Experiment, folder: Path) -> No
     The node's first rank is in `run_main_method`, and writes everything.
     """
     prepared = _prepare_on_ranks(world, keep_table_rules(experiment, folder), folder, None)
-    follow_first_rank(world, prepared, experiment_digest(prepared.experiment))
+    run_rank(world, prepared, 0, experiment_digest(prepared.experiment), lambda _: None)
 
 
 def _prepare_on_ranks(world: World, experiment: Experiment, folder: Path, log: LogCallback) -> PreparedRun:
@@ -127,7 +127,7 @@ def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, 
     """
     rows = read_metrics(folder / METRICS_FILE) if (folder / METRICS_FILE).exists() else []
     failure = None
-    if not _reaches_end(rows, prepared):
+    if not prepared.reaches_end(rows):
         found = f"its evaluations end with round {rows[-1].round}" if rows else "it has no evaluation"
         rest = f"a node on {host} has trained to the end" if host else "look on the hosts whose nodes went on"
         failure = f"{PARTIAL}: {found}; {rest}"
@@ -189,7 +189,7 @@ class _Record:
         recording = self.recording
         prepared = self.prepared
         if self._is_shared and diverged is None:
-            is_complete = not prepared.survives or _reaches_end(self.metrics.evaluations, prepared)
+            is_complete = not prepared.survives or prepared.reaches_end(self.metrics.evaluations)
             recording = replace(recording, writes=is_complete)
             if not is_complete:
                 write_missing_comparison(recording.folder, recording.command, prepared)
@@ -197,13 +197,3 @@ class _Record:
         if diverged is not None:
             raise diverged
         return document
-
-
-def _reaches_end(rows: Sequence[Evaluation], prepared: PreparedRun) -> bool:
-    """Whether the evaluations `rows` go on to the end of the run."""
-    schedule = prepared.training_schedule
-    if not rows:
-        return False
-    if schedule.duration_s is None:
-        return rows[-1].round >= schedule.rounds
-    return rows[-1].seconds >= schedule.duration_s

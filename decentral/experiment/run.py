@@ -1,8 +1,7 @@
 """Run one prepared method at one seed, on real processes or in the simulator.
 
-`simulate` runs all nodes in this process. `run_rank` runs one node of a job, and `follow_first_rank` runs each further
-rank of that node. The first two build a driver and the nodes' objectives, and then share `_train_and_evaluate`. The
-callers record the results; see `main_method.py`.
+`simulate` runs all nodes in this process, and `run_rank` one rank of a job. Both build a driver and the nodes'
+objectives, and then share `_train_and_evaluate`. The callers record the results; see `main_method.py`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.config import Experiment
@@ -24,6 +24,7 @@ from decentral.errors import (
     DecentralError,
     ExcludedNodeError,
     LostMeetingError,
+    PreemptedError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
@@ -37,7 +38,6 @@ from decentral.experiment.scoring.node_evaluation import NodeEvaluator
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
 from decentral.experiment.scoring.token_recovery import build_token_recovery
 from decentral.experiment.setup.gradient_times import read_gradient_seconds
-from decentral.experiment.setup.hosted_share import host_share
 from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, is_user_method
 from decentral.experiment.setup.private_setup import omit_withheld_loss
 from decentral.experiment.setup.same_inputs import check_same_inputs
@@ -48,8 +48,8 @@ from decentral.experiment.setup.stragglers import find_cpu_share
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.ddp import HostedDDP, ddp_group
-from decentral.experiment.training.divided_node import DividedNode
 from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.hosted_share import host_share
 from decentral.experiment.training.loop import EvaluateFunction, train
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
@@ -139,6 +139,8 @@ def run_rank(
 ) -> TrainedModules:
     """Run this process's node of a method on real processes; return its trained module, by node.
 
+    All ranks of a node call this. Only the first evaluates, saves and returns the module; the others pass no policy.
+
     Args:
         epoch: number of the run in this job; each run of a job has a different number.
         run: 64-bit digest of the experiment, from `experiment_digest`.
@@ -155,6 +157,7 @@ def run_rank(
     """
     check_transport_support(prepared, world.transport)
     task = prepared.task
+    tracing = tracing if world.ranks.is_first else None
     with record_timeline(world, epoch, tracing, prepared.label, task.seed) if tracing else nullcontext() as timeline:
         check_same_inputs(world, prepared, epoch)
         objective = prepared.training_task.build_objective(world.rank)
@@ -169,7 +172,10 @@ def run_rank(
                 policy = resume(driver)
             share_row = partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
-            with limit_node_cpu(prepared, world.rank), hosting as hosted:
+            with limit_node_cpu(prepared, world.rank), hosting as hosted, _leave_together(driver):
+                if not world.ranks.is_first:
+                    _train(prepared, hosted, lambda *_, **__: None, None, world, epoch)
+                    return TrainedModules()
                 trained = _train_and_evaluate(
                     prepared, hosted, observe, policy, world, epoch, tree, timeline, share_row
                 )
@@ -179,17 +185,15 @@ def run_rank(
             return trained
 
 
-def follow_first_rank(world: World, prepared: PreparedRun, run: int) -> None:
-    """Train this rank's share of a node whose first rank is in `run_rank`; raises as `run_rank` does."""
-    check_transport_support(prepared, world.transport)
-    check_same_inputs(world, prepared, 0)
-    objective = prepared.training_task.build_objective(world.rank)
-    driver = build_driver(world, prepared, run, 0)
-    with closing(driver), share_faults(world, 0, driver):
-        _copy_initial_models(world, prepared, driver, objective)
-        with wrap_user_errors(prepared):
-            hosted = host_share(world, prepared, driver, objective, prepared.optimizer_factory)
-            hosted.follow(prepared.task.share_initial_vector(), prepared.training_schedule.rounds)
+@contextmanager
+def _leave_together(driver: RankDriver) -> Iterator[None]:
+    """At the end of training, let all ranks of a node leave if one has, as after SIGTERM; none then waits for links."""
+    try:
+        yield
+    except PreemptedError:
+        driver.leave_together()
+        raise
+    driver.leave_together()
 
 
 def _copy_initial_models(world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective) -> None:
@@ -225,35 +229,31 @@ def _host_node(
     node = world.rank
     tracer = None
     straggler = prepared.build_straggler(world.rank)
-    local = prepared.optimizer_factory
     algorithm = prepared.algorithm
     if timeline is not None:
-        local = trace_optimizer(local, timeline)
-        algorithm = replace(algorithm, local=local)
+        algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
         tracer = StepTracer(timeline)
     peers = {node: prepared.build_peer(node)}
     objectives = {node: objective}
     if prepared.is_ddp:
-        communication = prepared.build_ddp_communication()
-        with ddp_group(world, epoch) as averager:
+        communication = prepared.build_ddp_communication(world.ranks.size)
+        with ddp_group(world.job, epoch) as averager:
             communication.averager = averager
             communication.straggler = straggler
             yield HostedDDP(
                 algorithm, driver, peers, objectives, tracer=tracer, communication=communication, timeline=timeline
             )
         return
-    with wrap_user_errors(prepared):
-        if world.ranks.size == 1:
-            hosted = HostedNodes(algorithm, driver, peers, objectives)
-        else:
-            hosted = host_share(world, prepared, driver, objective, local)
+    hosting: AbstractContextManager[HostedNodes] = nullcontext(HostedNodes(algorithm, driver, peers, objectives))
+    if world.ranks.size > 1:
+        hosting = host_share(world, epoch, algorithm, driver, peers[node], objective)
+    with wrap_user_errors(prepared), hosting as hosted:
         gradient = hosted.gradient or objective.gradient
         if timeline is not None:
             gradient = TracedGradient(objective, timeline, gradient)
         hosted.gradient = gradient if straggler is None else straggler.slow_gradient(gradient)
         hosted.tracer = tracer
-        with hosted.lead() if isinstance(hosted, DividedNode) else nullcontext():
-            yield hosted
+        yield hosted
 
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
@@ -299,7 +299,6 @@ def _train_and_evaluate(
     agree on checkpoints.
     """
     driver = hosted.driver
-    peers = hosted.peers
     objectives = hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
     algorithm = hosted.algorithm
@@ -340,24 +339,40 @@ def _train_and_evaluate(
         evaluate = driver.health.reporter.during(Activity.EVALUATING)(evaluate)
         if driver.health.survives:
             evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
-    start = prepared.task.share_initial_vector()
-    saved = policy.snapshots if policy else None
-    with open_checkpointer(policy, driver, world, tree) as checkpointer:
-        if algorithm.is_asynchronous:
-            segments = SegmentCheckpointer(checkpointer) if checkpointer else None
-            report = partial(_report_skip, driver)
-            board = Board(world, epoch, driver, is_compared=policy is None) if world else None
-            models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report, pacer, board)
-        else:
-            token_recovery = build_token_recovery(algorithm, driver, peers)
-            starts = {n: prepared.task.for_node(n).initial_vector() for n in peers} if prepared.task.groups else None
-            models = train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
+    models = _train(prepared, hosted, evaluate, policy, world, epoch, tree)
     trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})
     evaluator.load_hub_buffers(trained)
     for node, x in models.items():
         load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
     return trained
+
+
+def _train(
+    prepared: PreparedRun,
+    hosted: HostedNodes,
+    evaluate: EvaluateFunction,
+    policy: CheckpointPolicy | None,
+    world: World | None,
+    epoch: int,
+    tree: TreeMessages | None = None,
+) -> dict[int, Tensor]:
+    """Run the training loop that suits the method, with its checkpoints; return each hosted node's last model."""
+    driver = hosted.driver
+    task = prepared.task
+    schedule = prepared.training_schedule
+    start = task.share_initial_vector()
+    saved = hosted.share_snapshots(policy.snapshots if policy else None)
+    with open_checkpointer(policy, driver, world, tree) as checkpointer:
+        if not hosted.algorithm.is_asynchronous:
+            token_recovery = build_token_recovery(hosted.algorithm, driver, hosted.peers)
+            starts = {node: task.for_node(node).initial_vector() for node in hosted.peers} if task.groups else None
+            return train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
+        segments = SegmentCheckpointer(checkpointer) if checkpointer else None
+        report = partial(_report_skip, driver) if hosted.ranks.is_first else lambda _: None
+        board = Board(world, epoch, driver, is_compared=policy is None) if world else None
+        pacer = world.pacer if world else None
+        return train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report, pacer, board)
 
 
 def _add_schedule(hosted: HostedNodes, observe: EvaluationCallback) -> EvaluationCallback:

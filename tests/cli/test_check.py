@@ -190,16 +190,12 @@ def test_nccl_without_a_gpu_is_one_line_and_no_folder(decentral: Command, small:
     assert not (small.parent / "runs").exists()
 
 
-def test_check_accepts_a_file_that_train_runs_and_speedup_does_not(decentral: Command, small: Path) -> None:
-    """It refused `survive` because of the baselines of speedup."""
+def test_the_baselines_of_a_file_with_survive_run_without_it(decentral: Command, small: Path) -> None:
     walk = ("-s", "algorithm=mcgd", "-s", "transport={survive: true}", "-s", "optimizer={lr: 0.1}")
     survives = decentral("check", str(small), *walk)
-    assert (survives.code, survives.line) == (
-        0,
-        "`decentral speedup` would refuse transport.survive, which is for train",
-    )
-    assert [line.strip() for line in survives.out.splitlines()[1:]] == ["mcgd ring metropolis"]
-    assert len(decentral("explain", str(small), *walk, "--json").json["methods"]) == 1
+    assert survives.code == 0
+    assert [line.split()[0] for line in survives.out.splitlines()[1:]] == ["mcgd", "allreduce", "ddp"]
+    assert len(decentral("explain", str(small), *walk, "--json").json["methods"]) == 3
 
 
 @pytest.mark.parametrize(

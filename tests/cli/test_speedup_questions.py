@@ -101,7 +101,7 @@ def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) ->
     (tmp_path / "fewer.yaml").write_text(BUDGET.replace("label: local", "label: local, nodes: 3").partition("clock")[0])
     result = decentral("speedup", "fewer.yaml")
     assert result.code == 2
-    assert "found `nodes` in local, but all processes train" in result.line
+    assert "found `nodes: 3` in local, but real processes train on all nodes or on one" in result.line
 
 
 @pytest.mark.usefixtures("blank_curves")

@@ -19,6 +19,7 @@ from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
 from tests.hosts.small_gpt2 import save_small_gpt2
 from tests.nodes.surviving_script import SCRIPT, read_steps
+from tests.nodes.test_speedup import ONE_NODE
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1500)]
 VARIABLES = {"DECENTRAL_SECRET": "common", "DECENTRAL_PORT": str(OWN_PORT := 29417)}
@@ -264,3 +265,15 @@ def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
 def test_a_language_model_learns_resumes_and_loads(loop: str, create_hosts: CreateHosts, tmp_path: Path) -> None:
     save_small_gpt2(tmp_path)
     fine_tune_and_resume(create_hosts(2, "--rate", "1gbit"), loop, str(tmp_path))
+
+
+def test_speedup_compares_two_hosts_of_two_ranks_with_ddp_on_four(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2, "--rate", "20mbit")
+    job = {"nodes": 2, "ranks_per_node": "host", "rounds": 60, "data": "digits", "model": "mlp", "target": 0.8}
+    job |= {"topology": "complete", "algorithm": {"name": "dsgd", "every": 4}, "seeds": [0]}
+    hosts.write("job.yaml", json.dumps(job | {"baselines": [{"algorithm": "ddp"}, ONE_NODE]}))
+    finish(hosts, start_torchrun(hosts, [2, 2], "-m", "decentral", "speedup", "job.yaml", "--out", "run"))
+    methods = json.loads((hosts.get_disk(0) / "run" / "comparison.json").read_text())["methods"]
+    gossip, ddp, alone = (method["per_seed"][0] for method in methods)
+    assert all(each["seconds_to_target"] for each in (gossip, ddp, alone))
+    assert alone["bytes_to_target"] == 0 < gossip["bytes_to_target"] < ddp["bytes_to_target"]

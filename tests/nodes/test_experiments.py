@@ -147,7 +147,6 @@ def test_explain_and_launch_count_nodes_and_ranks(tmp_path: Path, capsys: pytest
     [
         ({"ranks_per_node": "host"}, None, 'found "host" without a launcher; give the number'),
         ({}, 2, "--nproc 2 for nodes: 2 of 2 ranks each; use --nproc 4"),
-        ({"algorithm": "ddp"}, None, "ddp averages over all ranks"),
         ({"algorithm": "mcgd"}, None, "the ranks of a node must compute together"),
     ],
 )

@@ -12,7 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.ddp import HostedDDP, ModulePasses
+from decentral.experiment.training.ddp import HostedDDP
+from decentral.experiment.training.module_passes import ModulePasses
 from decentral.experiment.training.objective import Objective
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.drivers.driver import Driver

@@ -18,8 +18,9 @@ from decentral.data.dataset import Data
 from decentral.errors import DivergedError
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
+from decentral.experiment.comparison.run_worlds import check_real_nodes, run_in_own_world
 from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_untuned_methods, tune
-from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Comparison, ScoreName
+from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, ClockKind, Comparison, ScoreName
 from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
@@ -115,26 +116,41 @@ def compare_on_ranks(
     epochs = count()
     experiment = add_plans(experiment, resolve_methods(experiment), world)
 
-    def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
-        tracing = TraceSettings(run_folder, trace_rounds) if trace_rounds else None
-        return partial(run_rank, world, prepared, next(epochs), experiment_digest(experiment), tracing=tracing)
+    def run(prepared: PreparedRun, observe: EvaluationCallback, tracing: TraceSettings | None = None) -> TrainedModules:
+        epoch = next(epochs)
+        if not world.speaks_for_job:  # under `survive`, another node records while node 0 is left out
+            observe = _ignore_evaluation
+        digest = experiment_digest(experiment)
+        train = partial(run_rank, prepared=prepared, epoch=epoch, run=digest, observe=observe, tracing=tracing)
+        return run_in_own_world(world, prepared, epoch, train)
 
-    def run_trial(prepared: PreparedRun, observe: EvaluationCallback) -> object:
-        return run_rank(world, prepared, next(epochs), experiment_digest(experiment), observe)
+    def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
+        return partial(run, prepared, tracing=TraceSettings(run_folder, trace_rounds) if trace_rounds else None)
 
     consensus_steps = load_consensus_steps(folder, world, log)
     chosen = TunedMethods(resolve_methods(experiment))
     data = load_own_site(experiment, world)
-    budget = Budget(run_trial, world.broadcast_text)
-    finished = FinishedRuns(folder, repr(read_network()), world.rank == 0, world.broadcast_text)
-    check = partial(check_transport_support, transport=world.transport)
+    budget = Budget(run, world.job.broadcast_text)
+    finished = FinishedRuns(folder, repr(read_network()), world.speaks_for_job, world.job.broadcast_text)
     if tuning:
         # Prepare all methods once, to refuse bad input before any trial.
         with warnings.catch_warnings(action="ignore"):  # they would be about settings that the trials replace
-            prepare_all(experiment, chosen.methods, experiment.seeds[0], consensus_steps, data, check)
+            prepare_all(experiment, chosen.methods, experiment.seeds[0], consensus_steps, data, check_on_ranks)
         chosen = tune(experiment, list_untuned_methods(experiment), finished, budget, consensus_steps, progress)
-    recording = Recording(folder, command, progress, writes=world.rank == 0)
-    return _compare_methods(experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check, data)
+    recording = Recording(folder, command, progress, writes=world.speaks_for_job)
+    return _compare_methods(
+        experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check_on_ranks, data
+    )
+
+
+def _ignore_evaluation(_: Evaluation) -> None:
+    """Record nothing."""
+
+
+def check_on_ranks(prepared: PreparedRun) -> None:
+    """Raise ConfigError unless real processes can run a method of a comparison."""
+    check_real_nodes(prepared)
+    check_transport_support(prepared)
 
 
 def compare_simulated(
@@ -200,7 +216,10 @@ def _compare_methods(
     def perform(name: str, prepared: PreparedRun) -> SeedResult:
         fitted = budget.fit(prepared)
         runner = make_runner(recording.follow(fitted, name), recording.folder / name)
-        result, _ = run_and_record(recording, name, fitted, runner)
+        metrics = MetricsWriter(recording.folder / name)
+        result, diverged = run_and_record(recording, name, fitted, runner, metrics)
+        if fitted.survives and diverged is None and not fitted.reaches_end(metrics.evaluations):
+            return fitted.summarize(name, metrics.evaluations, f"{PARTIAL}: the others have ended without node 0")
         return result
 
     for seed_index, seed in enumerate(experiment.seeds):

@@ -169,6 +169,8 @@ def run_on_ranks(
 ) -> Path | None:
     """Run a command over all methods of an experiment: as one of the job's ranks, or by starting them here.
 
+    The ranks start without supervisors, and their world has no `survive`.
+
     Args:
         work: called as work(world, run folder) in each rank.
         continues: whether `out` may hold an unfinished comparison, which then goes on.
@@ -177,38 +179,36 @@ def run_on_ranks(
         The run folder in the process that reports the results; None in all others.
     """
     from decentral.config.resolved_methods import resolve_methods
+    from decentral.experiment.comparison.compare import check_on_ranks
     from decentral.experiment.results.run_folder import lock_run_folder, open_comparison_folder
     from decentral.experiment.run import experiment_digest
     from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
-    from decentral.experiment.setup.preparation import check_transport_support, prepare_all
+    from decentral.experiment.setup.preparation import prepare_all
     from decentral.experiment.setup.stragglers import check_cpu_limits
 
     experiment = loaded.experiment
+    unsupervised = experiment.without_survival()
     this = detect_launcher()
     with loaded.document.locate_errors():
-        if experiment.transport.survive:
-            key_path = (*experiment.transport.path, "survive")
-            raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", key_path)
-        refuse_several_ranks(experiment, invocation.verb)
-        if sized := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
-            raise ConfigError(f"found `nodes` in {sized[0]}, but all processes train; remove it, or simulate the nodes")
+        if experiment.transport.vacant:
+            problem = f"found vacant nodes, but all nodes train in {invocation.verb}; leave vacant out"
+            raise ConfigError(problem, (*experiment.transport.path, "vacant"))
         if this is None:
-            with check_before_launch(nproc, experiment, lab):
+            with check_before_launch(nproc, unsupervised, lab):
                 steps = load_consensus_steps(None, log=log_consensus_step)
-                check = partial(check_transport_support, transport=experiment.transport)
-                prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps, check=check)
+                prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps, check=check_on_ranks)
                 check_cpu_limits(experiment.stragglers)
             folder = open_comparison_folder(out, experiment.name, continues)
             with lock_run_folder(folder):
                 write_consensus_steps(steps, folder)
-                launch_job(invocation, experiment, folder, lab)
+                launch_job(invocation, unsupervised, folder, lab)
         else:
             check_nproc(nproc, experiment, this)
-            world = join_world(this, experiment, experiment_digest(experiment))
-            folder = agree_on_run_folder(world, out, experiment.name, continues)
-            with lock_run_folder(folder) if reports_results(this) else nullcontext():
+            world = join_world(this, unsupervised, experiment_digest(experiment))
+            folder = agree_on_run_folder(world.job, out, experiment.name, continues)
+            with stay_in_node(world), lock_run_folder(folder) if reports_results(this) else nullcontext():
                 work(world, folder)
-            _leave_store(world)
+            _leave_store(world.job)
     return folder if reports_results(this) else None
 
 
@@ -317,7 +317,7 @@ def reports_results(this: LaunchedRank | None) -> bool:
 
 def choose_log_callback(world: World) -> Callable[[str], None] | None:
     """Return the function that logs consensus steps on rank 0; None on other ranks, or if our launcher logs them."""
-    return log_consensus_step if world.rank == 0 and not is_launched_by_decentral() else None
+    return log_consensus_step if world.speaks_for_job and not is_launched_by_decentral() else None
 
 
 def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World:

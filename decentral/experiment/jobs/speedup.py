@@ -55,7 +55,7 @@ def measure_speedup(
 
     def compare(world: World, folder: Path) -> None:
         runs = len(experiment.seeds) * len(resolve_methods(experiment)) if experiment.budget_s and not tune else 0
-        with show_progress(experiment.rounds, world.rank == 0, runs) as progress:
+        with show_progress(experiment.rounds, world.speaks_for_job, runs) as progress:
             log = ranks.choose_log_callback(world)
             compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
 

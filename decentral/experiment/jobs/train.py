@@ -133,7 +133,7 @@ class _TrainingJob:
         with ranks.check_before_launch(self.nproc, experiment, lab):
             steps = load_consensus_steps(resumed, log=log_consensus_step)
             prepared = prepare_main_method(experiment, steps)
-            check_transport_support(prepared, experiment.transport)
+            check_transport_support(prepared)
             check_cpu_limits(experiment.stragglers)
             place = resumed or self.out or self.invocation.file
             build_checkpoint_policy(place, prepared, "wall", command, resume_point)  # only for its checks

@@ -2,12 +2,22 @@
 
 from typing import Any
 
-from decentral.config import Experiment
+from decentral.config import Experiment, Quadratics, TableFile
+from decentral.errors import ConfigError
 from decentral.experiment.setup.simulator_setup import read_link_matrices
 
 
 def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
-    """Return a copy of an experiment with only its first `count` nodes, and without the settings of the others."""
+    """Return a copy of an experiment with only its first `count` nodes, and without the settings of the others.
+
+    Raises:
+        ConfigError: the samples of the other nodes cannot go to the first ones.
+    """
+    data = experiment.data
+    is_bound = isinstance(data, Quadratics) or (isinstance(data, TableFile) and data.is_local)
+    if is_bound and count == 1 < experiment.nodes:
+        problem = f"found a method on one node, but each node has its own part of {data.name}"
+        raise ConfigError(f"{problem}; remove that method, or compare with `alone`", data.path)
 
     def cut(section: Any, key: str) -> dict[str, Any]:
         """Return the changes to a section's stragglers, and to its setting `key` if that is a list by node."""
@@ -19,6 +29,8 @@ def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
         return updates
 
     changes = cut(experiment, "batch_size") | {"nodes": count}
+    if count == 1:
+        changes["partition"] = None  # some partitions give a node only a part of the classes
     if (clock := experiment.clock) is not None:
         clock_changes = cut(clock, "gradient_s")
         clock_changes["crashes"] = [crash for crash in clock.crashes if crash.node < count]

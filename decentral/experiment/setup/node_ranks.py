@@ -49,9 +49,8 @@ def check_node_ranks(experiment: Experiment, algorithm: Algorithm, name: str, ta
     """
     if experiment.ranks_per_node == 1:
         return
-    if algorithm.uses_torch_ddp:
-        raise ConfigError("ddp averages over all ranks; leave this out, and make each rank a node", _KEY)
-    check_method_takes_shares(algorithm)
+    if not algorithm.uses_torch_ddp:
+        check_method_takes_shares(algorithm)
     needs_one_rank = {
         name: algorithm.needs_samples or algorithm.has_server,
         "adaptive_batch": task.batch_policy is not None,

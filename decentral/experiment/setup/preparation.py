@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
-from decentral.config import Experiment, OwnCode, Transport
+from decentral.config import Experiment, MethodSection, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
@@ -169,6 +169,15 @@ class PreparedRun:
         is_merged = self.experiment.target_model == "merged"
         return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric, is_merged)
 
+    def reaches_end(self, rows: Sequence[Evaluation]) -> bool:
+        """Whether evaluations go on to the end of the run."""
+        schedule = self.training_schedule
+        if not rows:
+            return False
+        if self.is_timed and schedule.duration_s is not None:
+            return rows[-1].seconds >= schedule.duration_s
+        return rows[-1].round >= schedule.rounds
+
     def build_straggler(self, node: int) -> Straggler | None:
         """Build the straggler that slows down a real process's node; None if the node is not slowed down."""
         return build_straggler(self.experiment, node, self.task.seed)
@@ -177,9 +186,9 @@ class PreparedRun:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
         return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
 
-    def build_ddp_communication(self) -> DDPCommunication:
-        """Build the communication of the `ddp` baseline from the method's options."""
-        return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes)
+    def build_ddp_communication(self, ranks_per_node: int = 1) -> DDPCommunication:
+        """Build the communication of the `ddp` baseline, among all ranks of all nodes, from the method's options."""
+        return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes * ranks_per_node)
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat parameter vector `(d,)` on the device `meta`, which stores no numbers.
@@ -305,6 +314,8 @@ def _plan_without_data(experiment: Experiment, method: ResolvedMethod, seed: int
     """Build and check the parts of a run that need neither data nor a model."""
     if method.nodes is not None:
         experiment = keep_first_nodes(experiment, method.nodes)
+    if method.baseline and isinstance(method.algorithm, MethodSection) and not method.algorithm.method.survives:
+        experiment = experiment.without_survival()
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)
     return _PlannedMethod(experiment, method, local, _plan_method(experiment, method, local, seed))
@@ -385,9 +396,9 @@ def prepare_main_method(
     return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps, data=data)
 
 
-def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
-    """Raise ConfigError unless a method can run on real processes, with this transport and the task's device."""
-    prepared.plan.check_transport(transport, prepared.task.device_name)
+def check_transport_support(prepared: PreparedRun, transport: Transport | None = None) -> None:
+    """Raise ConfigError unless a method can run on real processes, with a transport, by default the experiment's."""
+    prepared.plan.check_transport(transport or prepared.experiment.transport, prepared.task.device_name)
     check_node_ranks(prepared.experiment, prepared.algorithm, prepared.method.algorithm.name, prepared.task)
 
 

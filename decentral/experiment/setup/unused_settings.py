@@ -30,6 +30,8 @@ def warn_unused_settings(
     lines += _unused_topologies(experiment, compared)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
+    if compared and not simulated and experiment.transport.survive and experiment.transport.restarts:
+        lines.append("transport.restarts is for train; in speedup, a process that dies ends the job")
     if simulated and experiment.clock is not None and experiment.clock.real_size is not None:
         lines += _unused_real_size(experiment, compared)
     if not compared:

@@ -7,6 +7,7 @@ answer the others. It consists of segments (`segments.py`), which `asynchronous_
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -18,7 +19,7 @@ from decentral.experiment.training.asynchronous_simulation import SimulatedTrain
 from decentral.experiment.training.asynchronous_training import AsynchronousTraining
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedule, is_worth_compiling
-from decentral.experiment.training.segments import SegmentPolicy
+from decentral.experiment.training.segments import SegmentPolicy, SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
 from decentral.runtime.emulation.paced_links import Pacer
@@ -65,6 +66,7 @@ def train_asynchronously(
             warm_up(dtype)
     nodes = hosted.build(dict.fromkeys(driver.hosted_nodes, start))
     segments = segments or SegmentPolicy()
+    first_rank = hosted.first_rank
     evaluation = AsynchronousEvaluation(hosted, nodes, measure, pacer)
     run: AsynchronousTraining
     if board is None:
@@ -79,23 +81,24 @@ def train_asynchronously(
         if saved:
             hosted.restore(nodes, saved)
             run.restore(saved)
-            run.synchronize()
-        else:
-            evaluation.evaluate_now(dict.fromkeys(nodes, 0.0))
+        first_rank.run(run.synchronize if saved else partial(evaluation.evaluate_now, dict.fromkeys(nodes, 0.0)))
+
+    def end_segment(take_snapshots: SnapshotFunction) -> None:
+        run.synchronize()
+        segments.end_segment(run.round, run.is_checkpoint_due, run.is_over, take_snapshots)
+        segments.number += 1
 
     def run_segment() -> None:
         if run.run_segment():
             with suppress(ExcludedNodeError):
-                run.synchronize()
-                segments.end_segment(run.round, run.is_checkpoint_due, run.is_over, snapshots)
-                segments.number += 1
+                first_rank.save(end_segment, snapshots)
 
-    if not driver.is_left_out:
+    if not first_rank.decide(driver.is_left_out):
         with suppress(ExcludedNodeError):
             _try_to_meet(begin, on_skip)
-            segments.begin(snapshots)
+            first_rank.save(segments.begin, snapshots)
     failed_meetings = 0  # since the last meeting that succeeded
-    while failed_meetings or driver.is_left_out or not run.is_over:
+    while failed_meetings or first_rank.decide(driver.is_left_out or not run.is_over):
         if _try_to_meet(run_segment, on_skip):
             failed_meetings = 0
             continue

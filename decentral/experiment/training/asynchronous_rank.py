@@ -3,11 +3,13 @@
 An evaluation needs all nodes, so when a row is due the node only copies its model (`kept_snapshots.py`). It looks for
 due rows at the end of each gradient and each wait, before the method uses the result. So even a slow node's copy shows
 the model as it was at the row's time. The copies are evaluated at the end of the segment (`runtime/meetings.py`).
+
+All ranks of a node run the segments. The first alone reads the board, copies the model, and decides by its clock.
 """
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from logging import WARNING
 from math import inf
 from statistics import fmean
@@ -49,6 +51,7 @@ class RankTraining(AsynchronousTraining):
     ) -> None:
         super().__init__(evaluation, schedule, segments)
         ((self._number, self._node),) = self._nodes.items()
+        self._first_rank = self._hosted.first_rank
         self._board = board
         self._kept = KeptSnapshots(model_bytes)
         self._seen_rows: deque[tuple[int, float]] = deque()  # rows that the board's thread has found due, and when
@@ -61,23 +64,30 @@ class RankTraining(AsynchronousTraining):
     def run_segment(self) -> bool:
         """Take the node's steps of a segment, then answer the other nodes until all have stopped."""
         driver = self._driver
-        if not driver.is_left_out:
-            self._begin_segment()
-            with suppress(ExcludedNodeError, LostMeetingError):
-                driver.gather({self._number: [0.0]})  # all clocks start together
+        self._first_rank.run(self._begin_together)
+        self._node.elapsed_s = self._first_rank.decide(self._node.elapsed_s)
         try:
             self._prepare_step()
-            with self._board.follow(self._see_posts, self._choose_pause_s), self._snapshot_within_steps():
+            with self._follow_board(), self._snapshot_within_steps():
                 self._take_steps()
                 self._serve()
         finally:
             self.elapsed_s = driver.now_s()
-        if driver.is_left_out:
+        if self._first_rank.decide(driver.is_left_out):
             return False
         self.elapsed_s = max([driver.quiet_s, *(snapshot.seconds for snapshot in self._kept.by_row.values())])
         if self._board.is_lost and not self._segments.is_requested():
             self._warn_once("the job's store is gone, so evaluations come late or are left out; training goes on")
         return True
+
+    def _begin_together(self) -> None:
+        if not self._driver.is_left_out:
+            self._begin_segment()
+            with suppress(ExcludedNodeError, LostMeetingError):
+                self._driver.gather({self._number: [0.0]})  # all clocks start together
+
+    def _follow_board(self) -> AbstractContextManager[None]:
+        return self._board.follow(self._see_posts, self._choose_pause_s) if self._node.ranks.is_first else nullcontext()
 
     def finish_unmeasured(self) -> None:
         self._earliest_meeting_s = inf
@@ -90,8 +100,9 @@ class RankTraining(AsynchronousTraining):
             self._segments.number = node.segment
             self._ended_s[self._number] = node.elapsed_s
         if not node.is_in_segment:
-            is_last = self._segment_end_s == self._schedule.duration_s
-            node.start_segment(self._segment_end_s if is_last else inf)  # only the run's end cuts a waiting step short
+            # Only the run's end cuts a waiting step short; but it would do so at only some of a node's ranks.
+            is_cut = self._segment_end_s == self._schedule.duration_s and node.ranks.size == 1
+            node.start_segment(self._segment_end_s if is_cut else inf)
             self._began_steps = node.round
             self._stopped_s = None
             self._idle_snapshot = None
@@ -103,15 +114,17 @@ class RankTraining(AsynchronousTraining):
 
     def _take_steps(self) -> None:
         node = self._node
+        decide = self._first_rank.decide
         with suppress(TimeOverError):
-            while self._has_step(node, self._driver.now_s()) and not self._stop_for_meeting():
+            while decide(self._has_step(node, self._driver.now_s()) and not self._stop_for_meeting()):
                 self._schedule.on_round(node.round)
-                self._record_step(self._number, self._hosted.run_step(node), self._driver.now_s())
+                loss = self._hosted.run_step(node)
+                self._record_step(self._number, loss, decide(self._driver.now_s()))  # the rate may follow this time
                 self._prepare_step()
 
     def _serve(self) -> None:
         self._board.announce(self._board.own._replace(has_stopped=True))
-        if self._node.ranks.size > 1 and self._has_rows_left:
+        if self._node.ranks.size > 1 and self._node.ranks.is_first and self._has_rows_left:
             self._idle_snapshot = self._copy_node()
         with suppress(ExcludedNodeError):
             self._node.drain()
@@ -176,7 +189,7 @@ class RankTraining(AsynchronousTraining):
 
     def _take_due_snapshots(self) -> None:
         now_s = self._driver.now_s()
-        if self._seen_rows or self.is_timed:
+        if self._node.ranks.is_first and (self._seen_rows or self.is_timed):
             self._take_snapshots(self._find_due_row(0, now_s), now_s)
 
     def _take_snapshots(self, due_row: int, now_s: float) -> None:

@@ -1,15 +1,17 @@
 """Builds, steps, reads and saves the nodes that one process trains, on behalf of the training loops.
 
-A real process hosts one node, and a simulator hosts all. `HostedDDP` and `DividedNode` are the variants for the DDP
+A real process hosts one node, and a simulator hosts all. `HostedDDP` and `HostedShare` are the variants for the DDP
 baseline and for a node of several ranks.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import ClassVar
 
 from torch import Tensor
 
+from decentral.experiment.training.first_rank import FirstRank
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.snapshot import SharedObjective, Snapshot, capture, restore
 from decentral.interface.absence import NO_LOSS
@@ -17,9 +19,11 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.alignment import clone_vector
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator, Step
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.node import Node, OpenStep
 from decentral.runtime.stored_vectors import page_out
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 @dataclass
@@ -42,6 +46,16 @@ class HostedNodes:
     tracer: StepTracer | None = None
     _first_node: Node | None = field(default=None, init=False, repr=False)
     mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
+
+    @cached_property
+    def ranks(self) -> NodeRanks:
+        """The ranks of this process's node; only one in a simulator."""
+        return self.driver.ranks if isinstance(self.driver, RankDriver) else NodeRanks()
+
+    @cached_property
+    def first_rank(self) -> FirstRank:
+        """Runs what only one of the node's ranks does: evaluations, checkpoints, and decisions by the clock."""
+        return FirstRank(self.ranks)
 
     @property
     def transports(self) -> frozenset[str]:
@@ -115,6 +129,10 @@ class HostedNodes:
         """Take a snapshot of a node for a checkpoint; it shares the node's memory. See `snapshot.capture`."""
         number = node.peer.node
         return capture(node.state, self.objectives[number], round, seconds, self.driver.bytes_sent[number], progress)
+
+    def share_snapshots(self, saved: Mapping[int, Snapshot] | None) -> Mapping[int, Snapshot] | None:
+        """Return the snapshots to resume from, which only a node's first rank has read; all its ranks call this."""
+        return saved
 
     def _restore_state(self, node: Node, snapshot: Snapshot) -> None:
         restore(snapshot, node.state, self.objectives[node.peer.node])

@@ -1,7 +1,7 @@
 """The training loop of methods with rounds, in which all nodes take one step at a time.
 
 `experiment/run.py` calls `train`, both in a simulator and on real processes. Evaluations and checkpoints do not count
-as training time.
+as training time. In a node of several ranks all run the loop, and the first alone evaluates and saves.
 """
 
 import math
@@ -117,9 +117,12 @@ def train(
 
     def evaluate(losses: Mapping[int, Tensor]) -> None:
         is_last = conclude is not None and first_node.round == schedule.rounds
-        _evaluate(hosted, nodes, clock.seconds, losses, measure, conclude if is_last else None)
+        last_call = conclude if is_last else None
+        hosted.first_rank.run(partial(_evaluate, hosted, nodes, clock.seconds, losses, measure, last_call))
 
-    boundary = boundary or (lambda *_: None)
+    def save(round: int) -> None:
+        hosted.first_rank.save(partial(boundary or (lambda *_: None), round), snapshots)
+
     snapshots = partial(_take_snapshots, hosted, nodes, clock)
     is_initial_evaluation_due = not saved
     while first_node.round < schedule.rounds:
@@ -131,7 +134,7 @@ def train(
         round = first_node.round
         if round == schedule.rounds:  # a node may come back at the very end of the run
             break
-        boundary(round, snapshots)
+        save(round)
         schedule.on_round(round)
         began = driver.read_clock()
         is_initial_evaluation_due = False
@@ -144,7 +147,7 @@ def train(
         clock.seconds += driver.read_clock() - began
         if schedule.is_evaluation_due(round):
             evaluate(losses)
-    boundary(schedule.rounds, snapshots)
+    save(schedule.rounds)
     return hosted.read_models(nodes)
 
 

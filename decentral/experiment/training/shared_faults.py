@@ -24,6 +24,8 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
     Args:
         epoch: number of the run in this job.
     """
+    # A fault may end only some ranks of each node. Under `survive`, each rank's own membership looks for it.
+    witnesses = world if world.transport.survive else world.job
     try:
         yield
     except PreemptedError:
@@ -34,13 +36,13 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
             raise
         if not isinstance(error, DecentralError):
             _claim_report(world, DecentralError.exit_code)
-            world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
+            witnesses.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
             raise
         is_read_elsewhere = world.transport.survive and not world.one_machine
         if is_read_elsewhere and not error.echo and not str(error).startswith("node "):
             error.args = (f"node {world.rank} failed: {error}",)
-        world.report(epoch, error)
-        cause = _add_first_cause(error, world.first_fault(epoch))
+        witnesses.report(epoch, error)
+        cause = _add_first_cause(error, witnesses.first_fault(epoch))
         if not cause.echo:
             _claim_report(world, cause.exit_code)
         raise cause from error
