@@ -35,6 +35,7 @@ from decentral.experiment.results.summary import find_target
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.scoring.evaluation import EvaluationCallback, Evaluator, ShareFunction
 from decentral.experiment.scoring.node_evaluation import NodeEvaluator
+from decentral.experiment.scoring.notice_meter import NoticeMeter
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
 from decentral.experiment.scoring.token_recovery import build_token_recovery
 from decentral.experiment.setup.gradient_times import read_gradient_seconds
@@ -304,7 +305,8 @@ def _train_and_evaluate(
     algorithm = hosted.algorithm
     schedule = prepared.training_schedule
     meter = BatchMeter(driver, {node: objective.adaptive_batches for node, objective in objectives.items()}, observe)
-    observe = omit_withheld_loss(algorithm, meter.observe)
+    notices = NoticeMeter(hosted, meter.observe)
+    observe = omit_withheld_loss(algorithm, notices.observe)
     if getattr(algorithm, "schedule", None) == "auto":
         observe = _add_schedule(hosted, observe)
     hub = HUB if algorithm.has_idle_hub or algorithm.has_server else None
@@ -325,7 +327,7 @@ def _train_and_evaluate(
         evaluate = NodeEvaluator(
             prepared.task, driver, objectives, observe, prepared.diagnostics, evaluator.sites, share
         )
-    evaluate = meter.gather_before(evaluate)
+    evaluate = meter.gather_before(notices.gather_before(evaluate))
     if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
         idle = objectives if world and not algorithm.reads_gradient else {}
         evaluate = _free_memory_for(evaluate, idle)

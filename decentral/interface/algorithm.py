@@ -199,6 +199,19 @@ class Algorithm(Traits, ABC):
         """Return what `decentral.stats` has besides the keys of all methods, such as what a method has chosen."""
         return {}
 
+    def read_momenta(self, of_optimizer: float) -> tuple[float, float]:
+        """Return the momentum of the steps and that between averages, given the local optimizer's, for reports.
+
+        By default they are taken from options named `momentum`, and `outer_momentum` or `slow_momentum`.
+        """
+        options = (getattr(self, name, None) for name in ("momentum", "outer_momentum", "slow_momentum"))
+        own, outer, slow = (value if isinstance(value, float) else 0.0 for value in options)
+        return max(of_optimizer, own), outer or slow
+
+    def count_notices(self, state: Any) -> tuple[int, int] | None:  # noqa: ARG002
+        """Return the number and the payloads' bytes of the messages sent only to end rounds; None if there are none."""
+        return None
+
     async def serve(self, state: Any, peer: Peer) -> Tensor:  # noqa: ARG002
         """Answer other nodes after this node's last step, until all nodes are done; most methods do nothing."""
         return torch.zeros((), device="cpu")

@@ -183,6 +183,16 @@ class Traits:
         return False
 
     @property
+    def runs_ahead(self) -> bool:
+        """Whether a node may take any number of rounds without a message, and then wait until the others are there."""
+        return False
+
+    @property
+    def prefers_nccl(self) -> bool:
+        """Whether `transport: auto` carries the method's exchanges between GPUs over NCCL."""
+        return True
+
+    @property
     def resumes_from_models(self) -> bool:
         """Whether a run can go on from the models and optimizers of some nodes, without the rest of their states."""
         return self.survives and self.can_rejoin and not self.passes_tokens

@@ -11,6 +11,7 @@ from typing import Any
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter, sum_neighbor_weights
 from decentral.interface.peer import Collect, Effect, Exchange, Mix, Payload, Peer, Poll, Post, Ticket
 from decentral.runtime.node import Node, Perform
+from decentral.runtime.transport.frames import HEADER_BYTES
 
 Statistics = dict[str, int | float]
 
@@ -52,8 +53,18 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     if count == 0 or (distance == UNKNOWN and algorithm.centralized and algorithm.needs_equal_models):
         distance = 0.0
     staleness = algorithm.staleness(node.state)
-    common = build_statistics(node.round, driver.bytes_sent[peer.node], node.waited_s, count, lost, staleness, distance)
+    notice_bytes = count_notice_bytes(node)
+    bytes_sent = max(driver.bytes_sent[peer.node] - (notice_bytes or 0), 0)
+    common = build_statistics(node.round, bytes_sent, node.waited_s, count, lost, staleness, distance)
+    if notice_bytes is not None:
+        common["notice_bytes"] = notice_bytes
     return common | algorithm.read_statistics(node.state, peer)
+
+
+def count_notice_bytes(node: Node) -> int | None:
+    """Return the part of the driver's `bytes_sent` that only ends rounds; None if the method sends no such notices."""
+    notices = node.algorithm.count_notices(node.state)
+    return None if notices is None else notices[0] * HEADER_BYTES + notices[1]
 
 
 def measure_distances(node: Node) -> None:

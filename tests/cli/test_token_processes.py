@@ -74,3 +74,12 @@ def test_who_loses_a_neighbor_says_so_and_ends(walking: Path) -> None:
         assert [process.returncode for process in (first, second)] == [4, 4], told
     assert any("lost node 2 in round" in text for text in told), told
     assert not any("Traceback" in text for text in told), told
+
+
+@pytest.mark.long
+def test_a_node_that_has_run_ahead_waits_for_as_many_rounds(walking: Path) -> None:
+    """A node without the token is at the evaluation at once. Each round keeps to `timeout_s`, but all do not."""
+    settings = "rounds=12", "evaluate_every=12", "algorithm=mcgd", "least_gradient_s=1", "transport.timeout_s=3"
+    words = [word for setting in (*settings, "nodes=6", "checkpoint={}") for word in ("-s", setting)]
+    code, _, err = finished(walking.parent, "train", walking.name, *words)
+    assert code == 0, err

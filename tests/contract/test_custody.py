@@ -76,11 +76,11 @@ def test_without_a_death_it_is_the_same_run(name: str, kernel: str) -> None:
         kernel = "srrw"
     chosen = {"kernel": kernel, **REPELLED.get(kernel, {}), "visits": 4, "tokens": 1 if name == "walkman" else 3}
     guarded = surviving(RING, name, **chosen)
-    watched, plain = (played_on(each, RING, 2) for each in (guarded, replace(guarded, survive=False)))
+    watched, plain = (played_on(each, RING, 2) for each in (guarded, replace(guarded, survive=False, route="letters")))
     assert watched.visits == plain.visits
     assert watched.losses == plain.losses
     for node, state in plain.states.items():
-        assert same(replace(watched.states[node], custody=None), state)
+        assert same(replace(watched.states[node], custody=None, notice_bytes=state.notice_bytes), state)
     assert sum(watched.bytes_sent.values()) > sum(plain.bytes_sent.values())
 
 

@@ -139,3 +139,21 @@ def test_the_mean_of_what_nodes_return_is_the_mean_loss_of_all_visits() -> None:
 def test_a_run_goes_on_from_what_a_checkpoint_holds() -> None:
     algorithm = method("sa-srrw", LOLLIPOP, tokens=3, visits=4, route="seeded")
     assert_it_goes_on(algorithm, rounds=4, at=2, poison=True)
+
+
+@pytest.mark.parametrize(("before", "after"), [("letters", "auto"), ("auto", "letters")])
+def test_a_saved_walk_goes_on_by_the_other_kind_of_route(before: str, after: str) -> None:
+    problem = Quadratics.draw(graph(LOLLIPOP).nodes)
+    peers = peers_of(graph(LOLLIPOP))
+
+    def walk(routes: list[str]) -> list[bytes]:
+        algorithms = [method("sa-srrw", LOLLIPOP, tokens=3, route=route) for route in routes]
+        drivers = {route: LockstepDriver(problem.answers()) for route in routes}
+        states = {n: algorithms[0].init(torch.from_numpy(problem.starts()[0].copy()), peers[n]) for n in peers}
+        for round, algorithm in enumerate(algorithms):
+            for peer in peers.values():
+                peer.round = round
+            drivers[algorithm.route].advance({n: algorithm.step(states[n], peers[n]) for n in peers}, round)
+        return [token.x.numpy().tobytes() for state in states.values() for token in state.held.values()]
+
+    assert walk([before] * 9 + [after] * 9) == walk(["letters"] * 18)

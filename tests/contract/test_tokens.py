@@ -100,7 +100,8 @@ every_case = pytest.mark.parametrize(("name", "case"), ALL)
 
 
 def method(name: str, on: str = "social-32", lr: float = LR, **settings: Any) -> TokenMethod:
-    return TOKEN_METHODS[name](local=sgd(lr), **settings).on(graph(on))
+    """Build a method with letters, unless told otherwise; `test_routes` compares seeded routes with those."""
+    return TOKEN_METHODS[name](local=sgd(lr), **{"route": "letters"} | settings).on(graph(on))
 
 
 def start(problem: Quadratics) -> Matrix:

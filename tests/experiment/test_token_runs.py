@@ -3,10 +3,12 @@
 from pathlib import Path
 from typing import Any, cast
 
+import numpy as np
 import pytest
 import torch
 import yaml
 
+import decentral
 from decentral.algorithms.tokens.token_round import TokenState
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
@@ -77,7 +79,7 @@ def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Pat
     ready, _ = prepared(tmp_path, DIGITS, WALK, BARE, {"algorithm": algorithm})
     _, seen = ran(ready)
     foretold = [6 * bytes_per_round(ready, node) for node in range(4)]
-    assert foretold == pytest.approx(seen[-1].bytes_sent)
+    assert foretold == pytest.approx(np.add(seen[-1].bytes_sent, seen[-1].notice_bytes or 0))
     setting = Setting(4, 4 * ready.task.parameter_count, 0.01, Machine(1e10, 1e9))
     visits = algorithm.get("visits", 1)
     assert predict_step(ready, setting).compute_s == pytest.approx(visits * 0.01)
@@ -86,7 +88,10 @@ def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Pat
 @pytest.mark.parametrize("counts_at", ["token", "nodes"])
 def test_the_memory_of_a_node_is_known_before_the_run(counts_at: str, tmp_path: Path) -> None:
     ready, _ = prepared(
-        tmp_path, DIGITS, WALK, {"algorithm": {"name": "sa-srrw", "step_by": "adam", "counts_at": counts_at}}
+        tmp_path,
+        DIGITS,
+        WALK,
+        {"algorithm": {"name": "sa-srrw", "step_by": "adam", "counts_at": counts_at, "route": "letters"}},
     )
     memory, model = memory_bytes(ready, 0), 4 * ready.task.parameter_count
     counts = 8 * 4 if counts_at == "token" else 0
@@ -104,6 +109,32 @@ def test_virtual_seconds_are_in_the_record(tmp_path: Path) -> None:
     assert walked <= seen[-1].seconds <= walked + notices
     untimed, _ = prepared(tmp_path, DIGITS, WALK, BARE)
     assert all(torch.equal(one, other) for one, other in zip(models, ran(untimed)[0], strict=True))
+
+
+KARATE = {"nodes": 34, "rounds": 10, "diagnostics": [], "data": "digits", "model": "linear", "topology": "karate"}
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+def test_the_bytes_of_a_walk_are_those_of_its_token() -> None:
+    """Ten hops on the karate graph were charged with fifty times their bytes, for notices."""
+    default, letters = (
+        decentral.simulate(KARATE, algorithm={"name": "sa-srrw", "route": route}).curves
+        for route in ("auto", "letters")
+    )
+    assert default["test_loss"][-1] == letters["test_loss"][-1]
+    hops, rest = divmod(default["bytes_sent"][-1].sum(), 4 * 650 + 112)
+    assert (rest, "notice_bytes" in default) == (0, False)
+    assert 0 < hops <= 10
+    assert letters["bytes_sent"][-1].sum() == hops * (4 * 650 + 112 + 8 * 34)
+    assert letters["notice_bytes"][-1].sum() == 10 * 2 * 78 * 96
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+def test_a_run_of_the_earlier_default_resumes_with_the_present_one(tmp_path: Path) -> None:
+    settings = KARATE | {"nodes": 6, "topology": "ring", "algorithm": "sa-srrw", "checkpoint": {"every": 5}}
+    decentral.simulate(settings, algorithm={"name": "sa-srrw", "route": "letters"}, out=tmp_path / "run")
+    resumed = decentral.simulate(settings, rounds=20, resume=tmp_path / "run")
+    assert resumed.curves["test_loss"][-1] == decentral.simulate(settings, rounds=20).curves["test_loss"][-1]
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {

@@ -204,7 +204,7 @@ class FaultTolerantRound(TokenRound):
     async def send_to_living(self, payload: Payload) -> None:
         """Send a payload to all living neighbors."""
         for neighbor in self.living_neighbors:
-            await self.peer.send(neighbor, payload, self.kinds)
+            await self.notify(neighbor, payload)
 
     async def report_lost_links(self) -> None:
         """Report the links that this node has lost, and replace its backup nodes among them."""
@@ -231,11 +231,11 @@ class FaultTolerantRound(TokenRound):
     async def tell_of_links(self, neighbor: int) -> None:
         """Tell a neighbor of all new links and all reports."""
         for edge, round in self.custody.linked_since.items():
-            await self.peer.send(neighbor, (torch.tensor([*edge, round], device="cpu"),), self.kinds)
+            await self.notify(neighbor, (torch.tensor([*edge, round], device="cpu"),))
         for lost, reports in self.custody.testimonies.items():
             for reporter, report in reports.items():
                 link = torch.tensor([reporter, lost, self.custody.read_first_round(reporter, lost)], device="cpu")
-                await self.peer.send(neighbor, (link, report), self.kinds)
+                await self.notify(neighbor, (link, report))
 
     def find_dead_nodes(self) -> set[int]:
         """Return the nodes that no token can reach from here; raise LostNeighborError if some may be alive."""

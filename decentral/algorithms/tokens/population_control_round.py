@@ -117,7 +117,7 @@ class PopulationControlRound(TokenRound):
         if forked:
             self.pending_notices += len(self.neighborhood.neighbors)
         for neighbor in self.neighborhood.neighbors.tolist():
-            await self.peer.send(neighbor, notice, self.kinds)
+            await self.notify(neighbor, notice)
 
     def is_over(self) -> bool:
         return not self.pending_notices and len(self.outcomes) == len(self.crowd.alive)

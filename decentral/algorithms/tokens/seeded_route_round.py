@@ -46,6 +46,8 @@ class SeededRouteRound(TokenRound):
         """Run the round; return this node's share of the mean loss `()` of all visits."""
         if not self.state.routes:
             self.state.routes = start_routes(self.method, self.peer.seed, self.peer.nodes)
+            if self.peer.round:
+                await self.locate_tokens()
         tokens, total = self.state.held, 0.0
         for _ in range(self.method.visits):
             self.hops = advance_routes(self.state.routes, self.method, self.peer.seed)
@@ -57,6 +59,23 @@ class SeededRouteRound(TokenRound):
         self.state.held = dict(sorted(tokens.items()))
         share = self.peer.nodes / (self.method.tokens * self.method.visits)
         return torch.tensor(total * share, dtype=self.state.x.dtype, device="cpu")
+
+    async def locate_tokens(self) -> None:
+        """Learn from their holders where the tokens are, after a state without routes was loaded, as of letters."""
+        routes = self.state.routes
+        own = torch.full((len(routes), 2 + self.peer.nodes), -1, dtype=torch.float64, device="cpu")
+        for number, token in self.state.held.items():
+            own[number, :2] = torch.tensor([token.visit, token.came_from])
+            if token.counts is not None:
+                own[number, 2:] = token.counts
+            token.counts = None
+        for node, (rows,) in (await self.peer.gather((own,))).items():
+            for number in (rows[:, 0] >= 0).nonzero().flatten().tolist():
+                route = routes[number]
+                route.at = node
+                route.token.visit, route.token.came_from = map(int, rows[number, :2])
+                if route.token.counts is not None and rows[number, 2] >= 0:
+                    route.token.counts.copy_(rows[number, 2:])
 
     async def next_node(self, token: Token) -> int:
         return self.hops[token.number].receiver

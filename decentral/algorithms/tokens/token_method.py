@@ -17,9 +17,9 @@ Drivers work in rounds of one step at each node. A token run fits into them as f
   node only hosts the tokens that rest there before the round, in order of numbers.
 - Notices carry the loss of the token's visits, so all nodes return the same, and all end if it is not finite.
 
-This is `route: letters`. With `route: seeded` every node computes the routes of all tokens, without notices
-(`seeded_route_round`). Nodes may keep the counts (`counting_round`), and tokens may fork and drop out
-(`population_control_round`).
+This is `route: letters`, with which nodes may keep the counts (`counting_round`), tokens may fork and drop out
+(`population_control_round`), and nodes may fail (`fault_tolerant_round`). Without any of these, every node by default
+computes the routes of all tokens, and no notices are sent (`seeded_route_round`).
 """
 
 from abc import abstractmethod
@@ -83,15 +83,16 @@ class TokenMethod(Algorithm):
     """Number of walking models."""
     visits: Annotated[int, Field(ge=1)] = 1
     """Visits of each token per round. More visits need fewer notices; but a node waits no longer than
-    transport.timeout_s without a message, and keeps a gradient's memory for each of its visits until the round ends."""
+    transport.timeout_s for a round, and keeps a gradient's memory for each of its visits until the round ends."""
     meeting: Literal["independent", "average"] = "independent"
     """Whether tokens that rest at one node between two rounds stay independent, or are averaged."""
     counts_at: Literal["token", "nodes"] = "token"
     """Where the visits that srrw and hdt need are counted. token: each token carries the counts of all nodes, 8 bytes
     each. nodes: each counts its own for all tokens, and a holder requests its neighbors' (hdt: one), 72 bytes each."""
-    route: Literal["letters", "seeded"] = "letters"
-    """How a node knows that a token arrives. letters: it waits for a message of any neighbor. seeded: every node
-    computes the routes of all tokens from the seed, so only tokens are sent, over any link, also NCCL's."""
+    route: Literal["auto", "letters", "seeded"] = "auto"
+    """How a node knows that a token arrives. letters: it waits for a message of any neighbor, and notices end a round.
+    seeded: every node computes the routes of all tokens from the seed, so only tokens are sent, over any link, also
+    NCCL's. auto: seeded through main memory; letters with `survive`, `counts_at`, `fork_below`, `loss` or own code."""
     compression: SixteenBits = "none"
     """16 bits for each number of a token's model, which travels as its change since the start."""
     chain: Internal[Chain | None] = None
@@ -123,18 +124,26 @@ class TokenMethod(Algorithm):
         return False
 
     @property
+    def is_seeded(self) -> bool:
+        """Whether every node computes the routes of all tokens."""
+        if self.route != "auto":
+            return self.route == "seeded"
+        is_shipped = type(self).__module__.startswith("decentral.")  # a user's visit may read or steer the counts
+        return is_shipped and not any(self.exclusive_options().values())
+
+    @property
     def round_class(self) -> type[TokenRound]:
         """Class of a node's part of a round."""
         if self.survive:
             return FaultTolerantRound
-        if self.route == "seeded":
+        if self.is_seeded:
             return SeededRouteRound
         return CountingRound if self.counts_at == "nodes" else TokenRound
 
     @property
     def carries_counts(self) -> bool:
         """Whether each token carries the visits of all nodes."""
-        return self.walk.has_memory and self.counts_at == "token" and self.route == "letters"
+        return self.walk.has_memory and self.counts_at == "token" and not self.is_seeded
 
     @property
     def uses_weights(self) -> bool:
@@ -142,7 +151,15 @@ class TokenMethod(Algorithm):
 
     @property
     def sends_messages(self) -> bool:
-        return self.route == "letters"
+        return not self.is_seeded
+
+    @property
+    def runs_ahead(self) -> bool:
+        return self.is_seeded
+
+    @property
+    def prefers_nccl(self) -> bool:
+        return self.route == "seeded"
 
     @property
     def needs_common_init(self) -> bool:
@@ -265,10 +282,17 @@ class TokenMethod(Algorithm):
         return total, float(len(state.held))
 
     async def step(self, state: Any, peer: Peer) -> Tensor:
+        if state.routes and not self.is_seeded:  # the run resumes with options that need letters
+            for number, token in state.held.items():
+                token.counts = state.routes[number].token.counts if self.carries_counts else None
+            state.routes = []
         self._average_tokens(state.held)
         loss = await self.round_class(self, state, peer).run()
         self.update_node_model(state)
         return loss
+
+    def count_notices(self, state: TokenState) -> tuple[int, int] | None:
+        return None if self.is_seeded and not state.notices else (state.notices, state.notice_bytes)
 
     def kinds(self, x: Tensor) -> tuple[Payload, ...]:
         """Return the payloads of a run by kind, for models like `x: (d,)`."""

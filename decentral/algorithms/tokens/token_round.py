@@ -53,6 +53,8 @@ class TokenState(State):
     tally: float = field(default=0.0, kw_only=True)  # count of visits here, if nodes keep the counts
     routes: list[Route] = field(default_factory=list, kw_only=True)  # of all tokens, if nodes compute them
     rounding: TokenRounding | None = field(default=None, kw_only=True)  # if tokens have 16 bits
+    notices: int = field(default=0, kw_only=True)  # sent so far
+    notice_bytes: int = field(default=0, kw_only=True)  # of their payloads
 
 
 class WalkingMethod(Protocol):
@@ -192,7 +194,13 @@ class TokenRound:
             return
         self.losses[number] = float(loss)
         for neighbor in self.neighborhood.neighbors.tolist():
-            await self.peer.send(neighbor, notice, self.kinds)
+            await self.notify(neighbor, notice)
+
+    async def notify(self, neighbor: int, notice: Payload) -> None:
+        """Send a notice, which is counted apart from the tokens."""
+        self.state.notices += 1
+        self.state.notice_bytes += sum(tensor.nbytes for tensor in notice)
+        await self.peer.send(neighbor, notice, self.kinds)
 
 
 def choose_next_node(neighborhood: Neighborhood, token: Token, seed: int) -> int:

@@ -43,7 +43,7 @@ from decentral.experiment.training.scoring import EVALUATION_BATCH
 from decentral.topology.drawing.picture import Picture
 from decentral.topology.stochastic_matrices import Floats
 
-NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "batch_sizes", "samples")
+NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "notice_bytes", "batch_sizes", "samples")
 """Curves with one number for each node."""
 
 
@@ -81,9 +81,9 @@ class RunResult:
     def curves(self) -> dict[str, Floats]:
         """Arrays by name, such as `curves["accuracy"]`: `(evaluations,)`, or `(evaluations, nodes)` if by node.
 
-        The curves by node are `node_accuracy`, `node_test_loss`, `node_metric`, `bytes_sent`, `batch_sizes` and
-        `samples`. The curve `loss` is the training loss. A value that was not measured is NaN, and a curve that was
-        never measured is left out.
+        The curves by node are `node_accuracy`, `node_test_loss`, `node_metric`, `bytes_sent`, `notice_bytes`,
+        `batch_sizes` and `samples`. The curve `loss` is the training loss. A value that was not measured is NaN, and a
+        curve that was never measured is left out.
         """
         curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
         curves["loss"] = np.array([row.loss for row in self.evaluations], dtype=float)

@@ -108,6 +108,8 @@ class Evaluation(Document):
     """||xbar - x*|| of the averaged model; null unless the task's optimum x* is known."""
     bytes_sent: list[int | None]
     """Bytes sent by each node so far, with headers; null for failed nodes, which all means of this line leave out."""
+    notice_bytes: list[int | None] | None = None
+    """Further bytes of each node, in the notices that end the rounds of tokens; null if none were sent."""
     accuracy_spread: NodeSpread | None = None
     """Spread of the nodes' own accuracies; null if the task has no classes."""
     heterogeneity: float | None = None

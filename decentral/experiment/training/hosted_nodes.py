@@ -44,7 +44,7 @@ class HostedNodes:
     objectives: Mapping[int, Objective]
     gradient: GradientFunction | None = None
     tracer: StepTracer | None = None
-    _first_node: Node | None = field(default=None, init=False, repr=False)
+    nodes: Mapping[int, Node] = field(default_factory=dict, init=False, repr=False)  # once they are built
     mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
 
     @cached_property
@@ -67,12 +67,12 @@ class HostedNodes:
         nodes = {number: self._build_node(number, starts[number]) for number in self.driver.hosted_nodes}
         for start in starts.values():
             page_out(start)
-        self._first_node = next(iter(nodes.values()))
+        self.nodes = nodes
         return nodes
 
     def read_statistics(self) -> dict[str, int | float]:
         """Return the method's own statistics at the first node that `build` has returned."""
-        node = self._first_node
+        node = next(iter(self.nodes.values()), None)
         return {} if node is None else self.algorithm.read_statistics(node.state, node.peer)
 
     def _create_node(self, number: int, start: Tensor) -> Node:

@@ -296,6 +296,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
       numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
       neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
 
+    Token methods that end their rounds by notices add `notice_bytes`, which are not part of `bytes_sent`.
     Free-running streams add `pass_steps`, the recent steps of a pass over the model, and a 1 for what limits it:
     `limited_by_link`, `limited_by_latency` or `limited_by_processor`; for none if it is as short as the method allows.
     Those that fit themselves to their links also add `streams`, the node's number of them, and of its slowest one:

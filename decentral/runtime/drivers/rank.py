@@ -281,6 +281,8 @@ class RankDriver(Driver):
             self.membership.set_stepping(False)
         self._exchanges.end_round()
         self._messages.end_round()
+        if self._run.lead is not None:
+            self._run.lead.rounds += 1
         self.count_node_bytes()
 
     def count_node_bytes(self) -> None:
@@ -310,7 +312,10 @@ class RankDriver(Driver):
                 self._exchanges.mix(effect)
                 return None
             case Exchange(messages=messages):
-                return self._exchanges.collect(self._exchanges.post(messages, overlapped=False), "Exchange")
+                received = self._exchanges.collect(self._exchanges.post(messages, overlapped=False), "Exchange")
+                if received and self._run.lead is not None:
+                    self._run.lead.rounds = 0
+                return received
             case Post(messages=messages):
                 return self._exchanges.post(messages, overlapped=True)
             case Collect(ticket=ticket):

@@ -24,7 +24,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.connect import Links
-from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.frames import Lead, RunInfo
 from decentral.runtime.transport.gpu.devices import describe_device
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import WorldGroup
@@ -49,6 +49,7 @@ def build_driver(
     pushed: int = 0,
     runs_free: bool = False,
     has_exchanges: bool = True,
+    runs_ahead: bool = False,
 ) -> RankDriver:
     """Build this node's driver for one run, with links to its neighbors.
 
@@ -61,7 +62,8 @@ def build_driver(
         waits: whether nodes wait for each other; only then can NCCL be used.
         pushed: upper bound on the bytes of a pushed message; 0 if unknown.
         runs_free: whether no node ever waits for another; `auto` then links hosts by TCP in place of gloo.
-        has_exchanges: whether the links carry exchanges. If not, only collectives use NCCL.
+        has_exchanges: whether the links carry exchanges that suit NCCL. If not, only collectives use NCCL.
+        runs_ahead: whether nodes take rounds without a message, and so may have to wait for as many.
     """
     neighbor_count = len(topology.neighbors(world.rank)) if topology else 0
     is_over_tcp = world.transport.name in ("gloo", "tcp") or not world.one_machine
@@ -88,7 +90,8 @@ def build_driver(
     transport = world.transport
     membership = None
     piece_device = _agree_on_device_type(world, epoch)
-    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device)
+    lead = Lead() if runs_ahead else None
+    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device, lead)
     build_group: BuildGroup
     if transport.survive and topology is not None:
         connector = world.build_connector(epoch)

@@ -78,10 +78,11 @@ class NodePlan:
         """The graph on which different models mix: the graph of groups if nodes form groups, or else `topology`."""
         return self.original_topology if self.algorithm.group_size > 1 else self.topology
 
-    @property
-    def has_exchanges(self) -> bool:
-        """Whether neighbors exchange messages that both ends expect, which is all that NCCL's links can carry."""
+    def has_nccl_exchanges(self, transport: Transport) -> bool:
+        """Whether NCCL would link neighbors on GPUs; its links carry only messages that both ends expect."""
         method = self.algorithm
+        if not method.prefers_nccl and transport.name != "nccl":
+            return False
         uses_links = method.communicates and (method.has_server or not method.centralized)
         return uses_links and not method.is_asynchronous and not method.sends_messages
 
@@ -117,7 +118,7 @@ class NodePlan:
     def count_nccl_links(self, transport: Transport, device_name: str) -> int:
         """Return the largest number of links between GPUs that a node may have; 0 if the run uses none."""
         is_on_gpus = device_name.startswith("cuda") and transport.name in ("auto", "nccl")
-        if not is_on_gpus or transport.survive or self.topology is None or not self.has_exchanges:
+        if not is_on_gpus or transport.survive or self.topology is None or not self.has_nccl_exchanges(transport):
             return 0
         return max(len(self.topology.neighbors(node)) for node in range(self.nodes))
 
@@ -189,7 +190,8 @@ class NodePlan:
             waits=not self.is_asynchronous,
             pushed=x.nbytes + PUSH_OVERHEAD_BYTES if self.is_asynchronous else 0,
             runs_free=self.is_asynchronous and self.algorithm.never_waits,
-            has_exchanges=self.has_exchanges,
+            has_exchanges=self.has_nccl_exchanges(world.transport),
+            runs_ahead=self.algorithm.runs_ahead,
         )
         if driver.membership is not None:
             algorithm = self.algorithm

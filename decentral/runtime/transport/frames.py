@@ -34,6 +34,13 @@ class FrameError(Exception):
     """A received frame is not the expected one; the message names the field, its value and the expected value."""
 
 
+@dataclass(slots=True)
+class Lead:
+    """Rounds since a node has last received a message; it may be so far ahead of the node that it waits for next."""
+
+    rounds: int = 0
+
+
 @dataclass(frozen=True)
 class RunInfo:
     """What one node knows about its run: which run and node it is, and how long it waits for neighbors.
@@ -44,6 +51,7 @@ class RunInfo:
         timeout_s: seconds to wait for neighbors.
         survive: whether the node goes on when another one fails.
         piece_device: the type of device for which all nodes cut and sum vectors; "cpu" if any computes there.
+        lead: None unless the method lets nodes run ahead; each round of it then adds `timeout_s` to a wait.
     """
 
     digest: int
@@ -53,6 +61,7 @@ class RunInfo:
     timeout_s: float
     survive: bool = False
     piece_device: str = "cpu"
+    lead: Lead | None = None
 
     @property
     def id(self) -> tuple[int, int]:
@@ -61,7 +70,8 @@ class RunInfo:
 
     def allowed_s(self, nbytes: int) -> float:
         """Return the seconds to wait for a transfer: `timeout_s` plus the time of `nbytes` on a slow network."""
-        return self.timeout_s + nbytes / SLOWEST_BYTES_PER_S
+        rounds = 1 if self.lead is None else 1 + self.lead.rounds
+        return rounds * self.timeout_s + nbytes / SLOWEST_BYTES_PER_S
 
 
 class Header(NamedTuple):
