@@ -40,6 +40,9 @@ baselines:
     algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.7, budget: 1}
     topology: complete
     optimizer: {name: sgd, lr: 0.1, schedule: linear}
+  - algorithm: allreduce                      # one node with all samples, which sends nothing
+    nodes: 1
+    optimizer: {name: sgd, lr: 0.0133, momentum: 0.9, schedule: linear}
 
 transport:
   emulate: {rates: 4mbit, latencies: 2ms}

@@ -30,6 +30,9 @@ baselines:
     algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.55, budget: 1, fragment: 2100}
     topology: complete
     optimizer: {name: adam, lr: 0.024, betas: [0, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
+  - algorithm: allreduce                      # one node with all samples, which sends nothing
+    nodes: 1
+    optimizer: {name: adam, lr: 0.03, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 
 transport:
   emulate: {rates: [2800kbit, 2800kbit, 2800kbit, 450kbit], latencies: 2ms}

@@ -121,8 +121,11 @@ def _describe(method: ResolvedMethod) -> str:
     """Describe a method by its algorithm, options and graph, such as `dsgd awc ring tau=4`."""
     graph = " ".join([Path(method.topology.name).stem, *describe_schedule(method.topology)])
     present = method.participation.describe() if method.participation else ""
-    fewer = f"on {method.nodes} nodes" if method.nodes else ""
-    return " ".join(filter(None, [*label_words(method.algorithm, graph), present, fewer]))
+    words = [*filter(None, label_words(method.algorithm, graph))]
+    if method.nodes == 1 and words == ["allreduce"]:
+        return "one node"
+    fewer = f"on {method.nodes} node{'s' * (method.nodes != 1)}" if method.nodes else ""
+    return " ".join(filter(None, [*words, present, fewer]))
 
 
 def label_words(algorithm: Algorithm, graph: str) -> list[str]:

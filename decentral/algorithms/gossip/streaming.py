@@ -79,6 +79,9 @@ class Streaming(StreamingMethod):
             return self.outer_momentum
         return min((self._default_momenta[kind] for kind in self._changed_groups), default=0.0)
 
+    def read_momenta(self, of_optimizer: float) -> tuple[float, float]:
+        return 0.0 if self._changed_groups else of_optimizer, self._momentum
+
     def build_rule(self) -> UpdateRule:
         if not self._changed_groups:
             return UpdateRule()

@@ -115,6 +115,9 @@ class RandomWalkSGD(TokenMethod):
                 token.forked = False
         return state
 
+    def read_momenta(self, of_optimizer: float) -> tuple[float, float]:  # noqa: ARG002
+        return 0.0 if self.step_by == "sgd" else self.beta1, 0.0
+
     @property
     def round_class(self) -> type[TokenRound]:
         return PopulationControlRound if self.has_varying_population else super().round_class

@@ -25,6 +25,7 @@ from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
 from decentral.experiment.results.method_result import MethodResult, SeedResult
+from decentral.experiment.results.recipe import read_recipe
 from decentral.experiment.results.recorded_encoding import save_encoding
 from decentral.experiment.results.run_folder import (
     MetricsWriter,
@@ -177,7 +178,9 @@ def compare_simulated(
     finished = FinishedRuns(folder, "simulated")
     budget = Budget(simulate, is_steady=clock is not None and clock.is_steady)
     if tuning:
+        labels = {method.label for method in candidates or ()}
         untuned = select_simulatable(list_untuned_methods(experiment))
+        untuned = [method for method in untuned if not labels or method.label in labels]
         chosen = tune(experiment, untuned, finished, budget, consensus_steps, progress)
 
     def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
@@ -306,7 +309,8 @@ def write_comparison(
     tunings = chosen.results if chosen else {}
 
     def list_baseline_runs(algorithm: str) -> list[SeedResult]:
-        labels = [run.label for run in prepared if run.method.baseline and run.method.algorithm.name == algorithm]
+        baselines = [run.method for run in prepared if run.method.baseline and run.method.nodes != 1]
+        labels = [method.label for method in baselines if method.algorithm.name == algorithm]
         return [result for label in labels for result in results[label]]
 
     def summarize(method_run: PreparedRun) -> MethodResult:
@@ -319,6 +323,8 @@ def write_comparison(
             method_run.method,
             runs,
             metric,
+            nodes=method_run.method.nodes,
+            recipe=read_recipe(method_run),
             consensus_step=method_run.consensus_step,
             tuning=tunings.get(method_run.label),
             steps_per_round=method_run.steps_per_round,

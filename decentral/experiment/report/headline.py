@@ -4,6 +4,7 @@ import math
 
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import read_value, select_columns
+from decentral.experiment.report.fairness import describe_differences, has_hardly_begun
 from decentral.experiment.report.missing_values import NOT_REACHED, count_missing, describe_failures
 from decentral.experiment.report.quantities import (
     format_name,
@@ -23,13 +24,30 @@ from decentral.experiment.results.speedups import find_best_baseline, find_ddp
 
 
 def build_headline(comparison: Comparison) -> str:
-    """Return the verdict: one sentence about DDP, and one about the best centralized method.
+    """Return the verdict: on DDP, on the best centralized method, on one node if it beats DDP, and on what differs.
 
     If nothing can be compared with them, the verdict says what the methods have reached.
     """
     if comparison.script:
         return describe_variants(comparison)
     decentralized = [method for method in tables.sort_methods(comparison) if not method.baseline]
+    sentences = [_describe_result(comparison, decentralized)]
+    if decentralized:
+        sentences += [describe_differences(decentralized[0], rival) for rival in _list_rivals(comparison)]
+    return " ".join(filter(None, sentences))
+
+
+def _list_rivals(comparison: Comparison) -> list[MethodResult]:
+    """List DDP and the best baseline, each once, without one that has hardly begun to learn."""
+    best = find_best_baseline(
+        comparison.methods, "rounds_to_target" if comparison.clock == "none" else "seconds_to_target"
+    )
+    rivals = {rival.name: rival for rival in (find_ddp(comparison.methods), best) if rival}
+    return [rival for rival in rivals.values() if not has_hardly_begun(rival, comparison)]
+
+
+def _describe_result(comparison: Comparison, decentralized: list[MethodResult]) -> str:
+    """Return what the methods have reached, given the decentralized ones with the best first."""
     fastest = _find_fastest(comparison, comparison.methods)
     if fastest and fastest[0].rounds_to_target == 0:
         return f"The model meets {describe_target(comparison)} before any training; compare methods by a harder one."
@@ -52,6 +70,8 @@ def _compare_times(method: MethodResult, over_best: Speedup, comparison: Compari
         name = f"{title}{format_name(speedup.over)}"
         if speedup.median is None:
             return f"beats {name}, which did not reach it{_describe_missed_seeds(baselines[speedup.over])}"
+        if has_hardly_begun(baselines[speedup.over], comparison):
+            return f"{'is ahead of' if speedup.median > 1 else 'is behind'} {name}, which has hardly begun to learn"
         return describe_outcome(speedup, name)
 
     goal = "the same loss" if comparison.target is None else describe_target(comparison)
@@ -64,9 +84,19 @@ def _compare_times(method: MethodResult, over_best: Speedup, comparison: Compari
     else:
         others = "did better" if len(baselines) > 1 else "was run"
         verdict = f"{subject} {describe(method.over_ddp)}. No other centralized method {others}."
+    if method.over_one_node and _beats_ddp(alone := baselines[method.over_one_node.over]):
+        assert alone.over_ddp is not None
+        verdict += f" One node that sends nothing beats {format_name(alone.over_ddp.over)} too"
+        is_named = method.over_one_node.over == over_best.over
+        verdict += "." if is_named else f"; {format_name(method.name)} {describe(method.over_one_node)}."
     if over_best.pairs < FEWEST_PAIRS:
         verdict += f" It takes {FEWEST_PAIRS} seeds to show a difference, and this comparison has {over_best.pairs}."
     return verdict
+
+
+def _beats_ddp(method: MethodResult) -> bool:
+    over_ddp = method.over_ddp
+    return over_ddp is not None and method.has_arrived and (over_ddp.median is None or over_ddp.median > 1)
 
 
 def _compare_rounds(fastest: list[MethodResult], comparison: Comparison) -> str:

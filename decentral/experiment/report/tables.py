@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
 from decentral.experiment.report.best_values import find_best
 from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
+from decentral.experiment.report.fairness import describe_early_rivals
 from decentral.experiment.report.missing_values import count_missing, describe_failures, describe_missing
 from decentral.experiment.report.privacy_texts import (
     describe_statements,
@@ -188,6 +189,7 @@ def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> 
     if comparison.target is not None and comparison.target_model is not None:
         notes.append(f"The target counts as reached once {describe_judged_model(comparison)} has it.")
     notes += [column.note for column in columns or select_columns(comparison) if column.note]
+    notes += describe_early_rivals(comparison)
     is_merge_timed = comparison.limit is not None if comparison.target is None else comparison.target_model == "merged"
     if is_merge_timed and comparison.clock != "none":
         notes.append("Times include the averaging of all models at the end, if a method needs it.")

@@ -13,6 +13,7 @@ from decentral.experiment.results.document import Document
 from decentral.experiment.results.evaluation import SiteResult
 from decentral.experiment.results.paired_ratio import Finding
 from decentral.experiment.results.privacy import Privacy
+from decentral.experiment.results.recipe import Recipe
 from decentral.experiment.results.tuning import TuningResult
 
 
@@ -140,6 +141,10 @@ class MethodResult(Document):
     topology: str | None
     """Key into `Comparison.topologies`; null for a centralized baseline."""
     baseline: bool
+    nodes: int | None = None
+    """Number of nodes that have trained, if the method has fewer than the comparison."""
+    recipe: Recipe | None = None
+    """Null for a script, and in older documents."""
     consensus_step: float | None = None
     """The consensus step gamma, as given or as found automatically; null if the method has none."""
     tuning: TuningResult | None = None
@@ -174,7 +179,10 @@ class MethodResult(Document):
     speedup: Speedup | None = None
     """Speed-up over the best baseline; null without a baseline, or without times to compare, as `Speedup` lists."""
     over_ddp: Speedup | None = None
-    """Speed-up over the first baseline that is `ddp`; without one, as in simulations, over the first `allreduce`."""
+    """Speed-up over the first baseline that is `ddp`; without one, as in simulations, over the first `allreduce`.
+    Baselines of one node count as neither."""
+    over_one_node: Speedup | None = None
+    """Speed-up over the first baseline of one node."""
     over_limit: Speedup | None = None
     """Speed-up over the comparison's `limit`, which is all-reduce over a network that costs nothing."""
     spread: dict[str, Spread]

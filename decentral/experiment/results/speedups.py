@@ -37,7 +37,7 @@ def add_speedups(
 
 
 def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodResult]:
-    """Return the methods with their speed-ups over the best baseline and over DDP.
+    """Return the methods with their speed-ups over the best baseline, over DDP and over one node.
 
     Without a baseline, or without any time to compare, the methods are unchanged.
     """
@@ -45,18 +45,23 @@ def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodRe
     costs = [cost for method in methods for cost in read_costs(method).values()]
     if best is None or all(cost is None for cost in costs):
         return list(methods)
-    ddp = find_ddp(methods)
+    rivals = {"speedup": best, "over_ddp": find_ddp(methods), "over_one_node": find_one_node(methods)}
     return [
-        method.model_copy(update={"speedup": _compare(method, best), "over_ddp": ddp and _compare(method, ddp)})
+        method.model_copy(update={key: rival and _compare(method, rival) for key, rival in rivals.items()})
         for method in methods
     ]
+
+
+def find_one_node(methods: Sequence[MethodResult]) -> MethodResult | None:
+    """Return the first baseline in which one node trains on all samples, if any."""
+    return next((method for method in methods if method.baseline and method.nodes == 1), None)
 
 
 def find_ddp(methods: Sequence[MethodResult]) -> MethodResult | None:
     """Return the first baseline that is DDP. Without one, as in simulations, return the first all-reduce, if any."""
     for algorithm in ("ddp", "allreduce"):
         for method in methods:
-            if method.baseline and method.algorithm == algorithm:
+            if method.baseline and method.algorithm == algorithm and method.nodes != 1:
                 return method
     return None
 
