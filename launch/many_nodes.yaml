@@ -17,3 +17,4 @@ algorithm: {name: dsgd, order: adapt-while-communicate, compression: bf16}
 topology: one_peer_exponential
 baselines:
   - algorithm: {name: fedavg, compression: bf16, every: 4}
+  - {algorithm: allreduce, nodes: 1, optimizer: {lr: 0.01, momentum: 0.9}}    # one node with all samples

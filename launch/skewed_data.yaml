@@ -19,3 +19,4 @@ topology: one_peer_exponential
 baselines:
   - {algorithm: {name: fedavg, compression: bf16, every: 4}, optimizer: {lr: 0.03, momentum: 0.9}}
   - {algorithm: {name: allreduce, compression: bf16}, optimizer: {lr: 0.1, momentum: 0.9}}
+  - {algorithm: allreduce, nodes: 1, optimizer: {lr: 0.03, momentum: 0.9}}    # one node with all samples

@@ -33,3 +33,6 @@ baselines:                                    # Streaming DiLoCo, with its defau
     algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
     topology: complete
     optimizer: {name: sgd, lr: 0.12, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - algorithm: allreduce                      # one node with all samples, which sends nothing
+    nodes: 1
+    optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}
