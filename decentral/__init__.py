@@ -15,6 +15,7 @@ _MODULES = {
     "decentral.experiment.api.graph": ("Graph",),
     "decentral.experiment.api.results": ("ComparisonResult", "RunResult"),
     "decentral.experiment.api.settings": ("load",),
+    "decentral.experiment.api.sweeps": ("SweepResult", "sweep"),
     "decentral.errors": (
         "ConfigError",
         "DecentralError",

@@ -11,6 +11,8 @@ from decentral.experiment.api.graph import Graph as Graph
 from decentral.experiment.api.results import ComparisonResult as ComparisonResult
 from decentral.experiment.api.results import RunResult as RunResult
 from decentral.experiment.api.settings import load as load
+from decentral.experiment.api.sweeps import SweepResult as SweepResult
+from decentral.experiment.api.sweeps import sweep as sweep
 from decentral.experiment.results.recorded_encoding import load_encoding as load_encoding
 from decentral.integrations.loop.api import agree_on_batch_size as agree_on_batch_size
 from decentral.integrations.loop.api import evaluate_averaged as evaluate_averaged

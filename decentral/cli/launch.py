@@ -6,18 +6,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 from secrets import token_hex
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, File, Overrides, add_override
+from decentral.cli.options import AsJson, File, Overrides, Simulated, Tune, Vary, add_override, add_swept_keys
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
+    from decentral.config.loading import LoadedExperiment
     from decentral.runtime.launch.scripts.job_script import Job, RenderedJob
 
 With = Annotated[
@@ -81,6 +82,14 @@ RunFolder = Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Ru
 Output = Annotated[
     Path | None, typer.Option("-o", "--output", metavar="FILE", help="File to write; default: NAME.LAUNCHER.sh.")
 ]
+Command = Annotated[
+    str,
+    typer.Option(
+        "--command",
+        metavar="COMMAND",
+        help="train, speedup or sweep; default: sweep if the file has one, speedup with --simulated or --tune.",
+    ),
+]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the files and write nothing.")]
 Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
 
@@ -110,12 +119,17 @@ def launch(
     mem: Mem = "",
     cpus_per_rank: CpusPerRank = None,
     ranks_per_node: PerNode = None,
+    command: Command = "",
+    vary: Vary = None,
+    simulated: Simulated = False,
+    tune: Tune = False,
 ) -> None:
-    """Write a script that runs `decentral train FILE` on a cluster, and print the command that submits it.
+    """Write a script that trains, compares or sweeps on a cluster, and print the command that submits it.
 
     Nothing is started. 8 nodes of one rank with --ranks-per-host 4 use 2 hosts; with --ranks-per-node host they use 8,
     and each has 4 ranks. With `device: cuda` or `auto`, the job requests a GPU for each rank. If a run was
-    interrupted, the same script goes on from its newest checkpoint.
+    interrupted, the same script goes on from its newest checkpoint, or with the runs that have not finished. A sweep
+    becomes a Slurm array with a task for each cell.
     """
     from decentral.config.loading import find_experiment, load_experiment
     from decentral.runtime.launch.scripts.job_script import (
@@ -130,7 +144,7 @@ def launch(
     from decentral.runtime.launch.scripts.own_files import OwnFiles, collect_own_files
 
     launcher = resolve_launcher(with_)
-    overrides = set_ or []
+    overrides = add_swept_keys(set_ or [], vary)
     if nodes is not None:
         overrides = add_override(overrides, "nodes", str(nodes), "--nodes")
     if ranks_per_node is not None:
@@ -142,9 +156,17 @@ def launch(
         with loaded.document.locate_errors():
             problem = f"--with {launcher} starts no MPI; use --with {', '.join(sorted(STARTS_MPI))}, or transport: auto"
             raise ConfigError(problem, (*experiment.transport.path, "name"))
+    options = ("--simulated",) * simulated + ("--tune",) * tune
+    command = _choose_command(command, experiment, options)
+    if command == "sweep" and nodes is not None and "nodes" in experiment.sweep:
+        raise ConfigError(f"found --nodes {nodes} for a sweep over nodes; give their numbers by --vary nodes=A,B,...")
+    cells = _list_experiments(loaded, command, tune)
+    if simulated and ranks_per_host is not None:
+        raise ConfigError("--ranks-per-host with --simulated, which takes one process; leave one of them out")
     with loaded.document.locate_errors():
-        starting = experiment.transport.list_starting_nodes(experiment.nodes)
-    node_ranks, ranks_per_host = _count_ranks(experiment, ranks_per_host)
+        counts = [_count_ranks(cell, ranks_per_host) if not simulated else _Ranks(1, 1, 1) for cell in cells]
+    total, node_ranks, ranks_per_host = max(counts)
+    threads = max(cell.threads for cell in cells)
     suffix = next(iter(LAUNCHERS[launcher].files.values()))
     target = output or Path(f"{experiment.name}.{suffix}")
     carried = launcher in CARRIES_FILE
@@ -161,10 +183,10 @@ def launch(
         file=f"{experiment.name}.yaml" if carried else named,
         text=source.read_text(encoding="utf-8"),
         overrides=tuple(overrides),
-        nodes=len(starting) * node_ranks,
+        nodes=total,
         ranks_per_node=node_ranks,
         ranks_per_host=ranks_per_host,
-        threads=experiment.threads,
+        threads=threads,
         folder=_run_folder(experiment, out, None if carried else target.parent),
         here=str(target.parent.resolve()),
         host_names=tuple(name.strip() for name in hosts.split(",")) if hosts else (),
@@ -175,19 +197,24 @@ def launch(
         mem=mem,
         time=time,
         cpus_per_rank=cpus_per_rank or 0,
-        workers=experiment.workers,
+        workers=max(cell.workers for cell in cells),
         setup=setup,
         workdir=workdir,
         claim=claim,
         as_root=as_root,
         gpu=gpu,
-        gpus_per_host=count_gpus(experiment.device, ranks_per_host),
+        gpus_per_host=max(count_gpus(cell.device, ranks_per_host) for cell in cells),
         archive=own.archive,
         absent=own.absent,
-        survives=experiment.transport.survive,
+        survives=experiment.transport.survive and command == "train",
+        command=command,
+        options=options,
+        cell_ranks=tuple(count.total for count in counts) if command == "sweep" else (),
     )
     rendered = render(launcher, job, target.name)
-    _warn_without_checkpoints(experiment)
+    _warn_of_dropped_runs(experiment, command)
+    if command == "train":
+        _warn_without_checkpoints(experiment)
     if not dry_run:
         _write_files(rendered, target.parent, force)
         if rendered.secret_file:
@@ -195,16 +222,56 @@ def launch(
     _print_job(rendered, job, target.parent, dry_run, json)
 
 
-def _count_ranks(experiment: "Experiment", ranks_per_host: int | None) -> tuple[int, int]:
-    """Return the ranks of a node and of a host."""
+def _choose_command(given: str, experiment: "Experiment", options: tuple[str, ...]) -> str:
+    """Return the command of the job, given the flags that only comparisons take."""
+    if given not in ("", "train", "speedup", "sweep"):
+        raise ConfigError(f"found --command {given}; required: train, speedup or sweep")
+    if given == "train" and options:
+        raise ConfigError(f"{options[0]} is for speedup and sweep; leave it out, or give --command speedup")
+    return given or ("sweep" if experiment.sweep else "speedup" if options else "train")
+
+
+def _list_experiments(loaded: "LoadedExperiment", command: str, tune: bool) -> "list[Experiment]":
+    """Return the experiment of each task of the job."""
+    from decentral.experiment.sweep.cells import list_cells
+
+    experiments = [cell.experiment for cell in list_cells(loaded)] if command == "sweep" else [loaded.experiment]
+    if tune and any(experiment.tune is None for experiment in experiments):
+        raise ConfigError("found --tune without `tune:` in the file; add it, such as `tune: {trials: 8}`")
+    return experiments
+
+
+def _warn_of_dropped_runs(experiment: "Experiment", command: str) -> None:
+    """Name what the file asks for, and the job does not run."""
+    if experiment.sweep and command != "sweep":
+        warnings.warn("the job leaves the file's sweep out; --command sweep runs it", Notice, stacklevel=2)
+    further = {
+        "the methods in compare": experiment.compare,
+        "the baselines": "baselines" in experiment.model_fields_set and experiment.baselines,
+        f"seeds {', '.join(map(str, experiment.seeds[1:]))}": experiment.seeds[1:],
+    }
+    if command == "train" and (dropped := [words for words, given in further.items() if given]):
+        text = f"the job trains one method at seed {experiment.seeds[0]}; --command speedup also runs "
+        warnings.warn(text + " and ".join(dropped), Notice, stacklevel=2)
+
+
+class _Ranks(NamedTuple):
+    total: int
+    of_node: int
+    of_host: int
+
+
+def _count_ranks(experiment: "Experiment", ranks_per_host: int | None) -> _Ranks:
+    """Return the ranks that start with the job, and those of a node and of a host."""
+    nodes = len(experiment.transport.list_starting_nodes(experiment.nodes))
     if experiment.ranks_per_node == "host":
         if ranks_per_host is None:
             raise ConfigError("found ranks_per_node: host without --ranks-per-host; give that, such as 8 for 8 GPUs")
-        return ranks_per_host, ranks_per_host
+        return _Ranks(nodes * ranks_per_host, ranks_per_host, ranks_per_host)
     count = experiment.ranks_per_node
     if ranks_per_host is not None and ranks_per_host % count:
         raise ConfigError(f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple")
-    return count, ranks_per_host or count
+    return _Ranks(nodes * count, count, ranks_per_host or count)
 
 
 def _warn_without_checkpoints(experiment: "Experiment") -> None:

@@ -34,6 +34,7 @@ from decentral.cli import (
     speedup,
     status,
     supervise,
+    sweep,
     topology,
     topology_explain,
     topology_plan,
@@ -67,6 +68,7 @@ TOOLS = "Tools"
 app.command("train", rich_help_panel=TRAIN)(train.train)
 app.command("simulate", rich_help_panel=TRAIN)(simulate.simulate)
 app.command("speedup", rich_help_panel=TRAIN)(speedup.speedup)
+app.command("sweep", rich_help_panel=TRAIN)(sweep.sweep)
 app.command("compare", rich_help_panel=TRAIN)(compare.compare)
 app.command("new", rich_help_panel=PREPARE)(new.new)
 app.command("list", rich_help_panel=PREPARE)(experiments.list_)

@@ -107,6 +107,17 @@ Stragglers = Annotated[
         "Replaces the file's stragglers.",
     ),
 ]
+Simulated = Annotated[
+    bool, typer.Option("--simulated", help="Simulate the nodes in one process: no DDP, and no wall-clock times.")
+]
+Vary = Annotated[
+    list[str] | None,
+    typer.Option("--vary", metavar="KEY=A,B,...", help="Sweep a key over these values, such as --vary nodes=1,2,4."),
+]
+Plot = Annotated[
+    list[str] | None,
+    typer.Option("--plot", metavar="RESULT", help="Also draw this result against each key, such as bytes_to_target."),
+]
 Tune = Annotated[
     bool, typer.Option("--tune", help="First choose each method's settings by the trials of the file's `tune:`.")
 ]
@@ -127,7 +138,7 @@ From = Annotated[
     ),
 ]
 Picture = Annotated[
-    Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.")
+    Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg, .png or .pdf.")
 ]
 GraphName = Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)]
 GraphOptions = Annotated[
@@ -149,6 +160,22 @@ def add_override(overrides: Sequence[str], key: str, value: str, option: str) ->
         if override.partition("=")[0].partition(".")[0].strip() == key:
             raise ConfigError(f"found {option} and -s {override}, which both set {key}; leave one of them out")
     return [*overrides, f"{key}={value}"]
+
+
+def add_swept_keys(overrides: Sequence[str], varied: Sequence[str] | None) -> list[str]:
+    """Return the overrides of `-s` and those of `--vary`, whose values may stand in brackets.
+
+    Raises:
+        ConfigError: an option has no `=`.
+    """
+    swept = []
+    for option in varied or ():
+        key, equals, values = (part.strip() for part in option.partition("="))
+        if not (key and equals):
+            raise ConfigError(f"found --vary {option}; required: a key and its values, such as --vary nodes=1,2,4")
+        is_list = values.startswith("[") and values.count("[") == 1 and values.endswith("]")
+        swept.append(f"sweep.{key}={values if is_list or values.startswith('[[') else f'[{values}]'}")
+    return [*overrides, *swept]
 
 
 def add_emulation(overrides: Sequence[str], network: str | None) -> list[str]:

@@ -1,37 +1,58 @@
-"""`decentral report RUN...`: write the report of a recorded run, or one table of several comparisons."""
+"""`decentral report RUN...`: write the report of a recorded run, of a sweep, or of several comparisons."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from decentral.cli.compare import report_script_comparison
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, Plot
 from decentral.cli.speedup import report_comparison
+from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_captioned, stdout
+
+if TYPE_CHECKING:
+    from decentral.experiment.report.joint_report import JointReport
 
 
 def report(
-    runs: Annotated[list[Path], typer.Argument(help="Run folder; several share one table.", metavar="RUN...")],
+    runs: Annotated[list[Path], typer.Argument(help="Run folder; several share one report.", metavar="RUN...")],
     json: AsJson = False,
+    plot: Plot = None,
 ) -> None:
-    """Write RUN/report.html and print its table; several runs get one page, in the folder that contains them all."""
-    if len(runs) == 1:
-        from decentral.experiment.scripts.document import DOCUMENT_FILE, read_script_comparison
+    """Write RUN/report.html and print its table; several runs get one page, in the folder that contains them all.
 
-        if (runs[0] / DOCUMENT_FILE).exists():
-            report_script_comparison(read_script_comparison(runs[0]), runs[0], json)
-        else:
-            report_comparison(runs[0], json)
-        return
-    from decentral.experiment.report.joint_table import read_joint_comparison, write_joint_report
-    from decentral.experiment.report.terminal_table import build_joint_table
+    Runs that differ only in their seeds are pooled. The folder `report-files` gets the tables as CSV and LaTeX, and
+    the figures as PDF.
+    """
+    from decentral.experiment.report.joint_report import is_sweep, read_joint_report, write_single_files
+    from decentral.experiment.report.joint_table import read_joint_comparison
+    from decentral.experiment.scripts.document import DOCUMENT_FILE, read_script_comparison
 
-    joint = read_joint_comparison(runs)
-    page = write_joint_report(joint)
+    if len(runs) > 1 or is_sweep(runs[0]):
+        joint = read_joint_report(runs)
+        by_folder = {} if joint.sweep else {"methods": read_joint_comparison(runs).to_document()}
+        print_joint_report(joint, joint.write(plot or ()), json, **by_folder)
+    elif plot:
+        raise ConfigError(f"found --plot for {runs[0]}, which varies no key; give a sweep or several comparisons")
+    elif (runs[0] / DOCUMENT_FILE).exists():
+        report_script_comparison(read_script_comparison(runs[0]), runs[0], json)
+    else:
+        write_single_files(runs[0])
+        report_comparison(runs[0], json)
+
+
+def print_joint_report(joint: "JointReport", page: Path, json: bool, **more: Any) -> None:
+    """Print the main tables of a report of many comparisons, or its document with the further keys `more`."""
+    from decentral.experiment.report.terminal_table import build_joint_tables
+
     if json:
-        print_json({"methods": joint.to_document(), "report": str(page)})
+        print_json(more | {"rows": joint.table.to_records(), "missing": dict(joint.missing), "report": str(page)})
         return
-    print_captioned(build_joint_table(joint))
+    for table in build_joint_tables(joint):
+        print_captioned(table)
+        stdout().print()
+    if joint.missing:
+        stdout().print(f"{len(joint.missing)} cells have no result; the report names them")
     stdout().print(f"report: {page}", soft_wrap=True)

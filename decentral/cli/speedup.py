@@ -20,6 +20,7 @@ from decentral.cli.options import (
     Out,
     Overrides,
     Rate,
+    Simulated,
     Stragglers,
     Trace,
     TraceRounds,
@@ -46,9 +47,7 @@ def speedup(
         bool, typer.Option("--continue", help="The same, if a comparison has begun in --out.")
     ] = False,
     json: AsJson = False,
-    simulated: Annotated[
-        bool, typer.Option("--simulated", help="Simulate the nodes in this process: no DDP, and no wall-clock times.")
-    ] = False,
+    simulated: Simulated = False,
     predict: Annotated[
         bool, typer.Option("--predict", help="Then simulate the runs by the file's `clock:`, and compare the times.")
     ] = False,
@@ -69,7 +68,7 @@ def speedup(
         from decentral.cli.trace import parse_trace_rounds
         from decentral.config.loading import load_experiment
         from decentral.experiment.jobs.netlab import build_lab
-        from decentral.experiment.jobs.speedup import measure_speedup
+        from decentral.experiment.jobs.speedup import measure_speedup, simulate_speedup
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
     out = _choose_folder(out, resume, continue_)
@@ -82,7 +81,7 @@ def speedup(
     if simulated:
         real: dict[str, object] = {"--nproc": nproc, "--netlab": netlab, "--emulate": emulate, "--trace": traced}
         _refuse_when_simulated(real | {"--predict": predict or None})
-        report_comparison(_simulate(file, load_experiment(file, overrides), overrides, out, tune, continues), json)
+        report_comparison(simulate_speedup(file, overrides, out=out, tune=tune, continues=continues), json)
         return
     folder = measure_speedup(
         file, overrides, out=out, tune=tune, nproc=nproc, lab=lab, traced_rounds=traced, continues=continues
@@ -136,18 +135,6 @@ def _predict(file: Path, loaded: "LoadedExperiment", overrides: list[str], folde
 def _refuse_when_simulated(options: dict[str, object]) -> None:
     if given := [option for option, value in options.items() if value is not None]:
         raise ConfigError(f"{' '.join(given)} with --simulated, which starts no processes; leave one of them out")
-
-
-def _simulate(
-    file: Path, loaded: "LoadedExperiment", overrides: list[str], out: Path | None, tune: bool, continues: bool
-) -> Path:
-    from decentral.experiment.jobs import ranks
-    from decentral.experiment.simulation import compare_experiment
-
-    ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
-    command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
-    with show_progress(loaded.experiment.rounds) as progress:
-        return compare_experiment(loaded, out, command, progress, tune, continues)
 
 
 def report_comparison(folder: Path, json: bool) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from decentral.topology.drawing.gallery_page import Card
     from decentral.topology.topology import Topology
 
-PICTURE_SUFFIXES = (".svg", ".png")
+PICTURE_SUFFIXES = (".svg", ".png", ".pdf")
 DOTS_PER_INCH = 160
 
 Nodes = Annotated[
@@ -60,7 +60,8 @@ def write_picture(topology: "Topology", output: Path, matrix: bool) -> dict[str,
     content = io.BytesIO()
     style = RC_PARAMS | {"svg.fonttype": "path"}  # letters as shapes: the file must not depend on installed fonts
     with matplotlib.rc_context(style):
-        metadata = {"Date": None} if kind == "svg" else {"Software": None}  # the same picture gives the same file
+        varying = {"svg": "Date", "png": "Software", "pdf": "CreationDate"}[kind]
+        metadata = {varying: None}  # the same picture gives the same file
         draw_topology(topology, matrix).savefig(
             content, format=kind, dpi=DOTS_PER_INCH, facecolor="white", metadata=metadata
         )

@@ -118,6 +118,8 @@ class Clock(Section):
 
     gradient_s: float | list[float] = Field(0.01)
     """Seconds per gradient; a list has one number for each node."""
+    batch_size: int | None = Field(None, ge=1)
+    """Samples of a gradient that takes `gradient_s`; others take time in proportion. By default all take that."""
     varies: ComputeTime = ConstantTime()
     """Distribution of gradient times: constant, log-normal, exponential, two-speed, or a trace of measured ones."""
     stragglers: list[SlowTime] = Field([])

@@ -258,6 +258,10 @@ class Experiment(Section):
     of a method is the method's efficiency; with `budget_s` and no target, its time to the method's last test loss."""
     tune: Tune | None = None
     """Trials by which `speedup --tune` chooses the settings of each method; other commands ignore them."""
+    sweep: dict[str, Any] = Field({}, exclude=True)
+    """Lists of values by key, such as `{nodes: [1, 2, 4], optimizer.lr: [0.1, 0.3]}`; `decentral sweep` makes a
+    comparison for each combination. `seed` gives each seed a cell. `scaling: [strong, weak]` goes with `nodes`: strong
+    divides the samples of this file's round among the nodes, and weak keeps `batch_size`."""
     transport: Annotated[Transport, NameShorthand] = Transport()
     clock: Clock | None = None
     """Virtual time of simulated runs, which have none by default; real processes use wall-clock time."""

@@ -78,7 +78,8 @@ def validate_document(document: Document, path: Path | None = None) -> LoadedExp
         experiment = Experiment.model_validate({"name": _name_from(path), **document.tree})
     except ValidationError as error:
         raise to_config_error(document, extract_faults(error, folder)) from error
-    faults = [*_find_misread_values(document.tree, experiment.model_dump()), *_find_unindented_names(document.tree)]
+    values = experiment.model_dump() | {"sweep": experiment.sweep}
+    faults = [*_find_misread_values(document.tree, values), *_find_unindented_names(document.tree)]
     faults += _find_contradictions(experiment)
     if faults:
         raise to_config_error(document, faults)

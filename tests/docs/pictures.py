@@ -191,6 +191,11 @@ def photograph_report(path: Path, scratch: Path) -> None:
     subprocess.run(["chromium", *options, (scratch / "run" / "report.html").as_uri()], check=True, capture_output=True)
 
 
+def draw_scaling(path: Path, scratch: Path) -> None:
+    swept = decentral.sweep("scaling", {"scaling": ["weak"]}, simulated=True, out=scratch / "run")
+    save(swept.plot("scaling_of_throughput", "nodes"), path)
+
+
 PICTURES: dict[str, Callable[[Path, Path], None]] = {
     "graphs": draw_graphs,
     "timeline": draw_timeline,
@@ -200,6 +205,7 @@ PICTURES: dict[str, Callable[[Path, Path], None]] = {
     "fragment": draw_fragment,
     "death": draw_death,
     "report": photograph_report,
+    "scaling": draw_scaling,
 }
 
 if __name__ == "__main__":

@@ -53,7 +53,7 @@ def simulate(
         [0, 10, 20]
     """
     loaded = load(experiment, **settings)
-    folder = _choose_folder(loaded.experiment.name, out, resume)
+    folder = choose_folder(loaded.experiment.name, out, resume)
     with _simulate_here("simulate", loaded, folder) as (command, progress):
         simulate_experiment(loaded, folder, command, progress, None if resume is None else ResumePoint(folder))
     return RunResult(folder)
@@ -80,7 +80,7 @@ def train(
         >>> model = decentral.train(experiment, out="run").model("average")
     """
     loaded = load(experiment, **settings)
-    folder = _choose_folder(loaded.experiment.name, out, resume)
+    folder = choose_folder(loaded.experiment.name, out, resume)
     _run_on_processes("train", loaded, folder, resumes=resume is not None)
     return RunResult(folder)
 
@@ -112,7 +112,7 @@ def speedup(
         2
     """
     loaded = load(experiment, **settings)
-    folder = _choose_folder(loaded.experiment.name, out, resume)
+    folder = choose_folder(loaded.experiment.name, out, resume)
     if resume is not None:
         check_begun(folder)
     if not simulated:
@@ -126,12 +126,21 @@ def speedup(
     return ComparisonResult(folder)
 
 
-def _choose_folder(name: str, out: str | PathLike[str] | None, resume: str | PathLike[str] | None) -> Path:
+def choose_folder(name: str, out: str | PathLike[str] | None, resume: str | PathLike[str] | None) -> Path:
     """Return the run folder: `out`, `resume`, or a new name below `runs/`."""
     if out is not None and resume is not None:
         raise ConfigError(f"found out={str(out)!r} with resume; a run resumes in its own folder, so leave out away")
     chosen = resume if out is None else out
     return name_run_folder(name) if chosen is None else Path(chosen)
+
+
+def check_importable(loaded: LoadedExperiment, other_remedy: str) -> None:
+    """Raise ConfigError for functions and classes of `__main__`, which other processes could not import."""
+    if '"__main__:' in repr(loaded):
+        raise ConfigError(
+            "found a function or class of this notebook or script, which other processes cannot import; put it into a "
+            f"file of its own and import it{other_remedy}"
+        )
 
 
 def _run_on_processes(
@@ -142,12 +151,8 @@ def _run_on_processes(
     resumes: bool = False,
     tune: bool = False,
 ) -> None:
-    """Run a job on real ranks; refuse functions and classes of `__main__`, which the ranks could not import."""
-    if '"__main__:' in repr(loaded):
-        raise ConfigError(
-            "found a function or class of this notebook or script, which other processes cannot import; put it into a "
-            "file of its own and import it, or simulate the experiment"
-        )
+    """Run a job on real ranks."""
+    check_importable(loaded, ", or simulate the experiment")
     with write_experiment(loaded, folder) as (file, overrides):
         run_in_child(JobRequest(verb=verb, file=file, overrides=overrides, folder=folder, resumes=resumes, tune=tune))
 

@@ -24,6 +24,7 @@ from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.estimates import RATIOS, name_ends, read_estimate
 from decentral.experiment.report.figures import COLORS, TITLES, Series, draw_curves
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.progress import format_evaluation
@@ -258,12 +259,19 @@ class ComparisonResult:
     def to_pandas(self) -> Any:
         """Return the table as a pandas DataFrame: a row per method, with medians over the seeds in base units.
 
+        `NAME_min` and `NAME_max` are the range of a result over the seeds. A speed-up has the 95 % interval `NAME_low`
+        and `NAME_high` instead, which takes six seeds.
+
         Raises:
             ModuleNotFoundError: pandas is not installed.
         """
         import pandas
 
-        return pandas.DataFrame(tables.build_plain_rows(self.document)).set_index("method")
+        rows = tables.build_plain_rows(self.document)
+        for row, method in zip(rows, tables.list_methods(self.document), strict=True):
+            for key in [key for key in row if key in RATIOS or key in method.spread]:
+                row |= name_ends(key, read_estimate(method, key))
+        return pandas.DataFrame(rows).set_index("method")
 
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
         """Draw one curve against another for all methods; by default the accuracy, or the test loss.

@@ -46,10 +46,10 @@ from decentral.experiment.scoring.data_distribution import compute_data_distribu
 from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.scoring.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.gradient_times import complete_clock
 from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, prepare_all
 from decentral.experiment.setup.simulator_setup import clock_kind
 from decentral.experiment.setup.sites import load_own_site
-from decentral.experiment.setup.stragglers import add_stragglers
 from decentral.experiment.setup.stream_plans import add_plans
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.runtime.averaged_model import TrainedModules
@@ -174,7 +174,7 @@ def compare_simulated(
     consensus_steps = load_consensus_steps(folder)
     experiment = add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
-    clock = add_stragglers(experiment)
+    clock = complete_clock(experiment)
     finished = FinishedRuns(folder, "simulated")
     budget = Budget(simulate, is_steady=clock is not None and clock.is_steady)
     if tuning:

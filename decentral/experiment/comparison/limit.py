@@ -17,7 +17,7 @@ from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.results.speedups import add_efficiencies, add_times_to_same_loss
-from decentral.experiment.setup.gradient_times import read_gradient_seconds
+from decentral.experiment.setup.gradient_times import complete_clock, read_gradient_seconds
 from decentral.experiment.setup.preparation import prepare_main_method
 
 LIMIT_FOLDER = "limit"
@@ -67,8 +67,8 @@ def _build_limit_experiment(experiment: Experiment, compared: Comparison) -> Exp
         "tune": experiment.tune.model_copy(update={"only": {}}) if experiment.tune else None,
     }
     allreduce = experiment.model_copy(update=changes)
-    if compared.clock == "virtual" and experiment.clock is not None:
-        step_s = harmonic_mean(read_gradient_seconds(experiment.clock, experiment.nodes))
+    if compared.clock == "virtual" and (clock := complete_clock(experiment)) is not None:
+        step_s = harmonic_mean(read_gradient_seconds(clock, experiment.nodes))
     else:
         step_s = max(measure_step_seconds(prepare_main_method(allreduce)), experiment.least_gradient_s or 0.0)
     return allreduce.model_copy(update={"clock": Clock(gradient_s=step_s, latency_s=0, rate_bit_s=None)})

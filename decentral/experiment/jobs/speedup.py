@@ -12,7 +12,7 @@ from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.setup.unused_settings import warn_unused_settings
-from decentral.experiment.simulation import configure_torch
+from decentral.experiment.simulation import compare_experiment, configure_torch
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 
@@ -64,3 +64,14 @@ def measure_speedup(
         with show_activity(f"simulating {LIMIT_NAME}"), configure_torch(experiment), loaded.document.locate_errors():
             add_limit(experiment, folder, lambda *_: None, tune)
     return folder
+
+
+def simulate_speedup(
+    file: Path, overrides: Sequence[str] = (), *, out: Path | None = None, tune: bool = False, continues: bool = False
+) -> Path:
+    """Do as `measure_speedup` does in the simulator, without DDP, and return the run folder."""
+    loaded = load_experiment(file, overrides)
+    ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
+    command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
+    with show_progress(loaded.experiment.rounds) as progress:
+        return compare_experiment(loaded, out, command, progress, tune, continues)

@@ -1,7 +1,7 @@
 """The table that `decentral report` makes of several comparisons: a row per method, and a column per comparison.
 
-A comparison is the result that one run folder holds. The cells have the final scores. The command reads the folders
-with `read_joint_comparison` and writes the page with `write_joint_report`; `terminal_table.py` shows the same rows.
+A comparison is the result that one run folder holds. The cells have the final scores. `joint_report.py` puts the
+table on its page, and `terminal_table.py` shows the same rows.
 """
 
 import os
@@ -13,11 +13,9 @@ from typing import Any, NamedTuple
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.columns import Column, select_scores
-from decentral.experiment.report.page import write_page
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
 from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.tables import Cell, Row
-from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import read_comparison
@@ -92,6 +90,12 @@ class JointComparison:
                 rows.setdefault(name, {"method": name})[title] = numbers | {"lr": lr} | privacy
         return list(rows.values())
 
+    def list_names(self) -> list[dict[str, str]]:
+        """Return for each comparison the name of each method in the table, by its own name."""
+        graphs_matter = self._graphs_matter
+        indexes = (_index_by_name(comparison, graphs_matter) for comparison in self.comparisons.values())
+        return [{method.name: name for name, method in index.items()} for index in indexes]
+
     @property
     def _graphs_matter(self) -> bool:
         """Whether methods of one comparison would share a name without their graphs.
@@ -128,18 +132,6 @@ def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
 def _name_score(comparison: Comparison) -> str:
     metric = comparison.metric if comparison.score == "metric" else None
     return comparison.score if metric is None else metric.name
-
-
-def write_joint_report(joint: JointComparison) -> Path:
-    """Write `report.html` into the folder that contains all run folders, and return its path.
-
-    Raises:
-        ConfigError: the page cannot be written.
-    """
-    notes = {title: describe_tuning(comparison) for title, comparison in joint.comparisons.items()}
-    rows = joint.build_rows()
-    captions = build_captions(joint)
-    return write_page(joint.folder, "joint.html.j2", joint=joint, rows=rows, notes=notes, captions=captions)
 
 
 def build_captions(joint: JointComparison) -> list[str]:

@@ -38,7 +38,7 @@ from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import read_time
 from decentral.runtime.atomic_write import write_atomically
 from decentral.topology.auto.plan import LISTED_GROUPS
-from decentral.topology.drawing.picture import render_svg
+from decentral.topology.drawing.picture import Picture, render_svg
 
 NODE_DIFFERENCES = (
     "heterogeneity",
@@ -135,17 +135,24 @@ def _choose_curves(comparison: Comparison) -> list[tuple[str, str]]:
     return pairs
 
 
-def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
-    """Draw the large figures of the section "Curves"; return the title and the SVG of each."""
+def draw_main_curves(comparison: Comparison, series: list[Series]) -> list[tuple[str, str, Picture]]:
+    """Draw the large figures of the section "Curves"; return a name, the title and the picture of each."""
     figures = []
     for x, y in _choose_curves(comparison):
         name = format_title(y, comparison.metric)
         title = f"{name if y == 'metric' else name.capitalize()} against {format_title(x)}"
-        label = f"{title}; one line per method: {', '.join(method.name for method in series)}"
         target = comparison.target if y == comparison.score else None
-        drawing = render_svg(draw_curves(series, x, y, target=target), f"{y}-{x}", label)
-        figures.append({"title": title, "svg": Markup(drawing)})
+        figures.append((f"{y}-{x}", title, draw_curves(series, x, y, target=target)))
     return figures
+
+
+def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
+    """Return the title and the SVG of each large figure."""
+    lines = f"one line per method: {', '.join(method.name for method in series)}"
+    return [
+        {"title": title, "svg": Markup(render_svg(picture, name, f"{title}; {lines}"))}
+        for name, title, picture in draw_main_curves(comparison, series)
+    ]
 
 
 def _place_repetitions(comparison: Comparison) -> list[dict[str, Any]]:

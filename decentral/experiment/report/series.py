@@ -23,6 +23,7 @@ from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluati
 from decentral.topology.stochastic_matrices import Floats
 
 BASELINE_COLORS = ("#7c8694", "#a87a58", "#5f8f8a")
+MARKERS = "osD^vPpXhd"
 
 
 def read_series(folder: Path, comparison: Comparison) -> list[Series]:
@@ -43,7 +44,7 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
     methods = [*comparison.methods, comparison.limit] if comparison.limit else comparison.methods
     styles = {
         method.name: (next(palettes[method.baseline]), marker)
-        for method, marker in zip(methods, cycle("osD^vPpXhd"), strict=False)
+        for method, marker in zip(methods, cycle(MARKERS), strict=False)
     }
     for method in tables.list_methods(comparison):
         runs = [[] if comparison.script else _read_run(folder, run) for run in method.per_seed]

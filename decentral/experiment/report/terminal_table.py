@@ -7,6 +7,8 @@ from rich.text import Text
 
 from decentral.experiment.report.columns import Column, select_columns, sort_by_importance
 from decentral.experiment.report.console import TerminalTable, fits_table
+from decentral.experiment.report.grids import DASHES, MISSING, Grid, build_grids
+from decentral.experiment.report.joint_report import JointReport
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
@@ -24,6 +26,7 @@ from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import Comparison
 
 _FEWEST_COLUMNS = 3  # the main score and both speed-ups
+_MAIN_RESULTS = ("seconds_to_target", "efficiency", "scaling_to_target", "scaling_of_throughput")
 
 
 def build_comparison_table(comparison: Comparison) -> TerminalTable:
@@ -82,6 +85,26 @@ def build_table_of_sites(comparison: Comparison) -> TerminalTable | None:
         return None
     rows = [[Text(name), *map(Text, cells)] for name, cells in table.rows]
     return TerminalTable("", ["Site", *table.titles], rows, Text(table.caption, style="dim"))
+
+
+def build_joint_tables(report: JointReport) -> list[TerminalTable]:
+    """Build the main tables of a report of many comparisons: of the final score, and of time and scaling."""
+    grids = build_grids(report.table)
+    shown = [grid for grid in grids[1:] if grid.name in _MAIN_RESULTS]
+    if not report.sweep:
+        return [build_joint_table(report.joint), *(_build_grid_table(grid, report) for grid in shown)]
+    return [_build_grid_table(grid, report) for grid in (grids[0], *shown)]
+
+
+def _build_grid_table(grid: Grid, report: JointReport) -> TerminalTable:
+    rows = [[Text(", ".join(labels)), *(Text(cell.text) for cell in cells)] for labels, cells in grid.rows]
+    notes = ["Medians over the seeds; the report has ranges and intervals."]
+    if any(cell.text == MISSING for _, cells in grid.rows for cell in cells):
+        notes.append(DASHES)
+    if grid.name.startswith("scaling"):
+        notes.append(report.describe_reference())
+    titles = [", ".join(grid.label_titles), *grid.titles]
+    return TerminalTable(grid.title, titles, rows, Text(" ".join(notes), style="dim"))
 
 
 def build_joint_table(joint: JointComparison) -> TerminalTable:

@@ -61,7 +61,7 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
         paces=Markup(throughputs_svg(timed, prefix="paces", label=_describe_throughputs(timed)) if timed else ""),
         staleness=Markup(staleness_svg(stale, prefix="staleness", label=_describe_staleness(stale)) if stale else ""),
         counts=_describe_staleness_unit(asynchronous),
-        hubs=[format_name(method.name) for method in asynchronous if _is_hub_method(method)],
+        hubs=[format_name(method.name) for method in asynchronous if is_hub_method(method)],
     )
 
 
@@ -93,7 +93,7 @@ def _sum_staleness(runs: Sequence[SeedResult]) -> Floats:
     return total
 
 
-def _is_hub_method(method: MethodResult) -> bool:
+def is_hub_method(method: MethodResult) -> bool:
     """Whether node 0 has used values from other nodes, and no other node has."""
     by_run = [run.staleness for run in method.per_seed if run.staleness is not None]
     hub_has_uses = any(histograms[0] for histograms in by_run)

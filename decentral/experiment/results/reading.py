@@ -27,13 +27,19 @@ def read_comparison(path: Path) -> Comparison:
         stored = Comparison.model_validate_json(path.read_bytes())
     except (OSError, ValidationError) as error:
         raise _to_config_error(str(path), error) from error
+    return summarize_again(stored)
+
+
+def summarize_again(stored: Comparison) -> Comparison:
+    """Compute the medians and speed-ups of a comparison from the results of its runs."""
 
     def summarize(methods: Sequence[MethodResult]) -> list[MethodResult]:
         summarized = [method.model_copy(update=compute_medians(method.per_seed, stored.metric)) for method in methods]
         return summarized if stored.clock == "none" else compare_with_best_baseline(summarized)
 
     predicted = stored.predicted and summarize(stored.predicted)
-    return stored.model_copy(update={"methods": summarize(stored.methods), "predicted": predicted})
+    limit = stored.limit and stored.limit.model_copy(update=compute_medians(stored.limit.per_seed, stored.metric))
+    return stored.model_copy(update={"methods": summarize(stored.methods), "predicted": predicted, "limit": limit})
 
 
 def read_evaluations(path: Path) -> list[Evaluation]:

@@ -88,14 +88,17 @@ def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[Met
         return method.model_copy(update={"per_seed": [_add_efficiency(run, limits) for run in method.per_seed]})
 
     limit = rate_runs(limits[-1])
-
-    def compare_with_limit(method: MethodResult) -> MethodResult:
-        # The method's costs are already relative to the limit, whose own cost is therefore 1.
-        over_limit = _compare(method, limit, dict.fromkeys(read_costs(method), 1.0))
-        return method.model_copy(update={"over_limit": over_limit})
-
     rated_methods = compare_with_best_baseline([rate_runs(method) for method in methods])
-    return [compare_with_limit(method) for method in (limit, *rated_methods)]
+    return compare_with_limit([limit, *rated_methods], limit)
+
+
+def compare_with_limit(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:
+    """Return the methods with their speed-ups over the limit, from the efficiencies that their runs have."""
+    # The costs of such runs are already relative to the limit, whose own cost is therefore 1.
+    return [
+        method.model_copy(update={"over_limit": _compare(method, limit, dict.fromkeys(read_costs(method), 1.0))})
+        for method in methods
+    ]
 
 
 def _add_efficiency(run: SeedResult, limits: Sequence[MethodResult]) -> SeedResult:

@@ -127,3 +127,25 @@ def build_intervals(section: config.Interval, nodes: int, seed: int, at: config.
         return Intervals((section.from_s, until_s))
     random = build_generator(seed, section.node, ".".join(map(str, at)))
     return Intervals.draw_exponential(section.from_s, until_s, section.every_s, section.lasting_s, random)
+
+
+def complete_clock(experiment: config.Experiment) -> config.Clock | None:
+    """Return an experiment's clock with the top-level `stragglers` too, and with the seconds of each node's batch.
+
+    Raises:
+        ConfigError: `clock.batch_size` is given for times that are read from a file.
+    """
+    clock = experiment.clock
+    if clock is None:
+        return None
+    if experiment.stragglers:
+        clock = clock.model_copy(update={"stragglers": [*clock.stragglers, *experiment.stragglers]})
+    if clock.batch_size is None:
+        return clock
+    if isinstance(clock.varies, TraceTime) or clock.replay is not None:
+        raise ConfigError("the file has the seconds of gradients; leave batch_size out", (*clock.path, "batch_size"))
+    sizes = experiment.batch_size
+    seconds = read_gradient_seconds(clock, experiment.nodes)
+    batches = cycle(sizes if isinstance(sizes, list) else [sizes])  # another check names a list of the wrong length
+    scaled = [each * next(batches) / clock.batch_size for each in seconds]
+    return clock.model_copy(update={"gradient_s": scaled, "batch_size": None})

@@ -26,6 +26,7 @@ from decentral.experiment.local_training.setup import build_local_optimizer, set
 from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.setup.fewer_nodes import keep_first_nodes
+from decentral.experiment.setup.gradient_times import complete_clock
 from decentral.experiment.setup.node_ranks import check_node_ranks
 from decentral.experiment.setup.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.setup.private_setup import select_diagnostics, set_up_privacy
@@ -33,7 +34,7 @@ from decentral.experiment.setup.refusal_search import RefusalSearch
 from decentral.experiment.setup.separate_models import check_models, has_averaged_model
 from decentral.experiment.setup.simulator_setup import build_virtual_time
 from decentral.experiment.setup.sites import check_samples_stay
-from decentral.experiment.setup.stragglers import add_stragglers, build_straggler
+from decentral.experiment.setup.stragglers import build_straggler
 from decentral.experiment.setup.stream_plans import find_plan
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
@@ -247,7 +248,7 @@ def prepare(
     space = Space(task.parameter_count, task.dtype, task.layout)
     algorithm = _bind_to_task(algorithm, task, experiment, method, diagnostics)
     algorithm = (steps or ConsensusSteps()).resolve(algorithm, plan.mixed_graph, space)
-    if (clock := add_stragglers(experiment)) is not None:
+    if (clock := complete_clock(experiment)) is not None:
         build_virtual_time(clock, experiment.nodes, seed, experiment.folder)  # only to check the section
     original = plan.original_topology
     prepared = PreparedRun(experiment, method, task, local, topology, algorithm, schedule, original, diagnostics)

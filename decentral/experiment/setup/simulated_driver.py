@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
+from decentral.experiment.setup.gradient_times import complete_clock
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.simulator_setup import build_virtual_time
-from decentral.experiment.setup.stragglers import add_stragglers
 from decentral.experiment.training.objective import Objective
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
@@ -27,7 +27,7 @@ def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objec
         log: where to write the events of virtual time, if anywhere.
     """
     gradients = [objective.gradient for objective in objectives.values()]
-    clock = add_stragglers(prepared.experiment)
+    clock = complete_clock(prepared.experiment)
     if clock is None:
         return LockstepDriver(gradients)
     time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)

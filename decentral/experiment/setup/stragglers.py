@@ -6,7 +6,7 @@ become part of the clock.
 
 from collections.abc import Sequence
 
-from decentral.config import Clock, Experiment
+from decentral.config import Experiment
 from decentral.config.clock import SlowTime
 from decentral.errors import ConfigError
 from decentral.experiment.setup.gradient_times import build_intervals, compute_slowdown
@@ -42,14 +42,6 @@ def build_straggler(experiment: Experiment, node: int, seed: int) -> Straggler |
 def find_cpu_share(stragglers: Sequence[SlowTime], node: int) -> float | None:
     """Return the share of one core that a real process's node gets; None if it is not limited."""
     return min((entry.cpu for entry in stragglers if entry.node == node and entry.cpu is not None), default=None)
-
-
-def add_stragglers(experiment: Experiment) -> Clock | None:
-    """Return the experiment's clock, with the top-level `stragglers` appended to `clock.stragglers`."""
-    clock = experiment.clock
-    if clock is None or not experiment.stragglers:
-        return clock
-    return clock.model_copy(update={"stragglers": [*clock.stragglers, *experiment.stragglers]})
 
 
 def check_cpu_limits(stragglers: Sequence[SlowTime]) -> None:

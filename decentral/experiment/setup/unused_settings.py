@@ -34,6 +34,8 @@ def warn_unused_settings(
         lines.append("transport.restarts is for train; in speedup, a process that dies ends the job")
     if simulated and experiment.clock is not None and experiment.clock.real_size is not None:
         lines += _unused_real_size(experiment, compared)
+    if experiment.sweep:
+        lines.append("sweep: is read by `decentral sweep` only; this runs the file's own values")
     if not compared:
         lines += _other_runs(experiment)
     elif experiment.tune is not None and not tunes:

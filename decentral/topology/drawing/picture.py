@@ -24,6 +24,11 @@ PNG_DOTS_PER_INCH = 130
 class Picture(Figure):
     """A matplotlib figure that a notebook shows without pyplot."""
 
+    def savefig(self, *args: Any, **kwargs: Any) -> None:
+        """Save the figure, with TrueType fonts in PDF and PostScript, since publishers refuse those of Type 3."""
+        with matplotlib.rc_context({"pdf.fonttype": 42, "ps.fonttype": 42, "text.parse_math": False}):
+            super().savefig(*args, **kwargs)
+
     def _repr_png_(self) -> tuple[bytes, dict[str, float]]:
         content = io.BytesIO()
         with matplotlib.rc_context(RC_PARAMS):

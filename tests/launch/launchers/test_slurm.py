@@ -1,5 +1,6 @@
 """Jobs on two nodes of a real Slurm: scripts of `decentral launch`, srun, requeues, time limits and job arrays."""
 
+import csv
 import json
 import subprocess
 import sys
@@ -194,3 +195,27 @@ def list_processes_of(folder: Path) -> Sequence[Path]:
             if setting in (process / "environ").read_bytes():
                 found.append(process)
     return found
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("launcher", ["slurm-torchrun", "slurm-srun"])
+def test_a_cancelled_sweep_is_submitted_again_and_ends_in_one_report(
+    launcher: str, slurm: SlurmLab, decentral: Command, tmp_path: Path
+) -> None:
+    sweep = "--vary", "nodes=1,2,4", "--vary", "scaling=strong", "-s", "seeds=[0]", "-s", "rounds=24"
+    assert decentral("launch", "scaling", "--with", launcher, "--ranks-per-host", "2", "--out", "run", *sweep).code == 0
+    script = f"scaling.{launcher}.sh"
+    job = slurm.submit("--array=0-2%1", script, cwd=tmp_path)
+    wait_until(lambda: any(tmp_path.glob("run/cells/*nodes=2*/*/*/result.json")), 2 * START_S, "a run of cell 1 ends")
+    slurm.run("scancel", job)
+    wait_until(lambda: not slurm.run("squeue", "-h").stdout, START_S, "the array is cancelled")
+    kept = {path: path.stat().st_mtime_ns for path in tmp_path.glob("run/cells/*/*/*/result.json")}
+    assert 6 < len(kept) < 18
+    job = slurm.submit(script, cwd=tmp_path)
+    for task in range(3):
+        assert slurm.wait_for_end(f"{job}_{task}", 300) == "COMPLETED", (
+            tmp_path / f"scaling-{job}_{task}.log"
+        ).read_text()
+    assert all(path.stat().st_mtime_ns == time for path, time in kept.items())
+    with (tmp_path / "run" / "report-files" / "results.csv").open(newline="") as file:
+        assert [row["nodes"] for row in csv.DictReader(file)] == [*"1" * 6, *"2" * 6, *"4" * 6]

@@ -73,6 +73,9 @@ class Job:
     absent: tuple[str, ...] = ()  # the user's files that are not in `archive`, so that the image must have them
     survives: bool = False  # whether the run goes on when a host fails
     ranks_per_node: int = 1  # divides `ranks_per_host`
+    command: str = "train"  # of decentral: train, speedup or sweep
+    options: tuple[str, ...] = ()  # further flags of the command
+    cell_ranks: tuple[int, ...] = ()  # of a sweep, the ranks of each cell; `nodes` is the largest
     hosts: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -86,6 +89,13 @@ class Job:
             raise ConfigError(
                 f"{nodes} cannot be spread evenly at {self.ranks_per_host} ranks per host; "
                 f"use --ranks-per-host {nearest}, or another --nodes"
+            )
+        if uneven := [
+            ranks for ranks in self.cell_ranks if ranks > self.ranks_per_host and ranks % self.ranks_per_host
+        ]:
+            raise ConfigError(
+                f"a cell's {uneven[0]} ranks cannot be spread evenly at {self.ranks_per_host} ranks per host; "
+                "use another --ranks-per-host"
             )
         if self.host_names and len(self.host_names) != self.hosts:
             raise ConfigError(
@@ -104,6 +114,16 @@ class Job:
         for value in values:
             if value and not re.fullmatch(form, value):
                 raise ConfigError(f"found {value[:80]!r}; required: {required}")
+
+    @property
+    def is_simulated(self) -> bool:
+        """Whether one process simulates the nodes, so that no ranks are started."""
+        return "--simulated" in self.options
+
+    @property
+    def cell_hosts(self) -> list[int]:
+        """The hosts that each cell of a sweep uses."""
+        return [max(ranks // self.ranks_per_host, 1) for ranks in self.cell_ranks]
 
     @property
     def rank_cpus(self) -> int:
@@ -163,6 +183,7 @@ LAUNCHERS: dict[str, Launcher] = {
     "skypilot": _define_launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu cpus_per_rank"),
 }
 ALIASES = {"slurm": "slurm-torchrun"}
+SLURM = frozenset({"slurm-srun", "slurm-torchrun"})
 CARRIES_FILE = frozenset({"kubernetes", "kubernetes-mpi"})
 """Launchers whose job includes the experiment file, named after the experiment, for their containers."""
 STARTS_MPI = frozenset({"mpirun", "slurm-srun", "kubernetes-mpi"})
@@ -209,6 +230,11 @@ def check_options(launcher: str, job: Job) -> None:
     if missing := definition.needs - given:
         name = min(missing)
         raise ConfigError(f"--with {launcher} needs {_spell_option(name)}: {OPTION_PATTERNS[name][1]}")
+    if launcher not in SLURM and (job.cell_ranks or job.is_simulated):
+        found = "a sweep" if job.cell_ranks else "--simulated"
+        raise ConfigError(
+            f"found {found}, which needs --with slurm or slurm-srun; or run `decentral {job.command}` on one machine"
+        )
     if 0 < job.cpus_per_rank < job.threads:
         raise ConfigError(
             f"found --cpus-per-rank {job.cpus_per_rank} for `threads: {job.threads}`; required: a core for each thread"

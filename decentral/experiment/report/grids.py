@@ -1,0 +1,81 @@
+"""Lays out a table of estimates for readers: one grid for each result, with a column for each value of a key."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from decentral.experiment.report.columns import Column
+from decentral.experiment.report.estimates import RATIOS, Estimate, EstimateRow, EstimateTable
+from decentral.experiment.report.quantities import format_ends, format_name, format_value, to_printable
+from decentral.experiment.report.tables import Cell
+from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
+from decentral.experiment.sweep.cells import format_setting
+
+MISSING = "\N{EN DASH}"
+RANGES = "Cells have the median over the seeds, and their range."
+INTERVALS = f"Cells have the median over the seeds, and from {FEWEST_PAIRS} seeds on its {CONFIDENCE:.0%} interval."
+DASHES = "A dash means that runs are missing, have failed, or have learned too little."
+
+
+@dataclass(frozen=True)
+class Grid:
+    """A table of texts.
+
+    Attributes:
+        name: for a file.
+        label_titles: the titles of the first columns, which tell the rows apart.
+        rows: for each row its labels and its cells.
+    """
+
+    name: str
+    title: str
+    caption: str
+    label_titles: list[str]
+    titles: list[str]
+    rows: list[tuple[list[str], list[Cell]]]
+
+
+def format_values(values: Mapping[str, Any], keys: list[str]) -> list[str]:
+    """Format the values of some keys."""
+    return [to_printable(format_setting(values[key])) for key in keys]
+
+
+def build_grids(table: EstimateTable) -> list[Grid]:
+    """Return a grid for each result; without keys, a single one with a column for each result."""
+    if table.keys:
+        return [_build_grid(table, column) for column in table.columns]
+    rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.rows]
+    caption = f"{RANGES} Ratios have a {CONFIDENCE:.0%} interval in its place, from {FEWEST_PAIRS} seeds on."
+    return [Grid("results", "Results", caption, ["Method"], [column.title for column in table.columns], rows)]
+
+
+def _build_grid(table: EstimateTable, column: Column) -> Grid:
+    across = "nodes" if "nodes" in table.keys else table.keys[0]
+    others = table.list_other_keys(across)
+    cells: dict[tuple[str, ...], dict[str, Cell]] = {}
+    titles: dict[str, None] = {}
+    for row in table.rows:
+        title = format_values(row.values, [across])[0]
+        titles[title] = None
+        cells.setdefault((*format_values(row.values, others), format_name(row.method)), {})[title] = _format(
+            row, column
+        )
+    rows = [([*labels], [found.get(title, Cell(MISSING)) for title in titles]) for labels, found in cells.items()]
+    caption = INTERVALS if column.key in RATIOS else RANGES
+    if any(cell.text == MISSING for _, row_cells in rows for cell in row_cells):
+        caption += f" {DASHES}"
+    heading = f"{column.title}, by {to_printable(across)}"
+    return Grid(column.key, heading, caption, [*map(to_printable, others), "Method"], [*titles], rows)
+
+
+def _format(row: EstimateRow, column: Column) -> Cell:
+    middle, low, high = row.estimates.get(column.key, Estimate())
+    text = format_value(column.quantity, middle, MISSING)
+    if middle is None or low == high:
+        return Cell(text)
+    if low is not None and high is not None:
+        return Cell(text, format_ends(column.quantity, [low, high]))
+    return Cell(
+        text,
+        f"from {format_value(column.quantity, low)}" if high is None else f"to {format_value(column.quantity, high)}",
+    )

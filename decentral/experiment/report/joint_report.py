@@ -1,0 +1,166 @@
+"""One report of many comparisons: of a sweep, or of run folders that the user names.
+
+`read_joint_report` pools their seeds. `JointReport.write` writes the page, and the files for a paper.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+from markupsafe import Markup
+
+from decentral.errors import ConfigError
+from decentral.experiment.report.estimates import (
+    EstimateTable,
+    build_estimates,
+    find_reference,
+    find_reference_method,
+)
+from decentral.experiment.report.grids import build_grids
+from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
+from decentral.experiment.report.page import draw_main_curves, write_page
+from decentral.experiment.report.paper_files import write_paper_files
+from decentral.experiment.report.quantities import format_name
+from decentral.experiment.report.series import read_series
+from decentral.experiment.report.swept_figures import choose_panels, draw_panel
+from decentral.experiment.report.tuning_table import describe_tuning
+from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings
+from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.sweep.cells import SEED, format_setting
+from decentral.experiment.sweep.folder import SWEEP_FILE, SweepFolder, hold_lock
+from decentral.topology.drawing.picture import render_svg
+
+
+@dataclass(frozen=True)
+class JointReport:
+    """The comparisons of a report, with their seeds pooled.
+
+    Attributes:
+        folder: where the report is written.
+        commands: the commands that reproduce the runs, by a title.
+        sweep: the name of the experiment if the comparisons are the cells of a sweep, and else empty.
+        missing: why each of a sweep's cells has no result, by the cell's title.
+    """
+
+    folder: Path
+    points: list[Point]
+    commands: Mapping[str, str]
+    sweep: str = ""
+    missing: Mapping[str, str] = field(default_factory=dict)
+
+    @cached_property
+    def joint(self) -> JointComparison:
+        """The table of final scores, with a column for each point."""
+        return JointComparison(self.folder, {point.title: point.comparison for point in self.points})
+
+    @cached_property
+    def table(self) -> EstimateTable:
+        """All results, with their ranges and intervals."""
+        return build_estimates(self.points, self.joint.list_names())
+
+    def describe_clock(self) -> str:
+        """Return a sentence on what kind of time the comparisons have."""
+        words = {"wall": "real", "virtual": "virtual", "none": "not measured"}
+        return f"Times are {' or '.join({words[point.comparison.clock]: None for point in self.points})}."
+
+    def describe_reference(self) -> str:
+        """Return a sentence on what scaling is measured against; empty if the nodes do not differ."""
+        if "nodes" not in self.table.keys:
+            return ""
+        comparisons = [find_reference(point, self.points).comparison for point in self.points]
+        names = {
+            f"{format_name(find_reference_method(each).name)} on {each.nodes} node{'s' * (each.nodes > 1)}": None
+            for each in comparisons
+        }
+        return f"Scaling is measured against {' or '.join(names)}, at the same seed."
+
+    def write(self, results: Sequence[str] = ()) -> Path:
+        """Write `report.html` and the folder `report-files`, and return the page's path.
+
+        Args:
+            results: further results to draw against each key.
+
+        Raises:
+            ConfigError: there is no such result, or a file cannot be written.
+        """
+        table = self.table
+        panels, left_out = choose_panels(table, results)
+        figures = [
+            (f"figure-{number:02d}-{panel.y.key}", panel.format_title(table), draw_panel(table, panel))
+            for number, panel in enumerate(panels, start=1)
+        ]
+        write_paper_files(self.folder, table, figures)
+        return write_page(
+            self.folder,
+            "joint.html.j2",
+            report=self,
+            joint=self.joint,
+            rows=[] if self.sweep else self.joint.build_rows(),
+            captions=build_captions(self.joint),
+            figures=[(title, Markup(render_svg(picture, name, title))) for name, title, picture in figures],
+            left_out=left_out,
+            grids=build_grids(table),
+            verdicts={
+                point.title: [build_headline(point.comparison), *describe_tuning(point.comparison)]
+                for point in self.points
+            },
+        )
+
+
+def read_joint_report(folders: Sequence[Path]) -> JointReport:
+    """Read the folder of one sweep, or those of several comparisons.
+
+    Raises:
+        ConfigError: the folders cannot be read, do not fit into one table, or no cell of the sweep has finished.
+    """
+    if sweeps := [folder for folder in folders if is_sweep(folder)]:
+        if len(folders) > 1:
+            raise ConfigError(f"{sweeps[0]} has a sweep; report it alone, or give the folders in its cells/")
+        return _read_sweep(SweepFolder.read(sweeps[0]))
+    joint = read_joint_comparison(folders)
+    settings = [read_settings(joint.folder / title, comparison) for title, comparison in joint.comparisons.items()]
+    found = zip(joint.comparisons.items(), find_differences(settings), settings, strict=True)
+    points = [Point(title, values, comparison, own) for (title, comparison), values, own in found]
+    commands = {title: comparison.command for title, comparison in joint.comparisons.items()}
+    pooled = pool_seeds(points)
+    if "nodes" in pooled[0].values:
+        pooled.sort(key=lambda point: point.comparison.nodes)
+    return JointReport(joint.folder, pooled, commands)
+
+
+def is_sweep(folder: Path) -> bool:
+    """Whether a folder is that of a sweep."""
+    return (folder / SWEEP_FILE).exists()
+
+
+def _read_sweep(folder: SweepFolder) -> JointReport:
+    points = []
+    for cell in filter(folder.is_finished, folder.plan.cells):
+        path = folder.locate_comparison(cell)
+        comparison = read_comparison(path / COMPARISON_FILE)
+        values = {key: value for key, value in cell.values.items() if key != SEED}
+        title = ", ".join(f"{key}={format_setting(value)}" for key, value in values.items()) or "all seeds"
+        points.append(Point(title, values, comparison, read_settings(path, comparison)))
+    missing = folder.list_missing()
+    if not points:
+        title, reason = next(iter(missing.items()))
+        raise ConfigError(f"no cell in {folder.path} has finished; {title}: {reason}")
+    return JointReport(folder.path, pool_seeds(points), {"": folder.plan.command}, folder.plan.experiment, missing)
+
+
+def write_sweep_report(folder: Path, results: Sequence[str] = ()) -> tuple[JointReport, Path]:
+    """Report the cells that have finished, and return the report and its page; the tasks of an array take turns."""
+    with hold_lock(folder, "report", waits=True):
+        report = read_joint_report([folder])
+        return report, report.write(results)
+
+
+def write_single_files(folder: Path) -> Path:
+    """Write the table and the curves of one comparison into its `report-files`, and return that folder."""
+    comparison = read_comparison(folder / COMPARISON_FILE)
+    table = build_estimates([Point("", {}, comparison, read_settings(folder, comparison))], [{}])
+    figures = [] if comparison.script else draw_main_curves(comparison, read_series(folder, comparison))
+    return write_paper_files(folder, table, [(f"figure-{name}", title, picture) for name, title, picture in figures])

@@ -1,0 +1,85 @@
+"""Writes a report's tables and figures as files for a paper: CSV, LaTeX and PDF, in the folder `report-files`."""
+
+import csv
+import io
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.report import latex
+from decentral.experiment.report.estimates import EstimateTable
+from decentral.experiment.report.grids import build_grids
+from decentral.experiment.sweep.cells import format_setting
+from decentral.runtime.atomic_write import write_atomically
+from decentral.topology.drawing.picture import Picture
+
+FOLDER = "report-files"
+_LIST_FILE = ".written"
+
+
+def write_paper_files(folder: Path, table: EstimateTable, figures: Sequence[tuple[str, str, Picture]]) -> Path:
+    """Write the files beside a folder's page, in place of those of an earlier report, and return their folder.
+
+    Args:
+        figures: for each a name for its file, its caption, and the picture.
+
+    Raises:
+        ConfigError: the files cannot be written.
+    """
+    tables = {f"table-{grid.name}.tex": latex.format_tables(grid) for grid in build_grids(table)}
+    captions = {f"{name}.pdf": caption for name, caption, _ in figures}
+    texts = {"results.csv": format_csv(table), **tables, "report.tex": latex.format_document(tables, captions)}
+    files = {name: text.encode() for name, text in texts.items()}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        files |= {f"{name}.pdf": _render_pdf(picture) for name, _, picture in figures}
+    if any("Glyph" in str(warning.message) for warning in caught):
+        warnings.warn("the font of the PDF figures lacks letters of your labels, and shows boxes", Notice, stacklevel=2)
+    try:
+        _replace_files(folder / FOLDER, files)
+    except OSError as error:
+        raise ConfigError(
+            f"{folder / FOLDER}: cannot be written ({error.strerror}); give it room or permission"
+        ) from error
+    return folder / FOLDER
+
+
+def _replace_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Write files, and remove those that the last call has written and this one does not; a user's own stay."""
+    folder.mkdir(exist_ok=True)
+    listed = folder / _LIST_FILE
+    for name in listed.read_text().splitlines() if listed.exists() else ():
+        if name not in files:
+            (folder / Path(name).name).unlink(missing_ok=True)
+    for name, content in {**files, _LIST_FILE: "\n".join(files).encode()}.items():
+        write_atomically(folder / name, content)
+
+
+def _render_pdf(picture: Picture) -> bytes:
+    content = io.BytesIO()
+    picture.savefig(content, format="pdf", metadata={"CreationDate": None})
+    return content.getvalue()
+
+
+def list_plain_records(table: EstimateTable) -> list[dict[str, Any]]:
+    """Return the table's records with sections and lists as texts."""
+    return [
+        {key: format_setting(value) if isinstance(value, dict | list) else value for key, value in record.items()}
+        for record in table.to_records()
+    ]
+
+
+def format_csv(table: EstimateTable) -> str:
+    """Return the table as CSV. A text that a spreadsheet would run as a formula gets an apostrophe in front."""
+
+    def protect(value: object) -> object:
+        return f"'{value}" if isinstance(value, str) and value.lstrip().startswith(("=", "+", "-", "@")) else value
+
+    records = list_plain_records(table)
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(
+        [[*records[0]], *([*map(protect, each.values())] for each in records)]
+    )
+    return text.getvalue()

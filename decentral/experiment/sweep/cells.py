@@ -1,0 +1,147 @@
+"""Lists the cells of a sweep: the combinations of the values in an experiment's `sweep`, each one comparison."""
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from itertools import product
+from math import prod
+from pathlib import Path
+from typing import Any
+
+from decentral.config import Experiment, KeyPath
+from decentral.config.loading import LoadedExperiment, validate_document
+from decentral.config.strict_yaml import format_value
+from decentral.errors import ConfigError
+
+MAX_CELLS = 1000
+"""Slurm's default limit for an array, too."""
+SEED = "seed"
+SCALING = "scaling"
+_SCALINGS = ("strong", "weak")
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One comparison of a sweep.
+
+    Attributes:
+        values: the value of each swept key.
+        overrides: the `key=value` that turn the experiment into the cell's.
+        experiment: the cell's experiment.
+    """
+
+    values: Mapping[str, Any]
+    overrides: tuple[str, ...]
+    experiment: Experiment
+
+    @property
+    def title(self) -> str:
+        """The values in words, such as `nodes=4, seed=0`."""
+        return ", ".join(f"{key}={format_setting(value)}" for key, value in self.values.items())
+
+    @property
+    def name(self) -> str:
+        """Name of the cell's folder, which stays the same when the sweep gets more values."""
+        words = re.sub(r"[^A-Za-z0-9=.]+", "-", self.title).strip(".-")[:100]
+        return f"{words}-{_hash(self.values)[:6]}"
+
+    def compute_digest(self, *options: object) -> str:
+        """Return a hash of the cell's settings and of the options with which it runs."""
+        return _hash([self.experiment.model_dump(mode="json", exclude_defaults=True), *options])[:16]
+
+
+def _hash(document: object) -> str:
+    return sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
+
+
+def format_setting(value: Any) -> str:
+    """Format the value of a key for a label: a section as its name and options, such as `dirichlet alpha=0.1`."""
+    if isinstance(value, Mapping):
+        words = [
+            format_setting(item) if key == "name" else f"{key}={format_setting(item)}" for key, item in value.items()
+        ]
+        return " ".join(words)
+    if isinstance(value, list):
+        return f"[{', '.join(map(format_setting, value))}]"
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def list_cells(loaded: LoadedExperiment) -> list[Cell]:
+    """Return the cells of an experiment's sweep; the last key changes fastest.
+
+    Raises:
+        ConfigError: there is no sweep, it has too many cells, or the experiment of a cell is invalid.
+    """
+    with loaded.document.locate_errors():
+        swept = _read_swept_values(loaded.experiment)
+    return [_build_cell(loaded, dict(zip(swept, values, strict=True))) for values in product(*swept.values())]
+
+
+def _read_swept_values(experiment: Experiment) -> dict[str, list[Any]]:
+    """Return the values of each swept key, by its dotted name."""
+    swept: dict[str, list[Any]] = {}
+    for path, values in _flatten(experiment.sweep, ("sweep",)):
+        key = ".".join(map(str, path[1:]))
+        if not isinstance(values, list) or not values:
+            raise ConfigError(f"found {format_value(values)}; required: a list of values, such as [1, 2, 4]", path)
+        if repeated := [value for index, value in enumerate(values) if value in values[:index]]:
+            raise ConfigError(f"found {format_setting(repeated[0])} twice; remove one", path)
+        if key == SCALING and (unknown := [value for value in values if value not in _SCALINGS]):
+            raise ConfigError(f"found {format_value(unknown[0])}; required: strong or weak", path)
+        key = SEED if key == "seeds" else key
+        if key in swept:
+            raise ConfigError(f"found {key} twice; give all its values in one list", path)
+        swept[key] = values
+    if not swept:
+        raise ConfigError("found nothing to vary; give a key such as `sweep: {nodes: [1, 2, 4]}`", ("sweep",))
+    if SCALING in swept and ("nodes" not in swept or "batch_size" in swept):
+        raise ConfigError("scaling sets batch_size by the swept nodes; sweep nodes, and not batch_size", ("sweep",))
+    if (count := prod(map(len, swept.values()))) > MAX_CELLS:
+        factors = " x ".join(str(len(values)) for values in swept.values())
+        raise ConfigError(f"found {count:,} cells ({factors}); required: at most {MAX_CELLS:,}; split it", ("sweep",))
+    return swept
+
+
+def _flatten(section: Mapping[str, Any], path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
+    for key, value in section.items():
+        if isinstance(value, Mapping) and value:
+            yield from _flatten(value, (*path, key))
+        else:
+            yield (*path, key), value
+
+
+def _build_cell(loaded: LoadedExperiment, values: Mapping[str, Any]) -> Cell:
+    settings = {key: value for key, value in values.items() if key not in (SEED, SCALING)}
+    # A whole section is set before a key within it, whatever their order in the file.
+    settings = dict(sorted(settings.items(), key=lambda item: item[0].count(".")))
+    if SEED in values:
+        settings["seeds"] = values[SEED] if isinstance(values[SEED], list) else [values[SEED]]
+    settings["sweep"] = {}
+    cell = _apply(loaded, values, settings)
+    if values.get(SCALING) != "strong":
+        return cell
+    with loaded.document.locate_errors():
+        return _apply(
+            loaded, values, settings | {"batch_size": _divide_batch(loaded.experiment, cell.experiment.nodes)}
+        )
+
+
+def _apply(loaded: LoadedExperiment, values: Mapping[str, Any], settings: Mapping[str, Any]) -> Cell:
+    overrides = tuple(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items())
+    document = replace(loaded.document, flag="sweep: ")
+    for override in overrides:
+        document = document.override(override)
+    experiment = validate_document(document, Path(document.source) if document.source else None).experiment
+    return Cell(values, overrides, experiment)
+
+
+def _divide_batch(experiment: Experiment, nodes: int) -> int:
+    """Return the batch with which so many nodes take as many samples in a round as the experiment's nodes do."""
+    sizes = experiment.batch_size
+    total = sum(sizes) if isinstance(sizes, list) else sizes * experiment.nodes
+    if total % nodes:
+        problem = f"found {total} samples in a round, which strong scaling cannot divide among {nodes} nodes"
+        raise ConfigError(f"{problem}; give a multiple", ("batch_size",))
+    return total // nodes

@@ -1,0 +1,1 @@
+"""Tests of sweeps, and of the report of many comparisons."""

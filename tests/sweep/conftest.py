@@ -1,0 +1,2 @@
+from tests.cli.conftest import decentral as decentral
+from tests.cli.conftest import small as small
