@@ -37,7 +37,8 @@ def check_output(output: Path | None, suffixes: tuple[str, ...], matrix: bool = 
     if output.is_dir():
         raise ConfigError(f"{output} is a folder; name a file in it, such as {output / f'picture{suffixes[0]}'}")
     if output.suffix.lower() not in suffixes:
-        raise ConfigError(f"{output} has the suffix {output.suffix!r}; required: {' or '.join(suffixes)}")
+        required = " or ".join(filter(None, [", ".join(suffixes[:-1]), suffixes[-1]]))
+        raise ConfigError(f"{output} has the suffix {output.suffix!r}; required: {required}")
     if not output.parent.is_dir():
         raise ConfigError(f"no folder {output.parent} for {output.name}; make it first")
     return output

@@ -59,7 +59,7 @@ def walk(
     ] = None,
     json: AsJson = False,
     out: Annotated[
-        Path | None, typer.Option("-o", metavar="FILE", help="Picture file of the visits: .svg or .png.")
+        Path | None, typer.Option("-o", metavar="FILE", help="Picture file of the visits: .svg, .png or .pdf.")
     ] = None,
 ) -> None:
     """Simulate tokens on a graph and show how fast their visits approach the target."""

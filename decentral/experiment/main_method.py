@@ -30,7 +30,7 @@ from decentral.experiment.comparison.compare import (
 )
 from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison
-from decentral.experiment.results.recorded_experiment import keep_table_rules
+from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.round_log import open_round_log
 from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
 from decentral.experiment.results.shared_record import SharedMetricsWriter
@@ -68,7 +68,7 @@ def run_main_method(
     """
     folder = recording.folder
     command = recording.command
-    experiment = keep_plan(keep_table_rules(experiment, folder), folder if origin else None)
+    experiment = keep_plan(keep_earlier_rules(experiment, folder), folder if origin else None)
     prepared = _prepare_on_ranks(world, experiment, folder, log)
     experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
@@ -106,7 +106,7 @@ def follow_main_method(world: World, experiment: Experiment, folder: Path) -> No
 
     The node's first rank is in `run_main_method`, and writes everything.
     """
-    prepared = _prepare_on_ranks(world, keep_table_rules(experiment, folder), folder, None)
+    prepared = _prepare_on_ranks(world, keep_earlier_rules(experiment, folder), folder, None)
     run_rank(world, prepared, 0, experiment_digest(prepared.experiment), lambda _: None)
 
 

@@ -15,7 +15,7 @@ from decentral.experiment.comparison.compare import compare_simulated, select_si
 from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.main_method import simulate_main_method
-from decentral.experiment.results.recorded_experiment import keep_table_rules
+from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
 from decentral.experiment.run import check_simulatable
 from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
@@ -44,7 +44,7 @@ def simulate_experiment(
         PreemptedError: SIGTERM ended the run.
     """
     resumed_folder = origin.run_folder if origin else None
-    experiment = keep_table_rules(loaded.experiment, resumed_folder)
+    experiment = keep_earlier_rules(loaded.experiment, resumed_folder)
     experiment = keep_plan(experiment, resumed_folder)
     with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)

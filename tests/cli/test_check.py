@@ -204,7 +204,7 @@ def test_the_baselines_of_a_file_with_survive_run_without_it(decentral: Command,
         (["transport=nccl"], "this rank computes on the CPU; set device: cuda, or use auto"),
         (["transport=nccl", "device=cuda", "algorithm=swift"], "swift is asynchronous: NCCL's links need both ends"),
         (
-            ["transport=nccl", "device=cuda", "algorithm=mcgd", "optimizer.momentum=0"],
+            ["transport=nccl", "device=cuda", "algorithm={name: mcgd, route: letters}", "optimizer.momentum=0"],
             "NCCL receives only from a named one; use",
         ),
         (["checkpoint={every_s: 1}"], "dsgd ring runs in rounds: give every"),

@@ -35,7 +35,7 @@ def test_it_draws(decentral: Command, small: Path, tmp_path: Path) -> None:
     decentral("data", "show", str(small), "-o", "who.PNG")
     assert (tmp_path / "who.PNG").read_bytes().startswith(b"\x89PNG")
     wrong = decentral("data", "show", str(small), "-o", "who.gif")
-    assert (wrong.code, wrong.line) == (2, "who.gif has the suffix '.gif'; required: .svg or .png")
+    assert (wrong.code, wrong.line) == (2, "who.gif has the suffix '.gif'; required: .svg, .png or .pdf")
     nowhere = decentral("data", "show", str(small), "-o", "no/such/who.svg")
     assert (nowhere.code, nowhere.line) == (2, "no folder no/such for who.svg; make it first")
 

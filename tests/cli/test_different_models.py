@@ -40,7 +40,7 @@ def _mixed(tmp_path: Path) -> None:
         ("unlabeled=1435", 2, "unlabeled: found 1435 of 1438 training samples"),
         ("data=quadratics", 2, "quadratics with a list of models"),
         ("data=quadratics;model={name: linear, bias: false}", 2, "distillation needs classes"),
-        ("transport.survive=true", 2, "trust-distillation needs every node"),
+        ("transport.survive=true;compare=[];baselines=[]", 2, "trust-distillation needs every node"),
         ("topology.weights=uniform", 0, "uses no mixing weights"),
         ("algorithm.compression=sign", 2, "compression: unknown key"),
         ("algorithm={name: consensus-control, of: feddf, target: 1}", 2, "but feddf may have different models"),

@@ -47,8 +47,8 @@ def test_show_draws_a_schedule(decentral: Command) -> None:
 @pytest.mark.parametrize(
     ("output", "line"),
     [
-        ("ring.pdf", "ring.pdf has the suffix '.pdf'; required: .svg or .png"),
-        ("ring", "ring has the suffix ''; required: .svg or .png"),
+        ("ring.gif", "ring.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
+        ("ring", "ring has the suffix ''; required: .svg, .png or .pdf"),
         (".", "is a folder; name a file in it"),
         ("folder.svg", "folder.svg is a folder; name a file in it"),
         ("gone/ring.svg", "no folder gone for ring.svg; make it first"),

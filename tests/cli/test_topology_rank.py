@@ -52,7 +52,7 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
         (("--link", "1gbit"), "give --parameters or --model-bytes"),
         (("--parameters", "1M"), "given without --link RATE"),
         (("--link", "fast", "--parameters", "1M"), "--link fast: must be a rate"),
-        (("-o", "rank.pdf"), "rank.pdf has the suffix '.pdf'; required: .svg or .png"),
+        (("-o", "rank.gif"), "rank.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
         (("-o", "gone/rank.svg"), "no folder gone for rank.svg; make it first"),
     ],
 )

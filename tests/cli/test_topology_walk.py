@@ -92,7 +92,7 @@ def test_the_picture_is_the_same_each_time_and_may_be_a_png(decentral: Command, 
         (("--target", "words.txt"), "words.txt:2: found 'two'; required: one finite number above 0"),
         (("--target", "short.txt"), "the target has 2 numbers for 8 nodes"),
         (("--target", "zero.txt"), "the target of node 3 is 0"),
-        (("-o", "visits.pdf"), "visits.pdf has the suffix '.pdf'; required: .svg or .png"),
+        (("-o", "visits.gif"), "visits.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
         (("-o", "none/visits.svg"), "no folder none for visits.svg; make it first"),
     ],
 )

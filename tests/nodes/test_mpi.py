@@ -12,13 +12,16 @@ from tests.laws.methods import build_settings
 from tests.mpirun import mpirun
 from tests.nodes.experiment_cases import TWO_BY_TWO, read_models
 from tests.nodes.job import NODES, RANKS
-from tests.nodes.under_mpi import EXPERIMENT
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+EXPERIMENT = build_settings("dsgd", nodes=NODES, ranks_per_node=RANKS, rounds=3)
 
 
 def test_wrapped_loops_and_an_experiment_have_the_models_of_one_process(tmp_path: Path) -> None:
-    job = mpirun(NODES * RANKS, ROOT, "-m", "tests.nodes.under_mpi", str(tmp_path / "run"))
+    job = mpirun(NODES * RANKS, ROOT, "-m", "tests.nodes.under_mpi")
+    assert job.returncode == 0, job.stderr
+    (tmp_path / "e.yaml").write_text(yaml.safe_dump(EXPERIMENT | {"transport": "mpi"}))
+    job = mpirun(NODES * RANKS, tmp_path, "-m", "decentral", "train", "e.yaml", "--out", "run")
     assert job.returncode == 0, job.stderr
     decentral.simulate(EXPERIMENT, out=tmp_path / "simulated")
     assert torch.allclose(read_models(tmp_path / "run"), read_models(tmp_path / "simulated"), rtol=0, atol=1e-5)

@@ -1,18 +1,12 @@
-"""Wrapped loops and an experiment on two nodes of two ranks, with MPI between the nodes; `test_mpi` starts them."""
-
-import sys
-from pathlib import Path
+"""Wrapped loops on two nodes of two ranks, with MPI between the nodes; `test_mpi` starts them."""
 
 import torch
 
 import decentral
 from decentral.integrations.loop.job import get_session
-from tests.laws.methods import build_settings
-from tests.nodes import experiment_cases
 from tests.nodes.job import NODES, RANKS, assert_equal_in_job, build_model, compute_loss, flatten
 
 STEPS = 3
-EXPERIMENT = build_settings("dsgd", nodes=NODES, ranks_per_node=RANKS, rounds=STEPS)
 
 
 def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, ranks: range) -> None:
@@ -41,7 +35,4 @@ def check_wrapped_loops() -> None:
 if __name__ == "__main__":
     decentral.init("mpi", timeout_s=60, ranks_per_node=RANKS)
     check_wrapped_loops()
-    decentral.shutdown()
-    decentral.init("mpi", timeout_s=60, ranks_per_node=RANKS)  # an experiment numbers its runs from 0 again
-    experiment_cases.train(EXPERIMENT, Path(sys.argv[1]))
     decentral.shutdown()

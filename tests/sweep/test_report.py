@@ -13,6 +13,7 @@ import pytest
 import decentral
 from decentral.errors import ConfigError
 from decentral.experiment.report.latex import escape
+from tests.cli.conftest import Command
 from tests.report.test_page import Checker
 from tests.sweep.test_cells import BASE
 
@@ -97,3 +98,8 @@ def test_the_latex_compiles_and_prints_a_label_as_it_is(scaling: decentral.Sweep
     ).stdout
     (files / "report.pdf").unlink()
     assert r'\input{x} $\y$ <i> "q" -- [z] α' in text
+
+
+def test_a_graph_is_drawn_as_pdf(decentral: Command, tmp_path: Path) -> None:
+    assert decentral("topology", "show", "ring", "--nodes", "4", "-o", "ring.pdf").code == 0
+    assert b"/FontFile2" in (tmp_path / "ring.pdf").read_bytes()

@@ -65,7 +65,7 @@ class SeededRouteRound(TokenRound):
         routes = self.state.routes
         own = torch.full((len(routes), 2 + self.peer.nodes), -1, dtype=torch.float64, device="cpu")
         for number, token in self.state.held.items():
-            own[number, :2] = torch.tensor([token.visit, token.came_from])
+            own[number, :2] = torch.tensor([token.visit, token.came_from], device="cpu")
             if token.counts is not None:
                 own[number, 2:] = token.counts
             token.counts = None

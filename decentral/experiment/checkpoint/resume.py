@@ -328,7 +328,7 @@ def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:
             continue
         if before is _ABSENT and _is_default(experiment, path):
             continue  # an earlier release, without the key, did what is the default now
-        if (path[-1], before, now) == ("route", "letters", "auto"):
+        if (path[-1], before, now) in (("route", _ABSENT, "letters"), ("route", "letters", "auto")):
             continue  # the default of earlier releases, which has the same walk
         found = _format_value(now)
         required = _format_value(before)

@@ -18,6 +18,7 @@ from decentral.data.dataset import Data
 from decentral.errors import DivergedError
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
+from decentral.experiment.comparison.recipes import read_recipe
 from decentral.experiment.comparison.run_worlds import check_real_nodes, run_in_own_world
 from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_untuned_methods, tune
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, ClockKind, Comparison, ScoreName
@@ -25,7 +26,6 @@ from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
 from decentral.experiment.results.method_result import MethodResult, SeedResult
-from decentral.experiment.results.recipe import read_recipe
 from decentral.experiment.results.recorded_encoding import save_encoding
 from decentral.experiment.results.run_folder import (
     MetricsWriter,

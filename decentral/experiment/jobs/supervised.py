@@ -32,7 +32,7 @@ from decentral.experiment.jobs.running_job import (
 )
 from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.recorded_experiment import keep_table_rules
+from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_folder
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
@@ -163,7 +163,7 @@ def _run_launched(
     _run(job, supervisor, invocation, experiment, folder, this.local_size)
     if not (folder / COMPARISON_FILE).exists():
         prepared = prepare_main_method(
-            keep_plan(keep_table_rules(experiment, folder), folder),
+            keep_plan(keep_earlier_rules(experiment, folder), folder),
             load_consensus_steps(folder),
             load_present_sites(experiment),
         )

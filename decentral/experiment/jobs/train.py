@@ -27,7 +27,7 @@ from decentral.experiment.jobs.supervised import supervise_launched_rank
 from decentral.experiment.main_method import follow_main_method, run_main_method, write_missing_comparison
 from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.recorded_experiment import keep_table_rules
+from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
@@ -128,7 +128,7 @@ class _TrainingJob:
         """Check the job, start all of its ranks, wait for them, and return the run folder."""
         resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
         resumed = resume_point.run_folder if resume_point else None
-        experiment = keep_plan(keep_table_rules(self.experiment, resumed), resumed)
+        experiment = keep_plan(keep_earlier_rules(self.experiment, resumed), resumed)
         command = self.invocation.command
         with ranks.check_before_launch(self.nproc, experiment, lab):
             steps = load_consensus_steps(resumed, log=log_consensus_step)

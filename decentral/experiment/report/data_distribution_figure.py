@@ -7,12 +7,11 @@ from math import ceil
 import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.scoring.data_distribution import DataDistribution, compute_shares
-from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS
+from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture
 from decentral.topology.stochastic_matrices import Floats
 
 MAX_BUBBLE_NODES = 40  # with more nodes or more classes than these, a heat map is drawn
@@ -33,7 +32,7 @@ def draw_data_distribution(distribution: DataDistribution, kind: str) -> bytes:
     width = float(np.clip(1.6 + CELL * len(distribution.nodes), 4.2, 11))
     height = float(np.clip(0.3 + CELL * len(names), 1.4, 7)) if names else 0.0
     lines = textwrap.wrap(build_title(distribution), int(TITLE_CHARACTERS * width))
-    figure = Figure(figsize=(width, 1.5 + 0.18 * len(lines) + height), layout="constrained")
+    figure = Picture(figsize=(width, 1.5 + 0.18 * len(lines) + height), layout="constrained")
     if names:
         above, below = figure.subplots(2, 1, sharex=True, height_ratios=[0.8, height])
         if len(distribution.nodes) <= MAX_BUBBLE_NODES and len(names) <= MAX_BUBBLE_CLASSES:

@@ -33,7 +33,7 @@ def escape(text: str) -> str:
 
 def format_tables(grid: Grid) -> str:
     """Return a grid as one or more tables, which need the packages booktabs and longtable."""
-    most = MOST_COLUMNS if max(map(len, grid.titles)) < 14 else MOST_COLUMNS // 2
+    most = MOST_COLUMNS if max(map(len, grid.titles), default=0) < 14 else MOST_COLUMNS // 2
     return "\n".join(_format_table(grid, slice(first, first + most)) for first in range(0, len(grid.titles), most))
 
 

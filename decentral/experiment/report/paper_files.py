@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from matplotlib.font_manager import FontProperties, findfont, get_font
+
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.report import latex
 from decentral.experiment.report.estimates import EstimateTable
@@ -32,11 +34,10 @@ def write_paper_files(folder: Path, table: EstimateTable, figures: Sequence[tupl
     captions = {f"{name}.pdf": caption for name, caption, _ in figures}
     texts = {"results.csv": format_csv(table), **tables, "report.tex": latex.format_document(tables, captions)}
     files = {name: text.encode() for name, text in texts.items()}
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings(action="ignore"):  # one for each letter that the font lacks
         files |= {f"{name}.pdf": _render_pdf(picture) for name, _, picture in figures}
-    if any("Glyph" in str(warning.message) for warning in caught):
-        warnings.warn("the font of the PDF figures lacks letters of your labels, and shows boxes", Notice, stacklevel=2)
+    if figures and (lacking := _find_lacking_signs(texts["results.csv"])):
+        warnings.warn(f"the font of the PDF figures lacks {lacking[:20]}, and shows boxes", Notice, stacklevel=2)
     try:
         _replace_files(folder / FOLDER, files)
     except OSError as error:
@@ -55,6 +56,11 @@ def _replace_files(folder: Path, files: Mapping[str, bytes]) -> None:
             (folder / Path(name).name).unlink(missing_ok=True)
     for name, content in {**files, _LIST_FILE: "\n".join(files).encode()}.items():
         write_atomically(folder / name, content)
+
+
+def _find_lacking_signs(text: str) -> str:
+    known = get_font(findfont(FontProperties())).get_charmap()
+    return "".join(sign for sign in dict.fromkeys(text) if sign.isprintable() and ord(sign) not in known)
 
 
 def _render_pdf(picture: Picture) -> bytes:

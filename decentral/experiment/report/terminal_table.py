@@ -93,7 +93,7 @@ def build_joint_tables(report: JointReport) -> list[TerminalTable]:
     shown = [grid for grid in grids[1:] if grid.name in _MAIN_RESULTS]
     if not report.sweep:
         return [build_joint_table(report.joint), *(_build_grid_table(grid, report) for grid in shown)]
-    return [_build_grid_table(grid, report) for grid in (grids[0], *shown)]
+    return [_build_grid_table(grid, report) for grid in (*grids[:1], *shown)]
 
 
 def _build_grid_table(grid: Grid, report: JointReport) -> TerminalTable:

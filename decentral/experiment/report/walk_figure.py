@@ -21,6 +21,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
 from decentral.topology.drawing.layout import compute_layout
+from decentral.topology.drawing.picture import Picture
 from decentral.topology.walks.walk_steps import Floats, Integers
 
 RC: Any = {"svg.fonttype": "none", "svg.hashsalt": "decentral", "font.size": 9, "text.parse_math": False}
@@ -82,7 +83,7 @@ def draw_walks(
         format: svg or png.
     """
     panels = len(visited)
-    drawing = Figure(figsize=(3.5 * panels + 4.4, 4.1), layout="constrained")
+    drawing = Picture(figsize=(3.5 * panels + 4.4, 4.1), layout="constrained")
     axes = drawing.subplots(1, panels + 1, width_ratios=[3.5] * panels + [4.1])
     if len(graph) <= DRAWN_NODES and graph.number_of_edges() <= DRAWN_EDGES:
         _draw_graphs(drawing, axes[:panels], graph, target, visited)

@@ -21,18 +21,25 @@ def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
     return _follow_record(experiment, settings)
 
 
-def keep_table_rules(experiment: Experiment, run: Path | None) -> Experiment:
-    """Return the experiment, set to read its table by the same rules as the run that it resumes.
+def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
+    """Return the experiment, set to read its table and to route its tokens as the run that it resumes does.
 
-    Earlier releases read tables differently, and a resumed run must go on with the same samples.
+    Earlier releases read tables differently, and a resumed run must go on with the same samples. Their tokens had
+    letters by default, whose times and bytes are others.
 
     Args:
         run: folder of the run to resume; None for a new run.
     """
-    if run is None or not isinstance(experiment.data, Columns):
+    has_auto_route = getattr(experiment.algorithm, "route", None) == "auto"
+    if run is None or not (has_auto_route or isinstance(experiment.data, Columns)):
         return experiment
     settings = _read_settings(run)
-    return experiment if settings is None else _follow_record(experiment, settings)
+    if settings is None:
+        return experiment
+    if has_auto_route and settings["algorithm"].get("route", "letters") == "letters":
+        letters = experiment.algorithm.model_copy(update={"route": "letters"})
+        experiment = experiment.model_copy(update={"algorithm": letters})
+    return _follow_record(experiment, settings)
 
 
 def _read_settings(run: Path) -> Mapping[str, Any] | None:

@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
 from decentral.topology.analysis.ranking import Criterion, RankedTopology
+from decentral.topology.drawing.picture import Picture
 
 COLORED_CURVES = 10
 """Number of curves with a color of their own; the others are gray."""
@@ -19,7 +20,7 @@ LEARNING_RATES = np.logspace(-3, 0, 100)
 @matplotlib.rc_context({"svg.hashsalt": "decentral", "font.size": 9, "text.parse_math": False})
 def write_figure(entries: Sequence[RankedTopology], criterion: Criterion, title: str, path: Path) -> None:
     """Write the figure as SVG or PNG."""
-    figure = Figure(figsize=(9, 5.5), layout="constrained")
+    figure = Picture(figsize=(9, 5.5), layout="constrained")
     if criterion.gamma is None and criterion.link is None:
         _draw_curves(figure, entries)
     else:

@@ -121,7 +121,7 @@ def test_only_a_method_with_exchanges_gets_links_of_nccl() -> None:
 
     def work(session: Session) -> list[bool]:
         with pytest.raises(ConfigError, match="NCCL receives only from a named one"):
-            Loop.start(session, {"algorithm": "mcgd"})
+            Loop.start(session, {"algorithm": {"name": "mcgd", "route": "letters"}})
         has_links = []
         for name in ("dsgd", "diloco"):
             driver = Loop.start(session, {"algorithm": name}).wrapped.rounds.node.driver

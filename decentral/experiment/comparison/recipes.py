@@ -1,0 +1,27 @@
+"""Reads from a prepared run the settings by which its method steps."""
+
+from statistics import mean
+
+from decentral.experiment.results.recipe import Recipe
+from decentral.experiment.setup.preparation import PreparedRun
+
+_ACCUMULATING = ("allreduce", "ddp", "powersgd")
+"""Methods whose `every` counts the minibatches of one step."""
+
+
+def read_recipe(prepared: PreparedRun) -> Recipe:
+    """Return the recipe of a run, with the defaults of its optimizer and its method."""
+    section = prepared.method.stepping_algorithm
+    group = prepared.optimizer_factory.example.param_groups[0]
+    optimizer_momentum = group.get("momentum") or group.get("betas", [0.0])[0] or 0.0
+    momentum, outer_momentum = prepared.algorithm.stepping_method.read_momenta(float(optimizer_momentum))
+    sizes = prepared.experiment.batch_size
+    minibatches = getattr(section, "every", 1) if section.name in _ACCUMULATING else 1
+    return Recipe(
+        optimizer=prepared.method.optimizer.name.rpartition(".")[2],
+        lr=prepared.method.optimizer.lr,
+        momentum=momentum,
+        outer_momentum=outer_momentum,
+        batch_size=minibatches * (mean(sizes) if isinstance(sizes, list) else sizes),
+        grows_batch=prepared.task.batch_policy is not None,
+    )
