@@ -63,3 +63,10 @@ baselines:                                    # with the settings from which the
   - label: two levels
     algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2], [3, 4], [5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
     topology: complete
+  - label: DDP, accumulating
+    algorithm: {name: allreduce, every: 3, compression: bf16}
+    optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: one node
+    algorithm: allreduce
+    nodes: 1
+    optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}

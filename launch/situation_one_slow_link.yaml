@@ -51,3 +51,10 @@ baselines:                                    # with the settings from which the
     algorithm: {name: streaming, bits: auto}
     topology: complete
     nodes: 7
+  - label: DDP, accumulating
+    algorithm: {name: allreduce, every: 12, compression: bf16}
+    optimizer: {name: sgd, lr: 0.76, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: one node
+    algorithm: allreduce
+    nodes: 1
+    optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}

@@ -51,3 +51,10 @@ baselines:                                    # with the settings from which the
     optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: PowerSGD
     algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
+  - label: DDP, accumulating
+    algorithm: {name: allreduce, every: 4, compression: bf16}
+    optimizer: {name: sgd, lr: 0.304, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: one node
+    algorithm: allreduce
+    nodes: 1
+    optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}

@@ -9,7 +9,7 @@ After such a change, `--again` with a new folder of runs measures the kept cells
 
 import sys
 from argparse import ArgumentParser
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from tests.situations_study.table import METHODS, build_summary, build_table, dr
 def measure(situations: list[str], methods: list[str], runs: Path, jobs: int) -> None:
     """Measure the missing cells, and keep each situation as soon as it has finished."""
     missing = {name: [each for each in find_missing(name, read_cells()) if each in methods] for name in situations}
-    with ThreadPoolExecutor(jobs) as pool:
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
         begun = {pool.submit(compare, name, own, runs): name for name, own in missing.items() if own}
         for done in as_completed(begun):
             keep(begun[done], done.result())

@@ -2,8 +2,6 @@
 
 import json
 import shutil
-import subprocess
-import sys
 import warnings
 from pathlib import Path
 from typing import Any
@@ -20,7 +18,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.preparation import prepare_all
 from decentral.experiment.simulation import configure_torch
-from tests.situations_study.cells import Cell, load_situation, read_file
+from tests.situations_study.cells import Cell, load_situation
 
 
 def share_limit(same_task: Path, out: Path) -> Path:
@@ -42,23 +40,23 @@ def format_settings(settings: dict[str, Any]) -> list[str]:
     return [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
 
 
-def compare(name: str, methods: list[str], runs: Path) -> Comparison:
-    """Compare some methods of a situation; its first one always takes part."""
-    out = open_folder(name, runs)
-    lists = {key: [each for each in entries if each["label"] in methods] for key, entries in read_file(name)[1].items()}
-    command = ["speedup", f"situation_{name}", "--simulated", "--tune", "--resume", str(out), *format_settings(lists)]
-    with (runs / f"{name}.log").open("a") as log:
-        subprocess.run([sys.executable, "-m", "decentral", *command], stdout=log, stderr=log, check=True)
-    return read_comparison(out / COMPARISON_FILE)
+def compare(name: str, labels: list[str], runs: Path) -> Comparison:
+    """Tune and compare some methods of a situation."""
+    experiment = load_situation(name)
+    methods = [method for method in resolve_methods(experiment) if method.label in labels]
+    return _compare(experiment, methods, open_folder(name, runs), tuning=True)
 
 
 def compare_again(name: str, cells: list[Cell], runs: Path) -> Comparison:
     """Compare the methods of some cells of a situation with their chosen settings. Only the limit is tuned."""
     experiment = load_situation(name)
-    out = open_folder(name, runs)
     methods = [restore_method(experiment, cell) for cell in cells]
+    return _compare(experiment, methods, open_folder(name, runs), tuning=False)
+
+
+def _compare(experiment: Experiment, methods: list[ResolvedMethod], out: Path, tuning: bool) -> Comparison:
     with configure_torch(experiment), warnings.catch_warnings(action="ignore"):
-        compare_simulated(experiment, out, "python -m tests.situations_study --again", _ignore, candidates=methods)
+        compare_simulated(experiment, out, "python -m tests.situations_study", _ignore, tuning, methods)
         add_limit(experiment, out, _ignore, tuning=True)
     return read_comparison(out / COMPARISON_FILE)
 

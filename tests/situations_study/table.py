@@ -17,11 +17,15 @@ METHODS = {  # title, color and marker
     "local SGD": ("local SGD", "#7c8694", "X"),
     "FedBuff": ("FedBuff", "#a87a58", "*"),
     "PowerSGD": ("PowerSGD", "#7a7a2e", "x"),
+    "one node": ("one node", "#b0479a", "<"),
+    "DDP, accumulating": ("DDP, accumulating", "#111111", "+"),
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
 BY_HAND = ("two levels", "slow nodes left out")
 """Rivals that are our own method, with groups that were chosen by hand."""
+USUAL = ("DDP", "DDP, accumulating", "one node")
+"""What people would run without decentral."""
 PLAIN_WORDS = {
     "fast_links": "all links are fast",
     "slow_links": "all links are slow",
@@ -39,15 +43,16 @@ PLAIN_WORDS = {
 
 
 def build_summary(cells: list[Cell]) -> list[str]:
-    """Return the lines of the README's table, which compares with DDP and with the best published rival."""
-    titles = ["situation", "our efficiency", "speed-up over DDP", "best published rival", "speed-up over that"]
+    """Return the lines of the README's table: over the best of DDP and one node, and over the best published rival."""
+    titles = ["situation", "our efficiency", "best of DDP and one node", "speed-up over that"]
+    titles += ["best published rival", "speed-up over that"]
     rows = []
     for situation, words in PLAIN_WORDS.items():
         if row := select(cells, situation):
+            usual = _find_best([cell for name, cell in row.items() if name in USUAL])
             best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
-            over_ddp = _compare(row[OURS], row["DDP"]).median
-            times = f"{over_ddp:.0f}x" if over_ddp >= 3 else f"{over_ddp:.1f}x"
-            rows.append([words, _format_efficiency(row[OURS]), times, best["method"], _describe(row[OURS], best)])
+            over_usual = [usual["method"], f"{_compare(row[OURS], usual).median:.1f}x"]
+            rows.append([words, _format_efficiency(row[OURS]), *over_usual, best["method"], _describe(row[OURS], best)])
     return _format_table(titles, rows)
 
 
