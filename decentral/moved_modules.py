@@ -48,7 +48,7 @@ MOVED_DOWN: dict[str, str] = {
     "runtime.launch.rendezvous": "admission job_secret link_address link_probes meeting store_keeper stores tls",
     "runtime.launch.groups": "address_backend default_group guarded_collectives node_group process_groups "
     "transport_choice",
-    "runtime.launch.supervision": "first_fault independent_ranks job_store roster script_job survival",
+    "runtime.launch.supervision": "independent_ranks job_store script_job survival",
     "runtime.launch.checks": "doctor job_doctor probes subprocess_probe",
     "runtime.launch.scripts": "job_script own_files",
     "integrations.loop.arguments": "data_parallel method_description needed_samples overrides plans rank_agreement "
@@ -56,11 +56,11 @@ MOVED_DOWN: dict[str, str] = {
     "integrations.loop.model": "flat_model model_average module_hooks recomputation rounded_parameters "
     "sharded_model weight_matching",
     "integrations.loop.optimizers": "closures inner_optimizers schedulers step_guard user_optimizer",
-    "integrations.loop.steps": "batch_agreement first_gradient joining loop_end round_progress rounded_messages "
+    "integrations.loop.steps": "batch_agreement first_gradient joining round_progress rounded_messages "
     "rounds step_loop",
     "integrations.loop.ddp": "ddp_reducer gradient_watch plain_rounds",
     "integrations.loop.state": "checkpoint_planners distributed_checkpoint load_detection load_within_round "
-    "new_start saved_state shared_state start_agreement",
+    "new_start saved_state shared_state",
     "integrations.loop.measurement": "printed_values reported_values step_log",
     "experiment.setup": "consensus_steps fewer_nodes gradient_times participation preparation private_setup "
     "refusal_search same_inputs separate_models simulator_setup sites stragglers stream_plans unused_settings",

@@ -45,13 +45,14 @@ MAY_IMPORT_DISTRIBUTED = (
     "decentral.patches",
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
-    "decentral.runtime.health",  # for the store
+    "decentral.runtime.coordination",  # for the store
+    "decentral.runtime.health",
     "decentral.integrations.loop.job",  # for an annotation
     "decentral.integrations.trainers.sharding",
     "decentral.experiment.benchmarks.baselines",
-    "decentral.experiment.training.ddp",
 )
 MAY_EXECUTE_USER_FILES = ("decentral.topology.gallery",)
+STORE_ATTRIBUTES = {"store", "shared_store", "supervisors_store", "open_store", "run_store"}
 LEAVES = {ast.Name, ast.Constant, ast.Load, ast.Store, str, int, bool, type(None)}
 """Parts of syntax trees that the tests look at only from above."""
 
@@ -94,6 +95,7 @@ class Findings:
     offenses: list[tuple[int, str]]
     patches: list[tuple[int, str]]
     tensors_without_device: list[int]
+    stores: list[int]
 
 
 @dataclass(frozen=True)
@@ -108,6 +110,7 @@ class Module:
             import_statements=[node for node in nodes if type(node) in (ast.Import, ast.ImportFrom)],
             compared_names=list(find_compared_names(nodes)),
             offenses=list(offenses(nodes)),
+            stores=[node.lineno for node in nodes if type(node) is ast.Attribute and node.attr in STORE_ATTRIBUTES],
             patches=list(find_patches(nodes)),
             tensors_without_device=list(find_tensors_without_device(nodes)),
         )
@@ -230,6 +233,13 @@ def test_the_lowest_layers_do_without_torch() -> None:
 def test_torch_distributed_is_imported_where_ranks_are_made() -> None:
     others = [name for name in MODULES if not inside_any(name, MAY_IMPORT_DISTRIBUTED)]
     assert not imports_of("torch.distributed", others)
+
+
+def test_loops_and_experiments_touch_no_store() -> None:
+    users = [name for name in MODULES if inside_any(name, ("decentral.integrations", "decentral.experiment"))]
+    for module in ("operations", "replicated_store", "signed_store", "timed_store"):
+        assert not imports_of(f"decentral.runtime.transport.store.{module}", users)
+    assert not [(name, line) for name in users for line in MODULES[name].findings.stores]
 
 
 FORBIDDEN_MODULES = {"pickle", "cPickle", "_pickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}

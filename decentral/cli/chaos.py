@@ -42,7 +42,7 @@ def chaos(
     from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults
     from decentral.experiment.chaos.invariants import find_violations
     from decentral.experiment.chaos.outcome import OUTCOME_FILE, measure_outcome
-    from decentral.experiment.jobs import ranks
+    from decentral.experiment.jobs import ranks, supervised
     from decentral.experiment.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, write_json
     from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
@@ -69,9 +69,7 @@ def chaos(
     with lock_run_folder(folder):
         write_consensus_steps(steps, folder)
         try:
-            ranks.launch_job(
-                invocation, experiment, folder, environment={FOLDER_VARIABLE: str(rounds)}, disturb=faults.disturb
-            )
+            supervised.supervise_all(invocation, experiment, folder, {FOLDER_VARIABLE: str(rounds)}, faults.disturb)
         except JobFailedError as error:
             code = report_error(error)
         finally:

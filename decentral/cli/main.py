@@ -33,6 +33,7 @@ from decentral.cli import (
     simulate,
     speedup,
     status,
+    stop,
     supervise,
     sweep,
     topology,
@@ -82,6 +83,7 @@ app.command("supervise", rich_help_panel=FAULTS, context_settings={"allow_inters
 )
 app.command("join", rich_help_panel=FAULTS)(join.join)
 app.command("status", rich_help_panel=FAULTS)(status.status)
+app.command("stop", rich_help_panel=FAULTS)(stop.stop)
 app.command("chaos", rich_help_panel=FAULTS)(chaos.chaos)
 app.command("doctor", rich_help_panel=TOOLS)(doctor.doctor)
 topology.app.command("explain")(topology_explain.explain)

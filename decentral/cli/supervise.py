@@ -38,16 +38,9 @@ def supervise(
     failure. The script calls `decentral.init({"survive": True})`. Options of this command come before the script.
     """
     with import_without_collection():
-        from decentral.runtime.launch.supervision.script_job import (
-            build_command,
-            build_transport,
-            join_script,
-            supervise_script,
-        )
+        from decentral.runtime.launch.supervision.script_job import build_command, build_transport, supervise_script
 
     command = build_command(words, is_module=is_module)
     transport = build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.
-    if join is not None:
-        raise SystemExit(join_script(command, join, nproc, restarts, transport, print_stderr))
-    raise SystemExit(supervise_script(command, nproc, restarts, transport, print_stderr))
+    raise SystemExit(supervise_script(command, nproc, restarts, transport, print_stderr, join))

@@ -73,9 +73,5 @@ def _find_plan(experiment: "Experiment") -> "Plan | None":
     world = join_world(this, experiment.model_copy(update={"transport": transport}), experiment_digest(experiment))
     with disable_logging():
         found = agree_on_plan(world, "plan", gallery.read_request(section, experiment.nodes, experiment.folder))
-    job = world.job
-    if job.rank != 0:
-        job.store.set(f"has plan/{job.rank}", "1")
-        return None
-    job.store.wait([f"has plan/{rank}" for rank in range(1, job.size)])  # this rank may keep the store
-    return found
+    world.job.leave_store("has plan")
+    return found if world.job.is_first else None

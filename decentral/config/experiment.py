@@ -58,7 +58,10 @@ class Transport(Section):
     restarts: int = Field(0, ge=0, le=1000)
     """How often `train` starts the process of a failed node again, with `survive`; it takes a neighbor's model.
     Under torchrun the default is its --max-restarts."""
-    vacant: list[Annotated[int, Field(ge=0)]] = Field([])
+    independent_hosts: bool = False
+    """Whether SIGTERM on the first host, and an exception in your code, concern only their own host, with `survive` on
+    several hosts. By default they end the job. An exception on most hosts still does."""
+    vacant: list[Annotated[int, Field(ge=1)]] = Field([])
     """Nodes of the graph that `train` does not start, with `survive`; `decentral join` adds them to the running job."""
 
     def list_starting_nodes(self, nodes: int) -> list[int]:
@@ -70,7 +73,7 @@ class Transport(Section):
         vacant, at = {*self.vacant}, (*self.path, "vacant")
         if vacant and not self.survive:
             raise ConfigError("vacant nodes without survive; set transport.survive: true, or leave vacant out", at)
-        if len(vacant) < len(self.vacant) or not all(0 < node < nodes for node in vacant):
+        if len(vacant) < len(self.vacant) or not all(node < nodes for node in vacant):
             raise ConfigError(
                 f"found {self.vacant}; required: different nodes from 1 to {nodes - 1}, since node 0 starts the job "
                 "and `nodes` counts the vacant ones too",

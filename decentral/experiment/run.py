@@ -60,13 +60,13 @@ from decentral.experiment.training.traced_objective import TracedGradient, trace
 from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
+from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.cpu_share import limit_cpu
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.reports import Activity
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.supervision.leaving import report_minority

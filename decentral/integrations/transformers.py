@@ -189,7 +189,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         """Load this node's own state, if all nodes can. All ranks call it once a training, even with no checkpoint."""
         is_loaded = load_node_state(self._trainer.model, self._saved, checkpoint)
         world = job.get_session().world
-        if not is_loaded and checkpoint is not None and world.rank > 0 and not world.returns:
+        if not is_loaded and checkpoint is not None and not world.is_first and not world.returns:
             # `wrap` has given the model node 0's weights, which may be older than those of this node's checkpoint.
             get_method(self._trainer, "_load_from_checkpoint")(checkpoint)
         self._saved = None

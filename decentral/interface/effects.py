@@ -247,6 +247,7 @@ class Responder(Protocol):
         budget: share of the training's time that messages may take from it; real processes answer later to keep it.
         wake_s: when to call `respond` without a message, by the node's clock; it may change in each call.
         is_held_back: whether the processor allows no more messages; the driver sets it before `settle`.
+        line_rate: bytes a second that the node can send, or infinity if unknown; a real rank sets it likewise.
     """
 
     kinds: tuple[Payload, ...]
@@ -254,6 +255,7 @@ class Responder(Protocol):
     budget: float
     wake_s: float
     is_held_back: bool
+    line_rate: float
 
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         """Handle a message, which is valid until the return, or the time `wake_s`; called by any thread.

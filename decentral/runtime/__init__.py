@@ -8,7 +8,8 @@ drivers/        answer a method's effects, on real processes or in a simulation
 transport/      links between ranks, collectives, and the membership that survives failures
 simulator/      many nodes in one process, in virtual time
 launch/         how processes become the ranks of a job, and how they are supervised
-health/         the nodes' reports, the guard against spikes, and the quorum
+coordination/   how ranks agree: their reports, meetings and decisions
+health/         a job's status, and the guard against spikes
 emulation/      slows real links down to given rates and latencies
 merge/          makes one model of the models of all nodes
 multirank/      divides one model over the ranks of a node
@@ -19,7 +20,7 @@ The files beside `node.py` are small tools for the loops:
 
 a model's memory        parameter_views, shards, kept_buffers, pieces, stored_vectors
 the start of a run      initial_model, model_structure, batch_agreement
-steps                   step_checks, step_total, meetings, reset_watch, statistics, timeline, events
+steps                   step_checks, meetings, reset_watch, statistics, timeline, events
 the averaged model      averaged_model, matched_models, token_recovery
 saved and sent state    state_serialization/, method_state, handover, pooling, atomic_write, bitwise_equality
 slow nodes on purpose   stragglers, cpu_share

@@ -29,13 +29,13 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, LossAndGradient, Peer
 from decentral.interface.resets import NEVER, ResetLog, ResetPhase
 from decentral.runtime import pieces
+from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.reports import Activity
 from decentral.runtime.health.spike_guard import NoGuard, SpikeGuard
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.node_reporting import HealthReporting, NoReporting
@@ -348,7 +348,7 @@ class Node:
         began = monotonic()
         try:
             with (
-                self._rank.report_activity(Activity.WAITING),
+                self._rank.report_activity(Activity.WAITING, "the end of its steps"),
                 self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError),
             ):
                 self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
@@ -380,6 +380,13 @@ class Node:
             self._replace_resets(None)
             self.origin = self.round
             self._initial_x = None if self._initial_x is None else store_copy(self.x.cpu())
+
+    def take_lead(self, resumed_step: int) -> None:
+        """Go on from a loaded state that is newer than the running job's. The other nodes come back with that state."""
+        assert self._rank.membership is not None
+        self._rank.membership.take_lead(resumed_step)
+        self.restart()
+        self._must_resume = False
 
     def reset(self) -> None:
         """Go back to the initial model and state, as a new process would, once neighbors have forgotten this node."""

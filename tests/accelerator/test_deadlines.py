@@ -144,7 +144,7 @@ def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: 
     skipped_s = [0.0]
     monkeypatch.setattr(transfer_watch, "monotonic", lambda: monotonic() + skipped_s[0])
 
-    def end_rank(_store: Any, _epoch: int, _rank: int, error: LostNeighborError, _explain: Any) -> None:
+    def end_rank(_world: World, _epoch: int, error: LostNeighborError, _explain: Any) -> None:
         errors.append(str(error))
         has_ended.set()
 
@@ -195,7 +195,7 @@ def test_the_gradients_of_ddp_are_watched_too(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(stream, "record_event", Reached)  # which is never reached
     monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)
     monkeypatch.setattr(world_module, "choose_backend", lambda *_: Backend("NCCL", lambda *_: None, stream))
-    monkeypatch.setattr(driver_building, "end_rank", lambda *given: errors.put(given[3]))
+    monkeypatch.setattr(driver_building, "end_rank", lambda *given: errors.put(given[2]))
     monkeypatch.delenv("RANK", raising=False)
     decentral.init(timeout_s=0.1)
     try:

@@ -11,10 +11,11 @@ from decentral.config.loading import load_experiment
 from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
+from decentral.runtime.coordination.ending import Fate
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.supervision.job_store import JobStore
-from decentral.runtime.launch.supervision.roster import Roster
+from decentral.runtime.launch.supervision.places import announce_start
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.survival.liveness import announce_linked
 from tests.cli.conftest import Command
@@ -25,6 +26,7 @@ def running(file: Path, *more: str) -> Iterator[JobStore]:
     with use_environment({SECRET_VARIABLE: "made"}):
         job, overrides = JobStore.keep("", 30), ["transport.survive=true", *more]
         publish_experiment(job.store, experiment_digest(load_experiment(file, overrides).experiment))
+    announce_start(job.store, range(4))
     for rank in range(4):
         announce_linked(job.store, rank)
     folder = create_run_folder(file.with_name("run"), "")
@@ -55,7 +57,7 @@ def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> No
     file = small.with_name("run") / JOB_FILE
     with running(small) as job:
         left_by_a_kill = file.read_text()
-        Roster(job.store).report_finished(0)
+        job.open_ending().report_exit(0, Fate.FINISHED)
         assert refuse(decentral).startswith("the job in run is over; ")
     assert refuse(decentral).startswith("the job in run is over, or runs without transport.survive")
     file.write_text(left_by_a_kill.replace('"id": "', '"id": "earlier'))
@@ -77,7 +79,7 @@ def test_a_method_that_rules_it_out_is_not_joined(
     ("transport", "line"),
     [
         ("{vacant: [1]}", "vacant nodes without survive"),
-        ("{survive: true, vacant: [0]}", "required: different nodes from 1 to 3"),
+        ("{survive: true, vacant: [0]}", "an integer, at least 1"),
         ("{survive: true, vacant: [4]}", "required: different nodes from 1 to 3"),
         ("{survive: true, name: nccl}", "survive over nccl, which ends with the first failure; use auto"),
     ],

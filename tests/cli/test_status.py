@@ -10,8 +10,8 @@ import pytest
 
 from decentral.config import Transport
 from decentral.experiment.jobs import status as job_status
+from decentral.runtime.coordination.reports import Activity, Report, Reports
 from decentral.runtime.health import status
-from decentral.runtime.health.reports import Activity, Report, Reports
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
@@ -19,7 +19,10 @@ from tests.cli.conftest import Command
 from tests.hosts.jobs import wait_until
 from tests.wrapping.test_supervised_script import start
 
-TRAINING = Report("here", 1, Activity.TRAINING, 0.1, 90, 0, 100, 20.0, 0.0, None, [1], [2], 5.0, "link")
+TRAINING = Report(
+    "here", 1, Activity.TRAINING, 0.1, 90, job_step=100, steps_per_s=20.0, neighbors=[1], lost_neighbors=[2]
+)
+TRAINING = replace(TRAINING, pass_steps=5.0, pass_limit="link")
 
 
 def write_reports(store: object) -> None:

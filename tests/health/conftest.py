@@ -4,7 +4,8 @@ import logging
 
 import pytest
 
-from decentral.runtime.health import corroboration, reporter
+from decentral.runtime.coordination import reporter
+from decentral.runtime.health import corroboration
 from tests.event_log import EventLog
 from tests.wrapping.conftest import _one_thread as _one_thread
 from tests.wrapping.conftest import _short_pauses as _short_pauses

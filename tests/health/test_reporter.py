@@ -6,8 +6,8 @@ from queue import Queue
 import pytest
 from torch.distributed import DistNetworkError, HashStore
 
-from decentral.runtime.health.reporter import Reporter
-from decentral.runtime.health.reports import Reports
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Reports
 
 
 @pytest.mark.parametrize(("error", "is_shown"), [(DistNetworkError("gone"), False), (RuntimeError("a mistake"), True)])

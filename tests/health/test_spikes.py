@@ -14,9 +14,9 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.errors import DivergedError
 from decentral.integrations.loop.session import Session
+from decentral.runtime.coordination.reports import Jump, Report, Reports
 from decentral.runtime.health.change_meter import ChangeMeter
 from decentral.runtime.health.corroboration import Corroboration
-from decentral.runtime.health.reports import Jump, Report, Reports
 from decentral.runtime.health.spike_guard import BLOCK, BLOCKS, MODEL, History
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks

@@ -9,9 +9,9 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from decentral.config.registry import class_of
 from decentral.integrations.loop.session import Session
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.health import waiting
-from decentral.runtime.health.reporter import Reporter
-from decentral.runtime.health.reports import Reports
 from decentral.runtime.launch import driver_building
 from tests.contract.runs import sgd
 from tests.event_log import EventLog

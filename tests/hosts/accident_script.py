@@ -5,6 +5,7 @@ Variables change it. A file `accident` makes one happen, and a file `hurry` ends
 
 import json
 import os
+import sys
 import time
 from pathlib import Path
 from zlib import crc32
@@ -19,7 +20,9 @@ EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", 
 STEP_S, RATE = float(os.environ.get("STEP_S", "0.125")), float(os.environ.get("RATE", "0.08"))
 SHIFT = int(os.environ.get("SHIFT", "0"))
 
-decentral.init({"survive": True})
+transport = {"survive": True, "independent_hosts": "INDEPENDENT" in os.environ}
+timeout_s, places = (int(os.environ.get(name, "0")) or None for name in ("TIMEOUT_S", "MAX_NODES"))
+decentral.init(transport, timeout_s=timeout_s, max_nodes=places)
 torch.manual_seed(0)
 teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
 model = nn.Sequential(nn.Linear(32, 64), nn.Tanh() if "TANH" in os.environ else nn.ReLU(), nn.Linear(64, 10))
@@ -45,6 +48,10 @@ def have_accident() -> None:
     file.unlink()
     if kind == "memory":
         torch.empty(1 << 50)
+    if kind == "hang":
+        time.sleep(3600)
+    if kind == "exit":
+        sys.exit(0)
     if kind == "exception":
         raise ValueError("the script's own")
     with torch.no_grad():

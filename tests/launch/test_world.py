@@ -81,7 +81,7 @@ def test_the_first_report_stays(meeting: str) -> None:
     """One node diverges, its neighbors lose it, theirs lose them: what helps is the first word, not the last."""
 
     def work(world: World) -> list[object]:
-        told: list[object] = [world.first_fault(0)]
+        told: list[object] = [world.open_ending(0).find_failure()]
         world.broadcast_text("asked before", "any")
         if world.rank == 0:
             world.report(0, DivergedError.at(0, 17, float("nan")))
@@ -89,13 +89,13 @@ def test_the_first_report_stays(meeting: str) -> None:
             world.store.set("reported", "yes")
         world.store.wait(["reported"])
         world.report(0, LostNeighborError(f"an echo at {world.rank}"))
-        told += [world.first_fault(0), world.first_fault(1)]
+        told += [world.open_ending(0).find_failure(), world.open_ending(1).find_failure()]
         return told
 
-    first = (5, str(DivergedError.at(0, 17, float("nan"))))
+    first = (5, str(DivergedError.at(0, 17, float("nan"))), 0)
     for told in on_ranks(3, work):
         assert told[1:] == [first, None], "and another run of the job has a word of its own"
-    assert on_ranks(1, lambda world: world.first_fault(0)) == [None]
+    assert on_ranks(1, lambda world: world.open_ending(0).find_failure()) == [None]
 
 
 @pytest.mark.long
@@ -105,7 +105,7 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
         first, second = pool.map(lambda rank: join(rank, 2, timeout_s=5.0), range(2))
     object.__setattr__(first, "store", None)  # the server ends with its last reference
     second.report(0, LostNeighborError("node 1 lost node 0"))
-    assert second.first_fault(0) in (None, (4, "node 1 lost node 0"))
+    assert second.open_ending(0).find_failure() in (None, (4, "node 1 lost node 0", 1))
     with pytest.raises(LostNeighborError, match="node 1 waited for node 0's 'folder' until the timeout"):
         second.broadcast_text("folder", "")
 

@@ -17,11 +17,12 @@ from torch import Tensor
 from decentral.algorithms import HUB_METHODS
 from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import start_agreement
+from decentral.integrations.loop.state import votes
 from tests.laws.wrapped_cases import (
     CASES,
     count_ranks,
     has_own_loop,
+    impatient_place,
     is_asynchronous,
     list_cases,
     mark_if_further,
@@ -182,7 +183,8 @@ def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
 @pytest.mark.usefixtures("looks_often")
 @pytest.mark.parametrize("others", ["train on", "wait for it"])
 def test_one_rank_of_an_asynchronous_method_may_load_alone(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.1 if others == "wait for it" else 100.0)
+    if others == "wait for it":
+        monkeypatch.setattr(votes, "Place", impatient_place)
     has_gone_on = Event()
 
     def work(session: Session) -> None:

@@ -12,11 +12,20 @@ import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import start_agreement
+from decentral.integrations.loop.state import votes
+from decentral.runtime.coordination import reporter, waits
 from tests.event_log import EventLog
-from tests.laws.wrapped_cases import CASES, NODES, count_ranks, has_own_loop, is_asynchronous, list_cases, run_on_ranks
+from tests.laws.wrapped_cases import (
+    CASES,
+    NODES,
+    count_ranks,
+    has_own_loop,
+    impatient_place,
+    is_asynchronous,
+    list_cases,
+    run_on_ranks,
+)
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
@@ -35,7 +44,7 @@ pytestmark = IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS_GOSSIP))
 def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each rank saves while the later ones have yet to train, so that its messages are in flight."""
-    monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.02)
+    monkeypatch.setattr(votes, "Place", impatient_place)
     has_saved = [Event() for _ in range(NODES)]
     models: dict[int, torch.Tensor] = {}
     distances: list[float] = []
@@ -151,14 +160,15 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
 
 def test_ranks_that_wait_for_each_other_save_together(monkeypatch: pytest.MonkeyPatch, event_log: EventLog) -> None:
     """The last rank needs answers of the others, which have ended their steps; a line says what those wait for."""
-    monkeypatch.setattr(wrapped_model, "NOTICE_S", 0.01)
+    monkeypatch.setattr(waits, "NOTICE_S", 0.01)
+    monkeypatch.setattr(reporter, "REPORT_EVERY_S", 0.05)
     collective = Barrier(NODES)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, {"algorithm": {"name": "ad-psgd", "max_delay": 1}})
         loop.train(range(3))
         deadline = monotonic() + WAIT_S
-        while session.world.rank == NODES - 1 and "all ranks must call it together" not in event_log.text:
+        while session.world.rank == NODES - 1 and "in decentral.state_dict" not in event_log.text:
             assert monotonic() < deadline
             loop.train([3])
         loop.wrapped.state_dict()

@@ -11,6 +11,7 @@ from decentral.algorithms import ROBUST_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.loop.arguments import settings
 from decentral.integrations.loop.session import Session
+from decentral.runtime.coordination.meeting import Place
 from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.every_method import Loop, in_sessions
 from tests.wrapping.test_whole_registry import ELSEWHERE, REFUSALS
@@ -78,3 +79,8 @@ def take_steps(loop: Loop, steps: int) -> None:
     optimizer: Any = loop.optimizer
     for step in optimizer.steps(steps):
         loop.train([step])
+
+
+def impatient_place(name: str, call: str, patience_s: float, **rules: Any) -> Place:
+    """Return a place at which ranks wait only a moment for one that stands still."""
+    return Place(name, call, min(patience_s, 0.1), **rules)

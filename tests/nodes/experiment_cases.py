@@ -59,7 +59,7 @@ def train(settings: dict[str, Any], folder: Path, origin: ResumePoint | None = N
             run_main_method(world, experiment, Recording(folder, "", lambda *_: None, writes=world.rank == 0), origin)
         else:
             follow_main_method(world, experiment, folder)
-    job.gather_texts("ended", "")
+    job.meet("ended")
 
 
 def read_models(folder: Path) -> Tensor:

@@ -9,9 +9,8 @@ import decentral
 from decentral.config import Transport
 from decentral.integrations.loop.optimizers.step_guard import STEP_CHECKS
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import start_agreement
 from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED
-from decentral.runtime.launch import step_counts
+from decentral.runtime.coordination import meeting
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.messaging import processor_budget, small_vectors
 
@@ -51,8 +50,7 @@ def _no_earlier_checkpointed_model() -> None:
 @pytest.fixture
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let ranks that wait for each other learn of the others' steps within milliseconds."""
-    for module in (step_counts, start_agreement):
-        monkeypatch.setattr(module, "LOOK_S", 0.01)
+    monkeypatch.setattr(meeting, "LOOK_S", 0.01)
 
 
 @pytest.fixture

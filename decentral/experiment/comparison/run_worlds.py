@@ -7,17 +7,14 @@ first ranks. Nodes of several ranks are connected anew for each run, since a div
 
 from collections.abc import Callable
 from dataclasses import replace
-from time import sleep
+from math import inf
 
 from decentral.config import Transport
-from decentral.errors import ConfigError, DivergedError, ExcludedNodeError, LostNeighborError
+from decentral.errors import ConfigError, DivergedError, ExcludedNodeError
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.store.errors import StoreError
-
-_LOOK_EVERY_S = 0.05
 
 
 def check_real_nodes(prepared: PreparedRun) -> None:
@@ -53,9 +50,8 @@ def run_in_own_world(
 
 
 def _build_job(world: World, prepared: PreparedRun, epoch: int) -> World:
-    """Return the world of all ranks of a run, with a part of the store that no other run has."""
-    job = world.job
-    job = replace(job, store=job.open_store(f"world/{epoch}"), supervisors_store=None)
+    """Return the world of all ranks of a run, which shares nothing with those of other runs."""
+    job = world.job.separate(f"world/{epoch}")
     given = job.transport
     if prepared.nodes < world.size:
         alone = Transport(timeout_s=given.timeout_s, connect_timeout_s=given.connect_timeout_s)
@@ -77,10 +73,4 @@ def _run_as_node(world: World, run: Callable[[World], TrainedModules]) -> Traine
 
 def _wait_for_all(job: World, epoch: int) -> None:
     """Wait until all ranks have ended a run, however long that takes; a launcher ends the job if one of them dies."""
-    key = f"world/{epoch}/ended"
-    try:
-        job.store.add(key, 1)
-        while job.store.add(key, 0) < job.size:
-            sleep(_LOOK_EVERY_S)
-    except StoreError as error:
-        raise LostNeighborError(f"rank {job.rank} waited for the end of a run, but rank 0 is gone") from error
+    job.meet(f"world/{epoch}/ended", call="a comparison, between two runs", patience_s=inf)

@@ -8,8 +8,8 @@ import os
 import shlex
 import signal
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,6 @@ from secrets import token_hex
 from typing import TYPE_CHECKING
 
 from decentral.config import Experiment
-from decentral.config.notices import print_stderr
 from decentral.errors import (
     ConfigError,
     JobFailedError,
@@ -40,23 +39,18 @@ from decentral.runtime.launch.launchers.detection import (
     detect_launcher,
 )
 from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
-from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device, select_own_device
 from decentral.runtime.launch.process_settings import end_with_parent, use_environment
-from decentral.runtime.launch.rendezvous.admission import publish_experiment
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator
-from decentral.runtime.transport.store.errors import StoreError
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
     from decentral.runtime.launch.launchers.torchrun import JobOutcome
-    from decentral.runtime.launch.supervision.independent_ranks import Disturb
 
 ONE_SIMULATOR_REMEDY = "all simulated nodes run in one process, so start one, or use `decentral train` for ranks"
 
@@ -208,77 +202,33 @@ def run_on_ranks(
             folder = agree_on_run_folder(world.job, out, experiment.name, continues)
             with stay_in_node(world), lock_run_folder(folder) if reports_results(this) else nullcontext():
                 work(world, folder)
-            _leave_store(world.job)
+            world.job.leave_store("left")
     return folder if reports_results(this) else None
 
 
-def _leave_store(world: "World") -> None:
-    """Make rank 0 wait until all ranks have read their last results, since the store may end with its process."""
-    with suppress(StoreError):  # the work is done, and a rank that has failed says so itself
-        world.store.set(f"left/{world.rank}", "")
-        if world.rank == 0:
-            for rank in range(world.size):
-                world.store.get(f"left/{rank}")
-
-
-def launch_job(
-    invocation: Invocation,
-    experiment: Experiment,
-    folder: Path,
-    lab: NetworkLab | None = None,
-    *,
-    environment: Mapping[str, str] | None = None,
-    disturb: "Disturb | None" = None,
-) -> None:
+def launch_job(invocation: Invocation, experiment: Experiment, folder: Path, lab: NetworkLab | None = None) -> None:
     """Run a command as the ranks of all nodes, on this machine or in a network lab, and return if all ranks succeed.
 
-    Args:
-        environment: further environment variables of the ranks.
-        disturb: injects faults into the ranks of a job that survives failures, for `decentral chaos`.
+    A job with `survive` is started by `supervised.supervise_all` instead.
 
     Raises:
         JobFailedError: a rank failed.
     """
     from decentral.runtime.launch.launchers.torchrun import start_ranks
 
-    made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
-    variables = {**build_rank_variables(experiment), **(environment or {})}
-    with use_environment({SECRET_VARIABLE: made_secret} if made_secret else {}):
-        if experiment.transport.survive:
-            outcome = _supervise_all(invocation, experiment, folder, variables, made_secret, disturb)
-        else:
-            size = experiment.nodes * count_node_ranks(experiment, None)
-            start = partial(start_ranks, size) if lab is None else lab.start
-            outcome = start(invocation.list_arguments(folder), variables)
+    size = experiment.nodes * count_node_ranks(experiment, None)
+    start = partial(start_ranks, size) if lab is None else lab.start
+    with provide_secret():
+        outcome = start(invocation.list_arguments(folder), build_rank_variables(experiment))
     raise_on_failure(outcome, invocation, folder)
 
 
-def _supervise_all(
-    invocation: Invocation,
-    experiment: Experiment,
-    folder: Path,
-    variables: Mapping[str, str],
-    made_secret: str | None,
-    disturb: "Disturb | None",
-) -> "JobOutcome":
-    """Supervise all ranks of a job that survives failures, until they and the ranks that join later have ended."""
-    from decentral.experiment.jobs.running_job import advise_join, announce_job
-    from decentral.experiment.run import experiment_digest
-    from decentral.runtime.launch.supervision.independent_ranks import Supervisor
-    from decentral.runtime.launch.supervision.job_store import JobStore
-
-    transport = experiment.transport
-    count = count_node_ranks(experiment, None)
-    starting = list_ranks(transport.list_starting_nodes(experiment.nodes), count)
-    variables = {**variables, "LOCAL_WORLD_SIZE": str(len(starting))}
-    with closing(JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)) as job:
-        publish_experiment(job.store, experiment_digest(experiment), list_settings(experiment))
-        advice = advise_join(experiment, folder)
-        supervisor = Supervisor(job, experiment.nodes * count, print_stderr, transport.restarts, disturb, advice=advice)
-        for rank in starting:
-            supervisor.claim([rank])
-        with announce_job(job, folder, invocation.file, invocation.overrides, invocation.more, made_secret):
-            return supervisor.run(invocation.list_arguments(folder), variables)
+@contextmanager
+def provide_secret() -> Iterator[str | None]:
+    """Give the job a secret for the context, and yield it; yield None if the user has given one."""
+    made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
+    with use_environment({SECRET_VARIABLE: made_secret} if made_secret else {}):
+        yield made_secret
 
 
 def build_rank_variables(experiment: Experiment) -> dict[str, str]:

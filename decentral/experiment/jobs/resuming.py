@@ -1,17 +1,16 @@
 """Choose the run folder and the checkpoint from the options `--resume`, `--from` and `--continue`.
 
-The hosts of a job need not share a disk. So each node reports its checkpoints in the job's store, node 0 chooses among
-them, and the other nodes adopt the choice.
+The hosts of a job need not share a disk. So the nodes meet and tell their checkpoints, node 0 chooses among them, and
+the other nodes adopt the choice.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
 
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
-from decentral.errors import ConfigError, LostNeighborError
+from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.resume import ResumePoint, select_checkpoint
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.jobs.ranks import is_launched_by_decentral
@@ -26,9 +25,6 @@ from decentral.experiment.results.run_folder import (
 )
 from decentral.runtime.launch.launchers.detection import count_restarts
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.store.errors import StoreError
-
-_ROUNDS_KEY = "checkpoints of"
 
 
 def parse_resume_point(resume: Path | None, checkpoint: str | None, out: Path | None) -> ResumePoint | None:
@@ -82,28 +78,28 @@ def clear_begun_run(out: Path | None, continues: bool) -> None:
         print_stderr(f"started again: without a checkpoint the run begins anew; {kept} has the last attempt")
 
 
-def report_checkpoints(store: Any, node: int, out: Path | None, resume_point: ResumePoint | None) -> None:
-    """Publish in the job's store which checkpoints this host has, for `choose_run_folder` on node 0."""
+def list_checkpoints(out: Path | None, resume_point: ResumePoint | None) -> list[int]:
+    """Return the rounds of this host's checkpoints, for `choose_run_folder` on node 0."""
     folder = resume_point.run_folder if resume_point else out
-    store.set(f"{_ROUNDS_KEY}/{node}", json.dumps(CheckpointStore(folder).list_rounds() if folder else []))
+    return CheckpointStore(folder).list_rounds() if folder else []
 
 
 def choose_run_folder(
-    store: Any, experiment: Experiment, out: Path | None, resume_point: ResumePoint | None, continues: bool
+    checkpoints: Iterable[Sequence[int]],
+    experiment: Experiment,
+    out: Path | None,
+    resume_point: ResumePoint | None,
+    continues: bool,
 ) -> tuple[Path, ResumePoint | None]:
     """On node 0, choose the job's run folder and the checkpoint to resume from, if any, which may be on any host.
 
+    Args:
+        checkpoints: what `list_checkpoints` has returned on each node.
+
     Raises:
         ConfigError: there is no such checkpoint, or the folder cannot be used.
-        LostNeighborError: a node did not call `report_checkpoints`.
     """
-    starting = experiment.transport.list_starting_nodes(experiment.nodes)
-    try:
-        rounds = sorted({round for node in starting for round in json.loads(store.get(f"{_ROUNDS_KEY}/{node}"))})
-    except StoreError as error:
-        raise LostNeighborError(
-            "node 0 waited in vain for the others' checkpoints; check that all ranks run"
-        ) from error
+    rounds = sorted({round for of_node in checkpoints for round in of_node})
     chosen = select_checkpoint(resume_point, rounds) if resume_point else find_begun_run(out, continues, rounds)
     if chosen:
         adopt_run_folder(chosen.run_folder, format_start(), resumes=True)
@@ -122,11 +118,11 @@ def agree_on_start(
     if is_launched_by_decentral():  # the parent process has already chosen
         assert out is not None
         return out, resume_point
-    report_checkpoints(world.store, world.rank, out, resume_point)
+    checkpoints = world.meet("checkpoints", list_checkpoints(out, resume_point))
     choice = ""
     if world.rank == 0:
         continues = continues or (out is not None and count_restarts() > 0)
-        folder, chosen = choose_run_folder(world.store, experiment, out, resume_point, continues)
+        folder, chosen = choose_run_folder(checkpoints.values(), experiment, out, resume_point, continues)
         choice = json.dumps([str(folder), chosen.checkpoint if chosen else None, read_start(folder)])
     name, checkpoint, start = json.loads(world.broadcast_text("start", choice))
     folder = Path(name)

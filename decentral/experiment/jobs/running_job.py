@@ -1,6 +1,6 @@
 """The description of a running job that survives failures: where it answers, and which command it runs.
 
-The process that begins the job writes the description to the run folder and to the job's store. The other supervisors,
+The process that begins the job writes the description to the run folder, and publishes it. The other supervisors,
 `decentral join` and `decentral status` read it there. A supervisor is a process that starts and watches ranks. On a
 further host, it writes a copy to that host's run folder, with its own `working_folder`, and with the address at which
 it has joined the job as `host` and `port`.
@@ -28,8 +28,6 @@ from decentral.runtime.transport.tcp.addresses import Address
 
 JOB_FILE = "job.json"
 """File in the run folder that holds the `RunningJob` while the job runs."""
-JOB_KEY = "running job"
-"""Key of the `RunningJob` in the job's store."""
 
 
 class RunningJob(BaseModel):
@@ -67,7 +65,7 @@ class RunningJob(BaseModel):
 def announce_job(
     job: JobStore, folder: Path, file: Path, overrides: Sequence[str], options: Sequence[str], made_secret: str | None
 ) -> Iterator[None]:
-    """Write a `RunningJob` to the job's store and run folder, and remove the file when the context ends.
+    """Publish a `RunningJob` and write it to the run folder; remove the file when the context ends.
 
     Args:
         file, overrides, options: the experiment file, the `-s` settings and the further options of the command.
@@ -87,7 +85,7 @@ def announce_job(
             secret_file=secret_file,
             start=read_start(folder),
         )
-        job.store.set(JOB_KEY, running.model_dump_json())
+        job.publish_description(running.model_dump_json())
         running.write()
         try:
             yield

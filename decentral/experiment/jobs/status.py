@@ -1,4 +1,4 @@
-"""Publish and read the status of a running job, for `decentral status`.
+"""Publish and read the status of a running job, for `decentral status` and `decentral stop`.
 
 The members of a job with `survive` answer requests at a port. In any other job, a background thread of node 0 writes
 the status to a file in the run folder.
@@ -14,8 +14,8 @@ from time import time
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.running_job import JOB_FILE, parse_job_address, read_running_job
 from decentral.experiment.results.run_folder import write_json
-from decentral.runtime.health.reporter import CLOSING_S, REPORT_EVERY_S
-from decentral.runtime.health.status import Status, StatusBoard
+from decentral.runtime.coordination.reporter import CLOSING_S, REPORT_EVERY_S
+from decentral.runtime.health.status import Status
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
@@ -42,7 +42,7 @@ def publish_status(world: World, folder: Path) -> Iterator[None]:
     is_over = Event()
 
     def write() -> None:
-        board = StatusBoard(world.shared_store)
+        board = world.open_status_board()
         with suppress(StoreError):  # the store is gone, which the training itself reports
             while not is_over.wait(REPORT_EVERY_S):
                 board.refresh()
@@ -67,16 +67,12 @@ def read_status(job: str) -> Status:
         ConfigError: `job` is neither an address nor a run folder, or the job has another secret.
     """
     folder = Path(job)
-    if address := parse_job_address(job):
-        return _ask_any([address])
-    if (folder / JOB_FILE).exists():
-        running = read_running_job(folder)
-        with use_environment({SECRET_VARIABLE: running.read_secret()}):
-            return _ask_any(running.list_addresses())
+    if (status := _ask_members(job, stops=False)) is not None:
+        return status
     with suppress(FileNotFoundError, NotADirectoryError):
         if time() - (folder / STATUS_FILE).stat().st_mtime < OUTDATED_S:
-            status: Status = json.loads((folder / STATUS_FILE).read_bytes())
-            return status
+            published: Status = json.loads((folder / STATUS_FILE).read_bytes())
+            return published
     if not (folder / "started.json").exists():
         raise ConfigError(
             f"found {job!r}; required: HOST:PORT of a member of a job, or the folder of `decentral train`"
@@ -84,12 +80,31 @@ def read_status(job: str) -> Status:
     raise NoJobError(f"no job trains in {folder} now; `decentral report {folder}` shows what it has recorded")
 
 
-def _ask_any(addresses: list[Address]) -> Status:
+def request_stop(job: str) -> Status:
+    """Ask a job to stop, and return its status; the argument and the errors are as for `read_status`."""
+    if (status := _ask_members(job, stops=True)) is not None:
+        return status
+    read_status(job)
+    raise ConfigError(f"the job in {job} runs without transport.survive; send it SIGTERM, and it writes a checkpoint")
+
+
+def _ask_members(job: str, *, stops: bool) -> Status | None:
+    """Return the status that a member of a job tells; None if `job` names no job that answers at a port."""
+    if address := parse_job_address(job):
+        return _ask_any([address], stops)
+    if not (Path(job) / JOB_FILE).exists():
+        return None
+    running = read_running_job(Path(job))
+    with use_environment({SECRET_VARIABLE: running.read_secret()}):
+        return _ask_any(running.list_addresses(), stops)
+
+
+def _ask_any(addresses: list[Address], stops: bool) -> Status:
     """Return the status from the first address that answers, or raise NoJobError."""
     failures = []
     for address in addresses:
         try:
-            return ask_status(address)
+            return ask_status(address, stops=stops)
         except ConnectionError as error:
             failures.append(str(error))
     raise NoJobError(

@@ -23,7 +23,7 @@ from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.jobs.status import publish_status
-from decentral.experiment.jobs.supervised import supervise_launched_rank
+from decentral.experiment.jobs.supervised import supervise_all, supervise_launched_rank
 from decentral.experiment.main_method import follow_main_method, run_main_method, write_missing_comparison
 from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import COMPARISON_FILE
@@ -147,8 +147,12 @@ class _TrainingJob:
         options = [*(resume_point.options if resume_point else ()), *self.invocation.more]
         with lock_run_folder(folder):
             write_consensus_steps(steps, folder)
-            ranks.launch_job(replace(self.invocation, more=options), experiment, folder, lab)
-            if experiment.transport.survive and not (folder / COMPARISON_FILE).exists():
+            invocation = replace(self.invocation, more=options)
+            if not experiment.transport.survive:
+                ranks.launch_job(invocation, experiment, folder, lab)
+                return folder
+            supervise_all(invocation, experiment, folder)
+            if not (folder / COMPARISON_FILE).exists():
                 write_missing_comparison(folder, command, prepared)
         return folder
 

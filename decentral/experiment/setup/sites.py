@@ -46,7 +46,7 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
             if not world.returns:
                 # Wait for the other ranks: exiting now might take away texts that they have yet to read.
                 with suppress(LostNeighborError):
-                    world.gather_texts("sites/end", "")
+                    world.meet("sites/end")
             notes = getattr(error, "__notes__", None)
             if not world.transport.survive or not notes:
                 raise

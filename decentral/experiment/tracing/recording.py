@@ -8,7 +8,6 @@ from pathlib import Path
 from decentral.experiment.tracing.files import write_rank_trace
 from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import DEFAULT_ROUNDS, Timeline
-from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 
 
 @dataclass(frozen=True)
@@ -32,7 +31,7 @@ def record_timeline(world: World, epoch: int, tracing: TraceSettings, label: str
     Raises:
         LostNeighborError: another rank did not compare clocks.
     """
-    offset = measure_clock_offset(world.run_store(epoch, "clock"), world.rank, world.size)
+    offset = world.measure_clock_offset(epoch)
     timeline = Timeline(world.rank, tracing.rounds)
     try:
         yield timeline

@@ -1,17 +1,15 @@
 """Runs the baseline of experiments: PyTorch's DistributedDataParallel (DDP), on real processes.
 
 `ddp_group` opens torch's process group, and `HostedDDP` lets the usual training loop step a `DDPNode`. When that node
-asks for a gradient, `ModulePasses` runs the forward and backward pass. `node_group` opens the group within a node.
+asks for a gradient, `ModulePasses` runs the forward and backward pass.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from typing import ClassVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from decentral.errors import ConfigError, LostNeighborError
@@ -24,14 +22,11 @@ from decentral.patches.error_texts import is_about_unused_parameters
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
-from decentral.runtime.launch.groups.address_backend import bind_backend
-from decentral.runtime.launch.groups.process_groups import GroupBuilder
+from decentral.runtime.launch.groups.run_group import get_timeout_s, open_run_group
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.links import FOR_EVER_S, BrokenLinkError
-from decentral.runtime.transport.media import nccl
+from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.media.gloo import describe_connection_error
 
 
@@ -100,66 +95,14 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
         LostNeighborError: another rank failed or timed out.
     """
     who = f"node {world.rank} lost another node"
-    with explain_ddp_errors(who, None), _open_default_group(world, epoch):
+    with explain_ddp_errors(who, None), open_run_group(world, epoch):
         group = world.prepare_groups(epoch).build_gradient_group()
         if group is None:
             yield None
             return
-        averager = GradientAverager(group, world.size, _get_timeout_s(world))
+        averager = GradientAverager(group, world.size, get_timeout_s(world))
         with closing(averager), explain_ddp_errors(who, averager):
             yield averager
-
-
-@contextmanager
-def node_group(world: World, epoch: int) -> Iterator[GroupBuilder]:
-    """Make the ranks of this node torch's default process group, and yield the builder of their other groups.
-
-    The ranks wait for each other without a timeout, as they do while the first one evaluates.
-    """
-    groups = world.node_groups
-    assert groups is not None
-    device = world.compute_device
-    interface = None if groups.one_machine else groups.transport.interface
-    node_world = replace(
-        world,
-        rank=groups.rank,
-        size=groups.size,
-        store=groups.store,
-        device=groups.device,
-        transport=groups.transport.model_copy(update={"timeout_s": FOR_EVER_S, "interface": interface}),
-        one_machine=groups.one_machine,
-        mpi_context=None,
-        backend=nccl.build_backend(device, FOR_EVER_S) if nccl.is_available(device) else None,
-        address="" if groups.one_machine else world.address,
-    )
-    with _open_default_group(node_world, epoch):
-        yield node_world.prepare_groups(epoch)
-
-
-def _get_timeout_s(world: World) -> float:
-    return max(world.transport.timeout_s, world.transport.connect_timeout_s)
-
-
-@contextmanager
-def _open_default_group(world: World, epoch: int) -> Iterator[None]:
-    store = world.run_store(epoch, "ddp")
-    backend = world.prepare_groups(epoch).choose_ddp_backend()
-    try:
-        with world.gloo_interface():
-            dist.init_process_group(
-                bind_backend(backend, world),
-                store=store,
-                rank=world.rank,
-                world_size=world.size,
-                timeout=timedelta(seconds=_get_timeout_s(world)),
-                device_id=world.compute_device if backend == "nccl" else None,  # or torch guesses the GPU
-            )
-        if backend == "gloo":
-            authenticate_group(dist.group.WORLD, store)
-        yield
-    finally:
-        if dist.is_initialized():
-            dist.destroy_process_group()
 
 
 @contextmanager

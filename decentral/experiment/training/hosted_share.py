@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from decentral.config.options import method_section
 from decentral.errors import ConfigError
-from decentral.experiment.training.ddp import explain_ddp_errors, node_group
+from decentral.experiment.training.ddp import explain_ddp_errors
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.module_passes import ModulePasses
 from decentral.experiment.training.objective import Objective
@@ -38,6 +38,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
+from decentral.runtime.launch.groups.run_group import open_node_group
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.divided_optimizer import DividedOptimizer
 from decentral.runtime.multirank.share import NormOverParts
@@ -219,7 +220,7 @@ def host_share(
 ) -> Iterator[HostedShare]:
     """Yield this rank's share of a node, in the run `epoch`. All ranks of the node enter together."""
     with (
-        node_group(world, epoch) as groups,
+        open_node_group(world, epoch) as groups,
         closing(HostedShare(algorithm, driver, peer, objective, groups)) as hosted,
     ):
         yield hosted

@@ -8,23 +8,21 @@ import logging
 import os
 import sys
 import traceback
-from contextlib import suppress
 from time import sleep
 from types import TracebackType
 
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
+from decentral.integrations.loop.steps.progress import ScriptProgress
+from decentral.runtime.coordination.ending import Cause
 from decentral.runtime.events import log_event
+from decentral.runtime.health.own_trouble import summarize_error
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
 from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
-from decentral.runtime.launch.launchers.torchrun import JobOutcome, write_error_file
+from decentral.runtime.launch.launchers.torchrun import write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
-from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.supervision.leaving import report_own_trouble
-from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
-from decentral.runtime.transport.store.errors import StoreError
-from decentral.runtime.transport.survival.liveness import Liveness
 
 LINGER_S = 5.0
 """Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""
@@ -33,15 +31,13 @@ LINGER_S = 5.0
 class CrashReport:
     """Prints the errors that nobody catches, in place of Python, until it is closed."""
 
-    def __init__(self, world: World, counts: StepCounts) -> None:
+    def __init__(self, world: World, progress: ScriptProgress) -> None:
         self._world = world
-        self._counts = counts
+        self._progress = progress
         self._name = name_rank(world.job.rank, world.ranks.size)
-        self._roster = Roster(world.shared_store)
+        self._ending = world.open_ending()
         self._is_supervised = SUPERVISED_SCRIPT in os.environ
-        if self._is_supervised and not world.transport.survive:
-            self._roster.require_all_ranks()
-        elif not self._is_supervised and world.transport.survive and world.speaks_for_job:
+        if not self._is_supervised and world.transport.survive and world.speaks_for_job:
             _advise_supervisor()
         self._hook = self._report
         self._previous_hook = sys.excepthook
@@ -52,13 +48,12 @@ class CrashReport:
             self._world.ranks.before_failure()
         if isinstance(error, RuntimeError) and (how := describe_connection_error(error)) is not None:
             # torch's collectives, such as those of DDP, do not know why another rank has gone.
-            lost = LostNeighborError(f"{self._name} lost another node: {how}")
-            error = self._counts.explain_lost_collective(lost, range(self._world.size)) or error
+            error = self._explain_lost_collective(how) or error
         if self._is_supervised:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
         if (mpi_context := self._world.job.mpi_context) is not None and not self._world.transport.survive:
             mpi_context.abort_at_exit()
-        if isinstance(error, BrokenCollectiveError) and not self._roster.claim_report(error.exit_code):
+        if isinstance(error, BrokenCollectiveError) and not self._ending.claim_report(error.exit_code):
             sleep(LINGER_S)
             return
         if isinstance(error, LostNeighborError):
@@ -70,9 +65,17 @@ class CrashReport:
             return
         summary = summarize_error(error)
         if not report_own_trouble(self._world, error):
-            self._counts.report_failure(summary)
+            self._end_job(1, summary)
         write_error_file(summary, of_user_code=True)
         self._print(error)
+
+    def _explain_lost_collective(self, how: str) -> LostNeighborError | None:
+        if (failure := self._ending.find_failure()) is not None:
+            return LostNeighborError(f"node {self._world.rank} ends, since {failure.text}")
+        return self._progress.explain_lost_collective(LostNeighborError(f"{self._name} lost another node: {how}"))
+
+    def _end_job(self, code: int, summary: str) -> None:
+        self._ending.decide(Cause(code, f"{self._name} failed: {summary}", self._world.job.rank))
 
     def _report_to_supervisor(self, error: BaseException) -> int:
         """Print an error unless another process was first, end the job if it must, and return the exit code."""
@@ -84,14 +87,11 @@ class CrashReport:
         if self._goes_on_without_node(error):
             self._print(error, as_line=isinstance(error, DecentralError))
             return code
-        if not isinstance(error, LostNeighborError):
-            self._counts.report_failure(summary)
-        elif not isinstance(error, BrokenCollectiveError):
+        if isinstance(error, LostNeighborError) and not isinstance(error, BrokenCollectiveError):
             sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
-        if self._roster.claim_report(code):
+        if self._ending.claim_report(code):
             self._print(error, as_line=isinstance(error, LostNeighborError))
-            with suppress(StoreError):  # now, since the script's threads may keep this process alive
-                self._roster.end_job(JobOutcome(code, f"{self._name} failed: {summary}"))
+            self._end_job(code, summary)  # now, since the script's threads may keep this process alive
         else:
             sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
         return code
@@ -106,9 +106,7 @@ class CrashReport:
             return False
         if report_own_trouble(self._world, error):
             return True
-        with suppress(StoreError):
-            return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)
-        return True  # without the store, nobody can be told
+        return isinstance(error, DivergedError) or self._world.is_left_out(self._world.rank)
 
     def _print(self, error: BaseException, *, as_line: bool = False) -> None:
         """Print an error's traceback with the rank before each line; with `as_line`, print only the message."""
@@ -134,9 +132,3 @@ def _advise_supervisor() -> None:
             f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`"
         )
         log_event(logging.WARNING, "unsupervised", line)
-
-
-def summarize_error(error: BaseException) -> str:
-    """Return the first line of an error's message; or the last, if the message quotes another process's traceback."""
-    lines = traceback.format_exception_only(error)[-1].strip().splitlines()
-    return lines[-1] if any("Traceback" in line for line in lines) else lines[0]

@@ -2,12 +2,13 @@
 
 `decentral.init` creates the session, and the public functions of `api.py` call its methods in the script's thread.
 Begin with `Session.wrap`, which puts the parts of a wrapped model together. Each wrapped model has a run number, which
-is the same on all ranks and keeps its links and its keys in the job's store apart from those of other models.
+is the same on all ranks and keeps its links and its meetings apart from those of other models.
 """
 
 import gc
 import warnings
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from itertools import count
@@ -46,8 +47,10 @@ from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.state.last_model import LastModel, take_last_model
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
+from decentral.integrations.loop.steps.early_exit import leave_if_early
 from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.integrations.loop.steps.joining import Joined, join
+from decentral.integrations.loop.steps.progress import ScriptProgress
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.wrapped_model import WrappedModel
@@ -61,7 +64,6 @@ from decentral.runtime.initial_model import broadcast_initial_model, broadcast_w
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
-from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
@@ -74,16 +76,17 @@ class Session:
     """Holds this rank's wrapped models and links, from `decentral.init` to `decentral.shutdown`.
 
     Args:
-        world: this rank's place in the job, and its access to the job's store.
+        world: this rank's place in the job.
         epochs: yields the run number of each wrapped model, the same on all ranks; by default 0, 1, 2 and so on.
         log: times the steps of the first wrapped model, for `decentral compare`.
 
     Attributes:
-        counts: tells the other ranks how many steps this rank has taken.
+        progress: tells the other ranks how far this rank is.
         node_groups: torch's process groups of the ranks of each node.
     """
 
     def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
+        world = replace(world, has_one_end=True)
         self.world = world
         self._log = log
         self._run_numbers = count() if epochs is None else epochs
@@ -95,7 +98,7 @@ class Session:
         self._wrapped: list[ref[WrappedModel]] = []
         self._neighbors = WeakSet[Neighbors]()
         self._abandoned: list[RankDriver] = []  # drivers of garbage-collected models; see `_close_abandoned`
-        self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
+        self.progress = ScriptProgress(self._peek_wrapped)
         self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.speaks_for_job else None))
         self.node_groups = NodeProcessGroups(world)
 
@@ -158,7 +161,7 @@ class Session:
             part = nn.ParameterList(flat.parameters) if siblings else model
             self._copy_first_model(driver, flat, optimizer, part, synchronize)
             sample_counts = gather_sample_counts(world, driver, run_number, samples)
-            rounds = plan.build_rounds(self.world, driver, self.counts, run_number, sample_counts)
+            rounds = plan.build_rounds(self.world, driver, self.progress.send_if_awaited, run_number, sample_counts)
             if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
                 group = self.node_groups.ensure_group(world.node_ranks)
                 local.ranks = world.ranks
@@ -169,10 +172,8 @@ class Session:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
             links = None if graph is None else graph.graph
-            newest = NewestState(world, driver, flat, optimizer, rounds, links, self.counts, run_number)
-            loop = StepLoop(
-                world, driver, rounds, run_number, self._list_rounds, newest, partial(take_last_model, world, flat)
-            )
+            newest = NewestState(world, driver, flat, optimizer, rounds, links)
+            loop = StepLoop(world, driver, rounds, self._list_rounds, newest, partial(take_last_model, world, flat))
             gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop)
             if world.transport.survive:
                 optimizer_part = divide_optimizer(optimizer, flat)
@@ -182,7 +183,7 @@ class Session:
                 rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
             lone = siblings[0].lone if siblings else LoneParameters(model, world)
             wrapped = WrappedModel(
-                world, driver, flat, rounds, gossip_optimizer, plan, buffers, run_number, self.counts, lone, matching
+                world, driver, flat, rounds, gossip_optimizer, plan, buffers, run_number, lone, matching
             )
         except BaseException:
             driver.close()
@@ -193,8 +194,7 @@ class Session:
         self._last_model.health = driver.health
         return_freed_memory()  # of the compiler, and of the parameters before they moved into one vector
         finalize(wrapped, self._abandoned.append, driver).atexit = False
-        if self.world.size > 1:
-            self.counts.start()
+        driver.coordination.reporter.read_progress = partial(self.progress.read, run_number)
         return model, wrapped.optimizer
 
     def link_neighbors(self, network: Network, device: torch.device) -> Neighbors:
@@ -212,8 +212,7 @@ class Session:
             )
         with prefix_errors_with_key():
             driver = build_driver(self.world.with_device(device), graph, digest, number)
-        explain = partial(self.counts.explain_loss, number=number, neighbors=())
-        neighbors = Neighbors(ProgramPeer(network, self.world.rank), driver, explain)
+        neighbors = Neighbors(ProgramPeer(network, self.world.rank), driver, driver.coordination.explain_loss)
         self._neighbors.add(neighbors)
         finalize(neighbors, self._abandoned.append, driver).atexit = False
         return neighbors
@@ -238,14 +237,17 @@ class Session:
             )
 
     def _list_rounds(self) -> dict[int, RoundProgress]:
-        """Return the rounds of each model that still exists, by run number. Other threads call this method too."""
-        models = [reference() for reference in self._wrapped]
-        return {wrapped.run_number: wrapped.rounds for wrapped in models if wrapped is not None}
+        """Return the rounds of each model that still exists, by run number."""
+        return {wrapped.run_number: wrapped.rounds for wrapped in self._peek_wrapped()}
+
+    def _peek_wrapped(self) -> list[WrappedModel]:
+        """Return the wrapped models that still exist, and change nothing, so that any thread may call this."""
+        return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
 
     def _list_wrapped(self) -> list[WrappedModel]:
         """Return the wrapped models that still exist."""
         self._wrapped = [reference for reference in self._wrapped if reference() is not None]
-        return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
+        return self._peek_wrapped()
 
     def _copy_first_model(
         self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer, part: nn.Module, synchronize: bool
@@ -360,8 +362,8 @@ class Session:
         if not models:
             raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
         wraps = [wrapped for model in models for wrapped in self.find_all_wrapped(model)]
-        join(wraps, self.counts)
-        return Joined(wraps, self.counts)
+        join(wraps)
+        return Joined(wraps)
 
     def should_save(self) -> bool:
         """Return whether this rank is to save the job's model; see `decentral.should_save`."""
@@ -381,8 +383,8 @@ class Session:
 
     def close(self) -> None:
         """End the rounds of all wrapped models, and close their links and those of `decentral.neighbors`."""
-        self.counts.stop()
         for wrapped in self._list_wrapped():
+            leave_if_early(wrapped)
             self._last_model.weights = wrapped.close("decentral.shutdown() was called")
         self._wrapped.clear()
         for neighbors in self._neighbors:

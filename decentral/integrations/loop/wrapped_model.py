@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from threading import Timer
 from typing import Any
 
 import torch
@@ -35,7 +34,7 @@ from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
 from decentral.integrations.loop.state.saved_state import StateSaver
-from decentral.integrations.loop.state.start_agreement import AsynchronousBallots
+from decentral.integrations.loop.state.votes import vote_between_steps
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.nn.weight_matching import WeightMatching
@@ -43,16 +42,13 @@ from decentral.optim.state import iterate_state_tensors
 from decentral.patches.backward_pass import is_in_backward, will_be_recomputed
 from decentral.patches.checkpoint_callers import is_checkpoint_package_imported, is_creating_optimizer_state
 from decentral.patches.module_hooks import ModuleHooks, NoSync
+from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
-
-NOTICE_S = 5.0
-"""Seconds that saving or loading may wait for other ranks before a line says so."""
 
 
 @dataclass(eq=False)
@@ -63,7 +59,6 @@ class WrappedModel:
         plan: the algorithm and its topology.
         buffers: whether `use_average` averages floating-point buffers (running statistics) or keeps each node's own.
         run_number: number of this model among those that the job has wrapped.
-        counts: the ranks' numbers of steps.
         lone: warns of the module's parameters that nodes do not exchange.
     """
 
@@ -75,11 +70,11 @@ class WrappedModel:
     plan: Plan
     buffers: Buffers
     run_number: int
-    counts: StepCounts
     lone: LoneParameters
     matching: WeightMatching | None = None  # as given to `wrap`
     _handles: list[ModuleHooks | FirstBackward | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
+    _has_left: bool = False  # whether the node ends before the job
     _was_optimizer_read: bool = False
     _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
@@ -90,14 +85,14 @@ class WrappedModel:
         if rounds.works_on_request:  # the trained model is not the node's own
             self.buffers = "average"
         parts = self.world, self.driver, self.model, rounds, self.optimizer
-        self.average = ModelAverage(*parts, self.buffers, self.run_number, self.counts, self.matching)
+        self.average = ModelAverage(*parts, self.buffers, self.matching)
         self._has_begun = False
         self._no_sync = NoSync.give_to(self.model.module)
         self._new_start: NewStart | None = None
         self._loads: LoadDetector | None = None
         if rounds.has_memory or rounds.needs_one_start or rounds.is_asynchronous:
             self._new_start = NewStart(
-                self.world, self.model, rounds, self.counts, self.run_number, self.average.compute_mean
+                self.world, self.model, rounds, self.driver.coordination, self.average.compute_mean
             )
             rounds.observer = self._new_start
             self._loads = self._new_start.loads
@@ -105,7 +100,6 @@ class WrappedModel:
             rounds.observer = LoadWithinRound(self.model, rounds)
             self._loads = rounds.observer.loads
         self.saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
-        self._save_ballots = AsynchronousBallots(self.world, self.counts, self.run_number, "save")
         self._first_backward = FirstBackward(self.model.parameters)
         self._handles = [
             self._first_backward,
@@ -246,39 +240,42 @@ class WrappedModel:
             self._drain("decentral.state_dict")
             self.optimizer.loop.finish_left_loop()
         job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
-        return self.saver.save() | job_step
+        return self.saver.save() | job_step | self.optimizer.loop.newest_state.name_job()
 
     def _saves_alone(self) -> bool:
         """Return whether to save while an asynchronous run goes on, since the other ranks do not join in this save."""
         node = self.rounds.node
         if not (node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives):
             return False
-        voters = self._save_ballots.vote(self.rounds.step_count, is_patient=not self._has_saved_alone)
-        self._has_saved_alone = voters is None
+        steps = self.rounds.step_count
+        coordination = self.driver.coordination
+        is_patient = not self._has_saved_alone
+        votes = vote_between_steps(self.world, coordination, "decentral.state_dict", steps, is_patient=is_patient)
+        self._has_saved_alone = votes is None
         return self._has_saved_alone
 
     def _drain(self, action: str) -> None:
-        """Finish the communication that is under way; log a line if `action` waits long for the other ranks."""
+        """Finish the communication that is under way, within the script's call `action`."""
         self.optimizer.loop.check_outside(action)
-        line = f"node {self.world.rank} waits in {action} for the others; here all ranks must call it together"
-        notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line), {"node": self.world.rank})
-        if self.rounds.node.is_in_segment:
-            notice.start()
-        try:
-            with suppress(ExcludedNodeError):  # the node comes back before its next step
-                self.rounds.drain()
-        finally:
-            notice.cancel()
+        with (
+            suppress(ExcludedNodeError),  # the node comes back before its next step
+            self.driver.report_activity(Activity.WAITING, f"{action}, which here all ranks must call together"),
+        ):
+            self.rounds.drain()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """See `decentral.load_state_dict`."""
-        self.optimizer.loop.newest_state.announce_load()
         self._drain("decentral.load_state_dict")
         self.optimizer.loop.finish_left_loop(moves_schedulers=False)  # the script loads their states too
         self.saver.load(saved)
         self.optimizer.loop.job_step = saved.get("job_step", self.rounds.round)
-        self.counts.forget_rounds(self.run_number)
+        self.optimizer.loop.newest_state.see_load(self.optimizer.loop.job_step, saved)
         self._loaded.add("algorithm")
+
+    def leave(self, reason: str) -> None:
+        """Let the other nodes go on without this one, which is about to be closed."""
+        self._has_left = True
+        self.driver.leave(reason)
 
     def close(self, why: str) -> dict[str, Tensor] | None:
         """Remove the hooks from the model, which keeps its parameters, and close the links.
@@ -288,8 +285,8 @@ class WrappedModel:
         """
         if self.average.is_held:
             self.average.keep()
-        has_crashed = getattr(sys, "last_value", None) is not None
-        is_graceful = find_ending_error() is None
+        has_crashed = self._has_left or getattr(sys, "last_value", None) is not None
+        is_graceful = not self._has_left and find_ending_error() is None
         if is_graceful:
             try:
                 self.rounds.drain()
@@ -301,7 +298,7 @@ class WrappedModel:
             unsaved_weights = keep_last_model(self.average)
         if not self.rounds.has_failed and not has_crashed:
             self._warn_if_alone()
-            self.counts.report_end(self.run_number, self.rounds.round)
+            self.driver.coordination.report_finished(self.rounds.round)
         for handle in self._handles:
             handle.remove()
         self._guard.remove()

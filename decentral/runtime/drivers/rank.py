@@ -5,7 +5,7 @@ in `transport/messaging/` or `rank_collectives.py` that performs it. `launch/dri
 the node's own thread calls it.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from math import isfinite
 from time import perf_counter
@@ -34,12 +34,13 @@ from decentral.interface.peer import (
     Respond,
     Send,
 )
+from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
 from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
 from decentral.runtime.handover import Handover
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.reports import Activity
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
@@ -68,9 +69,12 @@ class RankDriver(Driver):
             end of their last step.
 
     Attributes:
+        coordination: the node's means to agree with the other nodes; `build_driver` sets it.
         health: reports the node's state to the other nodes; None if there are no others.
         quiet_s: the time of `now_s` after which the node sent and read nothing more in the last segment.
     """
+
+    coordination: Coordination
 
     def __init__(
         self,
@@ -179,9 +183,9 @@ class RankDriver(Driver):
         finally:
             self._receiver.after_wait = previous
 
-    def report_activity(self, activity: Activity) -> AbstractContextManager[None]:
-        """Return a context within which the node's health report shows the given activity."""
-        return nullcontext() if self.health is None else self.health.reporter.during(activity)
+    def report_activity(self, activity: Activity, call: str = "") -> AbstractContextManager[None]:
+        """Return a context within which the node's report shows an activity; see `Reporter.during`."""
+        return nullcontext() if self.health is None else self.health.reporter.during(activity, call)
 
     def hold_responder(self) -> AbstractContextManager[None]:
         """Return a context within which no other thread changes the node's state."""
@@ -403,6 +407,15 @@ class RankDriver(Driver):
     def living_nodes(self) -> tuple[int, ...]:
         members = self._world_group.members or tuple(range(self._run.nodes))
         return tuple(node for node in members if node not in self._unmeasured) or members
+
+    def estimate_sending_s(self, nbytes: int) -> float:
+        """Return the seconds that this rank's line needs for some bytes, as its streams have found; 0 if unknown."""
+        return nbytes / self._responses.uplink.measure_rate()
+
+    def spare_lines(self, nodes: Collection[int]) -> None:
+        """Call `measure_without`, and let those nodes pass on no sums either. All ranks give the same nodes."""
+        self.measure_without(nodes)
+        self._world_group.spare_lines(nodes)
 
     def get_piece_device(self, x: Tensor) -> str:  # noqa: ARG002
         return self._run.piece_device

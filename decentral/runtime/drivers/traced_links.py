@@ -9,7 +9,7 @@ from decentral.interface.peer import Payload
 from decentral.runtime.timeline import Span, Timeline
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import HEADER_BYTES, Header
-from decentral.runtime.transport.links import Finish, Link, Wait
+from decentral.runtime.transport.links import Finish, Link, Sending, Wait
 from decentral.runtime.transport.media.mpi_windows import Window
 
 
@@ -96,6 +96,9 @@ class TracedLink(Link):
     @property
     def background_s(self) -> float:
         return self._link.background_s
+
+    def read_sending(self) -> Sending:
+        return self._link.read_sending()
 
     def receive(self, size: int) -> Tensor:
         return self._link.receive(size)

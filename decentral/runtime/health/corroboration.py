@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from math import inf
 from time import monotonic
 
-from decentral.runtime.health.reports import Activity, Jump, Report, Reports
+from decentral.runtime.coordination.reports import Activity, Jump, Report, Reports
 
 SIMILAR = 10.0
 """Factor by which the jumps of two nodes may differ if they have the same cause."""

@@ -7,17 +7,17 @@ model, so the rank's driver may keep a `NodeHealth` without keeping the model al
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from time import monotonic
 
 from decentral.config import Transport
+from decentral.runtime.coordination.quorum import Quorum
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Activity
+from decentral.runtime.coordination.waits import name_nodes
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.corroboration import Corroboration
-from decentral.runtime.health.quorum import Quorum
-from decentral.runtime.health.reporter import Reporter
-from decentral.runtime.health.reports import Activity
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
-
-_MAX_NAMED_NODES = 8  # in one line for the user
 
 
 class NodeHealth:
@@ -89,7 +89,7 @@ class NodeHealth:
         If the store is gone, any node that is not left out counts.
         """
         with suppress(StoreError):
-            return self._quorum.is_reached(self.companions)
+            return self._quorum.is_reached(self.companions, self._find_cohort(self._membership))
         return bool(self.companions)
 
     @property
@@ -114,12 +114,8 @@ class NodeHealth:
     def _tell_coverage(self, nodes: tuple[int, ...]) -> None:
         if not (missing := self._quorum.list_missing(nodes)):
             return
-        noun = "nodes" if len(missing) > 1 else "node"
-        names = f"{noun} {', '.join(map(str, missing[:_MAX_NAMED_NODES]))}"
-        if len(missing) > _MAX_NAMED_NODES:
-            names += ", ..."
-        line = f"the average covers {len(nodes)} of {len(nodes) + len(missing)} nodes, without {names}"
-        if not self._quorum.is_reached(nodes):
+        line = f"the average covers {len(nodes)} of {len(nodes) + len(missing)} nodes, without {name_nodes(missing)}"
+        if not self._quorum.is_reached(nodes, self._find_cohort(self._membership)):
             line += "; those may train on beyond a partition, so it is not the job's model"
         self.announcements.tell(line, line)
 
@@ -129,15 +125,19 @@ class NodeHealth:
             tell_line()
 
     def _follow_membership(self) -> None:
-        """Copy the present neighbors into the report. The first node of a cohort also updates the voters."""
+        """Report the present neighbors, and find out if this part is the job. Its first node updates the voters."""
         if self._membership is None or self.reporter.report.activity == Activity.ENDED:
             return
         lost = self._neighbors if self.is_left_out() else self._membership.lost.copy()
         self.reporter.report.neighbors = sorted({*self._neighbors, *self._membership.bridges.copy()} - lost)
         self.reporter.report.lost_neighbors = sorted(self._neighbors & lost)
         cohort = self._membership.find_cohort()
-        if cohort[0] == self.reporter.node and not self.is_left_out():
-            self._quorum.follow(cohort)
+        if self.is_left_out():
+            return
+        if cohort[0] == self.reporter.node:
+            self._quorum.follow(cohort, monotonic())
+        is_whole = len(cohort) == self.reporter.reports.nodes
+        self._membership.update_standing(is_job=is_whole or self._quorum.is_reached(cohort))
 
     def _warn_of_spikes(self) -> None:
         """Decide the waiting jumps in their order, and post a warning for each spike that began at this node."""

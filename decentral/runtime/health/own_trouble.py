@@ -1,10 +1,12 @@
-"""Recognizes errors that belong to one host: no memory, a full disk, or an interruption by the user.
+"""Recognizes errors that belong to one host: no memory, a full disk, a killed worker, or an interruption by the user.
 
 The same script would not have them on another host, so under `survive` the other nodes go on.
 """
 
 import errno
 import os
+import re
+import traceback
 
 from decentral.errors import find_memory_error
 
@@ -16,6 +18,7 @@ _FULL_DISK = (
     "PytorchStreamWriter failed writing",  # `torch.save` reports a full disk only by this text or the next
     "basic_ios::clear: iostream error",
 )
+_KILLED_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 
 
 def describe_own_trouble(error: BaseException | None) -> str | None:
@@ -31,3 +34,14 @@ def describe_own_trouble(error: BaseException | None) -> str | None:
             return "has a full disk"
         error = error.__cause__ or error.__context__  # closing a file that could not be written fails too
     return None
+
+
+def is_killed_worker(error: BaseException | None) -> bool:
+    """Whether an error says that a process of a DataLoader was killed, as the kernel does when memory runs out."""
+    return isinstance(error, RuntimeError) and _KILLED_WORKER.search(str(error)) is not None
+
+
+def summarize_error(error: BaseException) -> str:
+    """Return the first line of an error's message; or the last, if the message quotes another process's traceback."""
+    lines = traceback.format_exception_only(error)[-1].strip().splitlines()
+    return (lines[-1] if any("Traceback" in line for line in lines) else lines[0]).rstrip(". ")

@@ -26,10 +26,10 @@ from decentral.errors import DivergedError
 from decentral.interface.distance_meter import start_copy_to_host
 from decentral.interface.peer import Layout
 from decentral.interface.traits import Traits
+from decentral.runtime.coordination.reports import Activity, Jump
 from decentral.runtime.health.change_meter import ChangeMeter
 from decentral.runtime.health.corroboration import SIMILAR, Corroboration
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.reports import Activity, Jump
 from decentral.runtime.transport.store.errors import StoreError
 
 OVER_RECENT = 30.0

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.events import log_event
-from decentral.runtime.health.reporter import Reporter
 from decentral.runtime.transport.store.operations import is_first_to_ask
 
 MOST_SHARE = 1 / 3

@@ -8,17 +8,19 @@ import socket
 from dataclasses import replace
 from functools import partial
 
+from decentral.runtime.coordination.meeting import Members
+from decentral.runtime.coordination.quorum import Quorum
+from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.health.quorum import Quorum
-from decentral.runtime.health.reporter import Reporter
-from decentral.runtime.health.reports import Reports
 from decentral.runtime.launch.groups.link_groups import build_graph_group, build_linked_group
 from decentral.runtime.launch.process_settings import warn_of_file_limit
-from decentral.runtime.launch.supervision.first_fault import end_rank
+from decentral.runtime.launch.supervision.leaving import end_rank
 from decentral.runtime.launch.supervision.survival import Survival
 from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import Timeline
@@ -30,10 +32,12 @@ from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.groups.surviving_group import SteppingGroup
 from decentral.runtime.transport.store.operations import is_first_to_ask
+from decentral.runtime.transport.survival.activity import compute_silence_s
 from decentral.runtime.transport.survival.liveness import Liveness, announce_linked, was_linked
 from decentral.runtime.transport.survival.notices import Rumor
 from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
+from decentral.runtime.transport.tcp.endpoint import SILENT_S
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
 
@@ -95,7 +99,9 @@ def build_driver(
     build_group: BuildGroup
     if transport.survive and topology is not None:
         connector = world.build_connector(epoch)
-        survival = Survival(world.store, connector, transport, world.notify, world.open_announcements(), world.ranks)
+        ending = world.open_ending(epoch)
+        announcements = world.open_announcements()
+        survival = Survival(world.store, ending, connector, transport, world.notify, announcements, world.ranks)
         membership, surviving_group = survival.build(info, topology, links, is_returning)
         if world.lifeline is not None:
             world.lifeline.on_silence = partial(membership.leave, "one of its ranks does not answer")
@@ -105,10 +111,11 @@ def build_driver(
         world_group, build_group = _build_groups(world, epoch, topology)
 
     stream = None if world.backend is None else world.backend.stream
-    watch = TransferWatch(info, stream, partial(end_rank, world.store, epoch, world.rank))
+    watch = TransferWatch(info, stream, partial(end_rank, world, epoch))
     driver = RankDriver(info, links, world_group, build_group, membership, watch, world.ranks)
+    driver.coordination = _build_coordination(world, epoch, membership)
     if world.size > 1 or transport.survive:
-        driver.health = _build_health(world, epoch, topology, membership)
+        driver.health = _build_health(world, driver.coordination, topology, membership)
     return driver
 
 
@@ -119,18 +126,42 @@ def _agree_on_device_type(world: World, epoch: int) -> str:
     return world.broadcast_text(f"run/{epoch}/device", cpu_type or own_type)  # also for nodes that join later
 
 
+def _build_coordination(world: World, epoch: int, membership: SurvivingNeighbors | None) -> Coordination:
+    """Build this rank's means to agree with the others in a run."""
+    reports = Reports(world.shared_store, epoch, world.size, world.ranks.index)
+    reporter = Reporter(reports, world.rank, world.open_announcements())
+    reporter.is_latest_run = world.is_first
+    if membership is None:
+        all_nodes = dict.fromkeys(range(world.size), 0)
+        members = Members(lambda: all_nodes)
+    else:
+        # A report is late by SILENT_S if its thread has waited for a decision of an arbiter that has died.
+        silence_s = compute_silence_s(world.transport) + 2 * SILENT_S
+        members = Members(membership.list_living, Liveness(world.store).is_dead, silence_s)
+    coordination = Coordination(reporter, world.open_ending(epoch), members, Quorum(world.store, world.starting_nodes))
+    if membership is not None:
+        reporter.periodic_tasks.append(coordination.follow_stop)
+    return coordination
+
+
 def _build_health(
-    world: World, epoch: int, topology: Topology | None, membership: SurvivingNeighbors | None
+    world: World, coordination: Coordination, topology: Topology | None, membership: SurvivingNeighbors | None
 ) -> NodeHealth:
     """Build the part of the driver that reports this node's health and watches the quorum."""
-    reporter = Reporter(Reports(world.shared_store, epoch, world.size, world.ranks.index), world.rank)
     announcements = world.open_announcements()
     if world.returns:
         announcements.pop_news()  # skip what was announced before this rank came back
-    quorum = Quorum(world.store, world.transport.list_starting_nodes(world.size))
     other_nodes = set(range(world.size)) - {world.rank}
     neighbors = other_nodes if topology is None else topology.neighbors(world.rank)
-    return NodeHealth(reporter, announcements, quorum, world.transport, neighbors, membership, _has_lines(world))
+    return NodeHealth(
+        coordination.reporter,
+        announcements,
+        coordination.quorum,
+        world.transport,
+        neighbors,
+        membership,
+        _has_lines(world),
+    )
 
 
 def _has_lines(world: World) -> bool:
@@ -153,7 +184,7 @@ def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed:
     connector = world.build_connector(epoch, largest, pushed)
     neighbors = topology.neighbors(world.rank)
     for vacant in world.transport.vacant:  # a vacant node is recorded as if it had failed at once
-        Liveness(world.store).record(Rumor(vacant, 1))
+        Liveness(world.store).record(Rumor(vacant, 1), is_certain=True)
         announce_linked(world.store, vacant)
     if world.transport.survive:
         present = [neighbor for neighbor in neighbors if neighbor not in world.transport.vacant]

@@ -7,20 +7,24 @@ of the job, which are numbered by `epoch`; `driver_building.py` builds the links
 import os
 import socket
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.coordination.ending import Cause, Ending, Rules
+from decentral.runtime.coordination.meeting import Place as MeetingPlace
+from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
 from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
 from decentral.runtime.health.announcements import Announcements
+from decentral.runtime.health.status import StatusBoard
 from decentral.runtime.launch.groups.link_groups import link_tree
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.launch.groups.transport_choice import (
@@ -37,13 +41,12 @@ from decentral.runtime.launch.process_settings import (
     raise_file_limit,
     use_environment,
 )
-from decentral.runtime.launch.rendezvous.admission import Settings
+from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST, Settings
 from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.launch.rendezvous.tls import check_tls
-from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
 from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.gpu.devices import CPU
@@ -55,13 +58,16 @@ from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.media.mpi import MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend
+from decentral.runtime.transport.store.clock_offset import ClockOffset, measure_clock_offset
 from decentral.runtime.transport.store.errors import StoreError
-from decentral.runtime.transport.store.operations import add_prefix
-from decentral.runtime.transport.survival.liveness import was_linked
+from decentral.runtime.transport.store.operations import add_prefix, decide
+from decentral.runtime.transport.survival.liveness import Liveness, was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.own_port import OwnPort
 from decentral.topology.topology import Topology
+
+T = TypeVar("T")
 
 MAX_RANKS_FOR_ALL_PAIRS = 16
 """Up to this number of ranks on one machine, every pair of them is connected, which makes collectives faster."""
@@ -99,6 +105,7 @@ class World:
         ranks: the ranks that form this node.
         node_groups: builds the process groups of this node's ranks; None if the node has one rank.
         lifeline: ends this node's ranks together under `survive`; None if the node has one rank.
+        has_one_end: whether an error in any run ends the job, as in a script. Otherwise each run has its own cause.
         all_ranks: the world of all ranks of the job; None if that is this world. Use `job`.
     """
 
@@ -124,6 +131,7 @@ class World:
     ranks: NodeRanks = field(default_factory=NodeRanks)
     node_groups: GroupBuilder | None = None
     lifeline: Lifeline | None = None
+    has_one_end: bool = False
     all_ranks: "World | None" = None
 
     @classmethod
@@ -177,6 +185,9 @@ class World:
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
         arrival = arrive(launched, transport, digest, settings, supervisor, mpi_context)
+        if supervisor is not None or transport.survive:
+            rules = Rules(digest == SCRIPT_DIGEST, transport.survive, transport.independent_hosts, transport.timeout_s)
+            Ending(arrival.supervisors_store).publish_rules(rules)
         interface, address = arrival.link_address
         if interface is not None:
             transport = transport.model_copy(update={"interface": interface})
@@ -226,8 +237,18 @@ class World:
 
     @property
     def speaks_for_job(self) -> bool:
-        """Whether this is the first rank of node 0, which prints the lines that would be the same on all ranks."""
-        return self.rank == 0 and self.ranks.is_first
+        """Whether this is the first rank of the first node, which prints the lines that are the same on all ranks."""
+        return self.is_first and self.ranks.is_first
+
+    @cached_property
+    def starting_nodes(self) -> list[int]:
+        """The nodes that start the job. The first is node 0, unless a host has resumed the job at its own place."""
+        return self.transport.list_starting_nodes(self.size)
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this node is the first of those that start the job."""
+        return self.rank == self.starting_nodes[0]
 
     @property
     def shared_store(self) -> Store:
@@ -237,6 +258,14 @@ class World:
     def open_announcements(self) -> Announcements:
         """Return the `Announcements` by which this rank posts and reads the lines that every host prints."""
         return Announcements(self.shared_store, self.notify if self.ranks.is_first else None)
+
+    def open_status_board(self) -> StatusBoard:
+        """Return a board that follows the reports of all nodes."""
+        return StatusBoard(self.shared_store)
+
+    def separate(self, name: str) -> "World":
+        """Return a copy of this world whose ranks agree apart from all earlier ones, and have no supervisors."""
+        return replace(self, store=self.open_store(name), supervisors_store=None)
 
     def leave_node(self, *, graceful: bool) -> None:
         """Close the connections to the other ranks of this node.
@@ -261,13 +290,13 @@ class World:
         return replace(self, backend=choose_backend(self.transport, device), compute_device=device)
 
     def broadcast_text(self, key: str, value: str) -> str:
-        """Return rank 0's `value` on all ranks. All ranks call this with the same `key`, which is used only once.
+        """Return the first rank's `value` on all ranks. All ranks call this with the same `key`, and only once.
 
         Raises:
             LostNeighborError: rank 0 did not send it in time.
         """
         # A rank 0 that comes back must not change what the others have already read.
-        if self.rank == 0 and not (self.returns and self.store.check([key])):
+        if self.is_first and not (self.returns and self.store.check([key])):
             self.store.set(key, value)
             return value
         try:
@@ -286,31 +315,47 @@ class World:
         Raises:
             LostNeighborError: a rank did not send its text in time.
         """
-        if self.returns:
-            return value
-        starting_ranks = self.transport.list_starting_nodes(self.size)
-        try:
-            self.store.set(f"{key}/{self.rank}", value)
-            texts = (self.store.get(f"{key}/{rank}").decode() for rank in starting_ranks)
-            first_text = next(filter(None, texts), "") if self.rank == 0 else ""
-        except StoreError as error:
-            raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
-        return self.broadcast_text(f"{key}/verdict", first_text)
+        return value if self.returns else next(filter(None, self.meet(key, value).values()), "")
 
     def gather_texts(self, key: str, value: str) -> list[str]:
-        """Return on all ranks the `value` of every rank, in the order of ranks.
+        """Return the values of `meet` in the order of ranks. A rank that joins later gets those of the job's start."""
+        return [*self.meet(key, value).values()]
 
-        A rank that joins a running job sends nothing, and gets the texts from the job's start.
+    def decide(self, name: str, value: T) -> T:
+        """Propose a value, which must be fit for JSON, and return the first that any rank has proposed by this name."""
+        return decide(self.store, f"decisions/{name}", value)
+
+    def meet(self, name: str, value: Any = None, call: str = "its start", patience_s: float = 0.0) -> dict[int, Any]:
+        """Wait for all ranks that start the job, outside of any run, and return their values by rank.
+
+        Args:
+            name: the same at all ranks, and used only once.
+            value: fit for JSON.
+            call: says where the rank waits, for the user.
+            patience_s: how long to wait; by default `connect_timeout_s`.
 
         Raises:
-            LostNeighborError: a rank did not send its text in time.
+            LostNeighborError: a rank did not come in time.
         """
-        try:
-            if not self.returns:
-                self.store.set(f"{key}/{self.rank}", value)
-            return [self.store.get(f"{key}/{rank}").decode() for rank in range(self.size)]
-        except StoreError as error:
-            raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
+        place = MeetingPlace(name, call, patience_s or self.transport.connect_timeout_s)
+        meeting = open_outside_run(self.store, self.rank, self.starting_nodes, place, value)
+        return meet_outside_run(meeting, self.open_announcements())
+
+    def arrive(self, name: str, value: Any = None) -> None:
+        """Come to a meeting of `meet` with a value, and go on without waiting for the others."""
+        open_outside_run(self.store, self.rank, self.starting_nodes, MeetingPlace(name, name, 0.0), value).arrive()
+
+    def leave_store(self, name: str) -> None:
+        """Keep the first rank until all have called this, since the store may end with its process."""
+        with suppress(StoreError, LostNeighborError):  # the work is done, and a rank that has failed says so itself
+            if self.is_first:
+                self.meet(name, call="its end")
+            else:
+                self.arrive(name)
+
+    def measure_clock_offset(self, epoch: int) -> ClockOffset:
+        """Compare this rank's clock with that of rank 0, for the run `epoch`. All ranks call this together."""
+        return measure_clock_offset(self.run_store(epoch, "clock"), self.rank, self.size)
 
     def open_store(self, name: str) -> Store:
         """Return a view of the store whose keys have the prefix `name`, for a purpose that outlasts single runs."""
@@ -392,13 +437,20 @@ class World:
         interface = named_interface or (loopback_interface() if self.one_machine else None)
         return use_environment({INTERFACE_VARIABLE: interface} if interface else {})
 
+    def open_ending(self, epoch: int = 0) -> Ending:
+        """Return the record of how the run `epoch` ends, which is how the job ends unless it is a comparison."""
+        return Ending(self.shared_store, 0 if self.has_one_end else epoch)
+
+    def is_left_out(self, node: int) -> bool:
+        """Whether the job's store says that the others go on without a node; True if the store is gone."""
+        with suppress(StoreError):
+            return Liveness(self.store).is_dead(node)
+        return True
+
     def report(self, epoch: int, error: DecentralError) -> None:
         """Publish the error with which this node ends the run, so that the other nodes can name the cause.
 
         Nothing is published if another node has reported first, or if the job goes on without this node.
         """
-        report_fault(self.store, epoch, self.rank, error)
-
-    def first_fault(self, epoch: int) -> tuple[int, str] | None:
-        """Return exit code and text of the first error that a node reported in this run; None without errors."""
-        return read_first_fault(self.store, epoch)
+        if not self.is_left_out(self.rank):
+            self.open_ending(epoch).decide(Cause(error.exit_code, str(error), self.job.rank))

@@ -118,7 +118,7 @@ class ConsensusSteps:
         self, world: World, key: str, search: Callable[[], ConsensusStepResult]
     ) -> ConsensusStepResult:
         text = ""
-        if world.rank == 0:
+        if world.is_first:
             try:
                 text = search().model_dump_json()
             except ConfigError as error:

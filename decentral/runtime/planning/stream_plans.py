@@ -67,7 +67,7 @@ def _plan(world: World, key: str, request: Request) -> str:
         links = convert_table(world.pacer.table, "emulated links")
     elif request.links is None and not world.one_machine:
         links = probe_links(world, key, request.graph)
-    if world.rank != 0 or links is None:
+    if not world.is_first or links is None:
         return ""
     try:
         return request.plan(lambda: links).to_yaml()

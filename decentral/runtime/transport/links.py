@@ -7,6 +7,7 @@ A frame is a header and a payload in one tensor of bytes (see `frames.py`). An o
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -59,6 +60,13 @@ Wait = Callable[[float], None]
 """`wait(timeout_s)` waits until a frame is sent. It raises BrokenLinkError as `Finish` does."""
 
 
+class Sending(NamedTuple):
+    """What a link has sent so far."""
+
+    nbytes: int = 0  # that have arrived
+    busy_s: float = 0.0  # for which data were under way, or waited for the line
+
+
 class Link(ABC):
     """Carries frames to and from one neighbor, first in, first out.
 
@@ -96,6 +104,10 @@ class Link(ABC):
     def background_s(self) -> float:
         """Processor time that the link's own threads have used so far, in seconds; 0 if the link cannot tell."""
         return 0.0
+
+    def read_sending(self) -> Sending:
+        """Return what the link has sent so far; zeros if it cannot tell."""
+        return Sending()
 
     @abstractmethod
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from decentral.config import Transport
+from decentral.runtime.coordination.reports import Report, Reports
 from decentral.runtime.launch.groups import guarded_collectives
 from decentral.runtime.launch.groups.default_group import DefaultGroup
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
@@ -41,13 +42,13 @@ def world() -> World:
 
 @pytest.fixture
 def peer(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Rank 1's end of the default group; its heart has beaten once."""
+    """Rank 1's end of the default group; it has sent one report."""
     monkeypatch.setattr(guarded_collectives, "BEAT_S", 0.01)
     store = dist.PrefixStore("default group/0/0//cpu/", world.store.clone())  # type: ignore[attr-defined]
     with ThreadPoolExecutor(1) as pool:
         connected = pool.submit(create_gloo_group, store, 1, 2, world.device, 30)
         with closing(DefaultGroup(world)):
-            world.store.add("heartbeat/1", 1)
+            Reports(world.store, guarded_collectives._ALL_RANKS, 2).write(1, Report("host", number=1))
             yield connected.result()
 
 

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from threading import Barrier, Lock
 from time import sleep
@@ -14,12 +15,13 @@ from time import sleep
 import pytest
 from torch.distributed.elastic.multiprocessing import SignalException
 
+from decentral.config import Transport
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.supervision import independent_ranks
-from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.world import World
 from decentral.runtime.transport.survival.liveness import Liveness, announce_linked
 
 pytestmark = pytest.mark.timeout(60)
@@ -211,13 +213,14 @@ def test_exit_code_4_ends_the_job_unless_the_rank_was_left_out_before(
     launch: Launch, store: JobStore, events: str, code: int
 ) -> None:
     """Neighbors also declare a rank dead that ends the run, when it closes its links."""
+    world = replace(World.single_rank(Transport()), rank=1, store=store.store)
     for event in events.split():
         if event == "dead":
             Liveness(store.store).declare_dead(1)
         else:
-            report_fault(store.store, 0, 1, LostNeighborError("stop"))
+            world.report(0, LostNeighborError("stop"))
     assert launch("[ $RANK = 1 ] && exit 4; outlive 1")[0].code == code
-    assert (read_first_fault(store.store, 0) is not None) == events.startswith("report")
+    assert (store.open_ending().find_failure() is not None) == events.startswith("report")
 
 
 @pytest.mark.parametrize(

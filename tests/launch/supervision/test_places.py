@@ -50,7 +50,7 @@ def test_a_supervisor_that_was_cut_off_learns_that_its_place_is_taken() -> None:
 
 def test_all_ranks_open_the_same_number_of_places() -> None:
     with open_job() as (job,):
-        announce_start(job.store, 2)
+        announce_start(job.store, range(2))
         assert count_places(job.store, 2) == 2
         with pytest.raises(ConfigError, match="found max_nodes=1; required: at least the 2 ranks that start the job"):
             open_places(job.store, 1)

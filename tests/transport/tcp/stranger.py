@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 
-FOR_SESSION = b"decentral\x02" + bytes(16)
+FOR_SESSION = b"decentral\x03" + bytes(16)
 
 
 def record_client_hello() -> bytes:

@@ -15,7 +15,6 @@ from torch.optim.lr_scheduler import ExponentialLR
 
 from decentral.config.registry import METHODS
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import newest_state
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
@@ -103,9 +102,8 @@ def test_all_nodes_go_on_from_the_newest_state(name: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*state of other weights")
-def test_a_node_without_a_checkpoint_waits_for_one_that_has_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_without_a_checkpoint_waits_for_one_that_has_loaded() -> None:
     saved = run({}, 2, [None] * 2, survive=True)
-    monkeypatch.setattr(newest_state, "GRACE_S", 0.3)
     check_resumed(run({}, 3, [None, saved[1].checkpoints[1]], survive=True, delay_s=0.8))
 
 

@@ -9,10 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import LostNeighborError
-from decentral.integrations.loop.model import model_average
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.session import Session
-from decentral.runtime.launch import step_counts
+from decentral.runtime.coordination import meeting, waits
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.every_method import WIRE
@@ -90,9 +89,8 @@ def test_several_models_are_joined_together() -> None:
     assert run_on_ranks(loop, WIRE) == [[2 * max(STEPS)] * 2] * len(STEPS)
 
 
-def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_evaluates_while_others_train_is_told() -> None:
     """All would wait for each other until the timeout."""
-    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.1)
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)
@@ -114,24 +112,21 @@ def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 def test_a_long_wait_is_told_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Rank 0 may evaluate for minutes; a job that hangs looks the same, but for this line."""
-    monkeypatch.setattr(step_counts, "NOTICE_S", 0.5)
+    monkeypatch.setattr(waits, "NOTICE_S", 0.5)
 
     def loop(world: World, session: Session) -> None:
         model, optimizer = wrap_linear(session)
         take_step(model, optimizer, world.rank)
         if world.rank == 0:
-            sleep(1.5)
+            sleep(2.5)
         take_step(model, optimizer, world.rank)
 
     run_on_ranks(loop)
     (line,) = (line for line in capsys.readouterr().err.splitlines() if "has waited" in line)
-    assert re.fullmatch(
-        r"decentral: node [1-3] has waited \d s for a neighbor in step 2, and fails after 20 s .*", line
-    )
+    assert re.fullmatch(r"decentral: node [1-3] has waited \d s for node 0 in a step", line)
 
 
-def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.1)
+def test_who_waits_for_a_node_that_has_ended_is_told() -> None:
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)
@@ -155,7 +150,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyP
 @pytest.mark.long
 def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Symptom: a search over models ran out of files, depending on when the thread had looked."""
-    monkeypatch.setattr(step_counts, "LOOK_S", 0.001)
+    monkeypatch.setattr(meeting, "LOOK_S", 0.001)
 
     def loop(world: World, session: Session) -> int:
         for _ in range(6):

@@ -78,7 +78,7 @@ def test_nothing_stays_in_flight(ending: str) -> None:
         elif ending == "state_dict":
             assert loop.wrapped.state_dict()["round"] == 3 + 4 * session.world.rank
         elif ending == "finish_steps":
-            join([loop.wrapped], session.counts)
+            join([loop.wrapped])
         return loop
 
     weights = torch.stack([loop.weights for loop in in_sessions(work, wire="shared-memory")])

@@ -17,6 +17,11 @@ Limit = Literal["link", "latency", "processor"]
 LIMITS: tuple[Limit, ...] = ("link", "latency", "processor")
 
 
+def is_too_slow(step_bytes: float, numbers: int) -> bool:
+    """Whether a line that carries `step_bytes` in a step makes passes long even in 2 bits, whatever the processor."""
+    return step_bytes * LONG_PASS_STEPS / 2 < numbers / 4
+
+
 @dataclass(slots=True)
 class PassWatch:
     """Moving averages of how fast a node's streams get through the model. Call `count_step` after each step."""

@@ -16,6 +16,7 @@ from decentral.algorithms.mixers.streams.member import answer_requests, end_offe
 from decentral.algorithms.mixers.streams.messages import Act, Head, read_packets
 from decentral.algorithms.mixers.streams.model_access import add_changes_, ensure_shadow, exchange_with_model_
 from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, handle_answer
+from decentral.algorithms.mixers.streams.pass_watch import is_too_slow
 from decentral.algorithms.mixers.streams.rearrangement import (
     close_pairs,
     leave_group,
@@ -65,6 +66,7 @@ class StreamResponder:
     fixes_fragment: bool
     wake_s: float = inf
     is_held_back: bool = False
+    line_rate: float = inf
 
     def settle(self, now_s: float) -> Outgoing:
         """Give the model its pending changes and take snapshots, as far as `moment` allows; return what to send."""
@@ -129,7 +131,8 @@ class StreamResponder:
         pace.count_step(node.now_s)
         passes = (state.averages - state.averages_at_step) / (len(node.parts) * len(node.streams))
         state.averages_at_step = state.averages
-        state.pass_watch.count_step(passes, is_held_back=pace.is_anyone_held_back)
+        is_line_slow = is_too_slow(self.line_rate * pace.own_step_s, self.x.numel())
+        state.pass_watch.count_step(passes, is_held_back=pace.is_anyone_held_back and not is_line_slow)
         state.pass_watch.warn_of_long_pass(node.peer.node, self.budget)
         for number in pace.begin_probes(node.now_s):
             node.send(number, Head(Act.PROBE))

@@ -81,7 +81,7 @@ class Overrides:
         try:
             return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(variables))))
         except ConfigError as error:
-            if world.rank == 0:
+            if world.is_first:
                 print_stderr(str(error))
             raise SystemExit(error.exit_code) from error
 

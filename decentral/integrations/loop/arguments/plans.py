@@ -5,7 +5,7 @@
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -38,7 +38,6 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import NormOverParts, check_method_takes_shares
 from decentral.runtime.node import Node
@@ -67,13 +66,13 @@ class Plan(ABC):
 
     @abstractmethod
     def build_rounds(
-        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+        self, world: World, driver: RankDriver, before_wait: Callable[[], None], number: int, samples: Sequence[int]
     ) -> RoundProgress:
         """Build the node and the object that runs its rounds. No round has begun afterwards.
 
         Args:
             driver: the driver that is connected to this node's neighbors.
-            counts: tells how many steps the other ranks have taken.
+            before_wait: to be called in each step, before the step communicates.
             number: the run number of the model, which counts the models that the job has wrapped.
             samples: each node's number of training samples, or 1 for each node.
         """
@@ -82,13 +81,15 @@ class Plan(ABC):
 class PlainPlan(Plan):
     """The plan of an ordinary PyTorch loop, with DDP or without messages."""
 
-    def build_rounds(self, world: World, driver: RankDriver, counts: StepCounts, number: int, _: object) -> PlainRounds:
-        counts.follow(number, driver.watch, range(world.size))
+    def build_rounds(
+        self, world: World, driver: RankDriver, before_wait: Callable[[], None], number: int, _: object
+    ) -> PlainRounds:
+        driver.watch.explain = partial(driver.coordination.explain_loss, neighbors=range(world.size))
         peer = self.node_plan.build_peer(world.rank, self.flat.layout)
         node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, self.flat.parameters)
-        rounds = PlainRounds(node, self.flat, self.local, counts)
+        rounds = PlainRounds(node, self.flat, self.local)
         if self.options is not None:
-            rounds.connect(self.options, world, driver.watch, number)
+            rounds.connect(self.options, world, driver, number, before_wait)
         return rounds
 
 
@@ -103,7 +104,7 @@ class GossipPlan(Plan):
         self.node_plan = replace(self.node_plan, algorithm=matched)
 
     def build_rounds(
-        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+        self, world: World, driver: RankDriver, before_wait: Callable[[], None], _: int, samples: Sequence[int]
     ) -> RoundRunner:
         method = self.node_plan.algorithm
         graph = self.node_plan.topology
@@ -121,12 +122,13 @@ class GossipPlan(Plan):
             is_share = isinstance(flat, ModelShare)
             copies = [1 if is_share else ranks.size // count_parts(parameter) for parameter in flat.parameters]
             peer.compute_norm = NormOverParts(flat.layout, copies, ranks, flat.x.device)
-        counts.follow(number, driver.watch, neighbors)
-        explain_loss = partial(counts.explain_loss, number=number, neighbors=neighbors)
-        first_gradient = FirstGradientCheck(world, number, neighbors)
+        explain_loss = partial(driver.coordination.explain_loss, neighbors=neighbors)
+        driver.watch.explain = explain_loss
+        first_gradient = FirstGradientCheck(driver.coordination.reporter, neighbors if world.speaks_for_job else ())
         with prefix_errors_with_key():
             node = Node(method, flat.x, peer, driver)
-        return RoundRunner(node, flat, self.local, first_gradient, counts, explain_loss)
+        node.register_wait_hook(before_wait)
+        return RoundRunner(node, flat, self.local, first_gradient, explain_loss)
 
 
 class Planner:

@@ -2,7 +2,7 @@
 
 Unequal models, methods or arguments are errors; unequal optimizers and numbers of steps are warnings. `Session.wrap`
 calls most of these functions, on all ranks together. Their argument `run_number` counts the models that the job has
-wrapped, and keeps their keys in the job's store apart.
+wrapped, and keeps their meetings apart.
 """
 
 import json
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError, LostNeighborError, find_stack_level
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.arguments.script_identity import (
     compare_scripts,
     describe_script,
@@ -27,11 +27,9 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.own_device import LOCAL_RANK_REMEDY, find_local_rank
 from decentral.runtime.launch.rendezvous.differences import find_differences
-from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.model_structure import describe_layers
 from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
-from decentral.runtime.transport.store.operations import is_first_to_ask
 
 PROGRESS = (
     ("step", "take the same number of steps on every node"),
@@ -49,20 +47,18 @@ def check_own_device(world: World, run_number: int, device: torch.device) -> Non
         return
     rank_name = name_rank(world.job.rank, world.ranks.size)
     world = world.job
-    store = world.run_store(run_number, "devices")
-    host = f"host {gethostname()}"
+    host = gethostname()
     device_count = 1 if device.type == "cpu" else count_devices(device.type)
     device_key = (gpu_uuid(device) or f"{host} {device}") if device_count > 1 else ""
-    # Count the ranks on this host, on this device, and in all.
-    for key in filter(None, (host, device_key, "ranks")):
-        store.add(key, 1)
-    if not device_key or is_first_to_ask(store, f"first on {device_key}"):
+    if not device_key:
+        world.arrive(f"devices/{run_number}", [host, device_key])
         return
-    starting = len(world.transport.list_starting_nodes(world.size))
-    if not poll(lambda: store.add("ranks", 0) == starting, world.transport.connect_timeout_s):
-        raise LostNeighborError(f"{rank_name} waited in decentral.wrap for all others until the timeout")
-    ranks_on_device = store.add(device_key, 0)
-    even_share = ceil(store.add(host, 0) / device_count)
+    places = [*world.meet(f"devices/{run_number}", [host, device_key], "decentral.wrap").items()]
+    on_device = [rank for rank, (_, key) in places if key == device_key]
+    if on_device[0] == world.rank:
+        return
+    ranks_on_device = len(on_device)
+    even_share = ceil(sum(name == host for _, (name, _) in places) / device_count)
     if ranks_on_device > even_share:
         index = "decentral.local_rank()" + (f" % {device_count}" if even_share > 1 else "")
         remedy = f"call torch.{device.type}.set_device({index}) after decentral.init(), before the model is moved"

@@ -80,12 +80,9 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
     in_code = find_differences(own["code"], first["code"])
     in_settings = find_differences(own["settings"], first["settings"])
     # Settings that differed between ranks when the job began may also differ for a rank that comes later.
-    by_host = world.open_store("settings by host")
-    if world.returns:
-        in_settings = {name: text for name, text in in_settings.items() if not by_host.check([name])}
-    else:
-        for name in in_settings:
-            by_host.set(name, "1")
+    for name in [*in_settings]:
+        if world.decide(f"differs by host/{name}", not world.returns) and world.returns:
+            del in_settings[name]
     differences = in_code | in_settings
     if not differences:
         return

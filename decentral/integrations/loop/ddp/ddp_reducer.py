@@ -22,9 +22,9 @@ from decentral.patches.gradient_watch import GradientWatch
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import fill_gradients
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.ddp.rank_counts import RankCounts
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.node import Node
-from decentral.runtime.transport.store.operations import add_prefix
 
 
 class _ModelHolder(nn.Module):
@@ -119,8 +119,7 @@ class DDPReducer:
         self._expected_passes = 1  # as many as the step before had
         self._unseen_passes = 0  # of this step so far
         self._expected_unseen_passes = 0  # as many as the step before had
-        self._store = add_prefix(groups.store, "gradients used")
-        self._rank_count = groups.size
+        self._counts = RankCounts(groups)
         self._steps = 0
         self._watch = GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
@@ -221,9 +220,9 @@ class DDPReducer:
     def _average_before_use(self) -> None:
         """Average the gradients now, because the loop is about to use them.
 
-        If this rank averages earlier than expected, it counts itself in the store first. The average waits for all
-        ranks, so the count is complete afterwards. A rank that is not counted has not used its gradients, and has
-        taken the average for the last one of its step. It will not join another, so further passes are refused.
+        If this rank averages earlier than expected, it counts itself first. A rank that is not counted has not used
+        its gradients, and has taken the average for the last one of its step. It will not join another, so further
+        passes are refused.
         """
         self._on_use()
         key = f"{self._steps}/{self._passes or self._unseen_passes}"
@@ -231,9 +230,9 @@ class DDPReducer:
         # After the last pass all ranks average, whether they use the gradients or not.
         is_early = not (self._is_prepared or is_last_unseen)
         if is_early:
-            self._store.add(key, 1)
+            self._counts.count_in(key)
         self._average()
-        self._others_are_done = is_early and self._store.add(key, 0) < self._rank_count
+        self._others_are_done = is_early and not self._counts.has_all(key)
 
     def _end_wait(self) -> None:
         """Add the time since `waits_since` to the node's time of waiting."""
@@ -304,7 +303,7 @@ class DDPReducer:
         """Keep an average within the context from giving gradients to parameters that all ranks have frozen.
 
         Error feedback adds what compression lost in earlier steps, and would so move a frozen parameter. Its gradient
-        is cleared only if all ranks have frozen the same parameters, which they find out by a counter in the store.
+        is cleared only if all ranks have frozen the same parameters, which they find out by counting themselves.
         """
         frozen = {
             index: parameter
@@ -313,11 +312,11 @@ class DDPReducer:
         }
         key = f"frozen/{self._average_count}/{hash(tuple(frozen))}"
         if frozen:
-            self._store.add(key, 1)
+            self._counts.count_in(key)
         yield
         # Reading the gradients waits for the average, also on a GPU. All ranks have counted themselves before that.
         moved = [parameter for parameter in frozen.values() if _has_nonzero_gradient(parameter)]
-        if moved and self._store.add(key, 0) == self._rank_count:
+        if moved and self._counts.has_all(key):
             for gradient in fill_gradients(moved):
                 gradient.zero_()
 

@@ -16,16 +16,15 @@ from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserOptimizer
-from decentral.integrations.loop.state.start_agreement import have_all_come
 from decentral.integrations.loop.steps.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.interface.absence import NO_LOSS
 from decentral.patches.backward_pass import is_in_backward
+from decentral.runtime.coordination.meeting import Absence, Place
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
-from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 
 LONE_SKIP = (
     "only some ranks of ddp have skipped a pass, and step with the others' gradient; their models stay equal only if "
@@ -45,24 +44,27 @@ class PlainRounds(RoundProgress):
     node: DDPNode
     is_plain = True
 
-    def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer, counts: StepCounts) -> None:
+    def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer) -> None:
         super().__init__(node, model, local)
-        self._counts = counts
         self._reducer: DDPReducer | None = None
         self._communication: DDPCommunication | None = None
         self._have_all_skipped: Callable[[int], bool] = lambda _: True
         self._has_stepped_for_others = False  # with their gradients, in a pass that this node has skipped
         self.transports: frozenset[str] = frozenset()
 
-    def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
+    def connect(
+        self, options: Any, world: World, driver: RankDriver, number: int, before_wait: Callable[[], None]
+    ) -> None:
         """Set up DDP among all ranks of the job. All ranks call this method together, before the first round.
 
         Args:
             options: the validated options of the algorithm `ddp`.
-            watch: is told of each average, which a GPU may still be waiting for.
+            driver: its watch is told of each average, which a GPU may still be waiting for.
             number: the run number of the model, which counts the models that the job has wrapped.
+            before_wait: called when the average of a step begins.
         """
         model = self._model
+        watch = driver.watch
         communication = DDPCommunication(options, model.layout, model.dtype, world.job.size)
         self._reducer = DDPReducer(
             self.node,
@@ -73,22 +75,17 @@ class PlainRounds(RoundProgress):
             always=self._local.needs_closure,
             may_average=lambda: self.node.takes_step and not self.is_suspended,
             on_use=self.begin_late,
-            on_begin=self._publish,
+            on_begin=before_wait,
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
         self._communication = communication
-        self._have_all_skipped = lambda step: have_all_come(world, self._counts, number, f"skip/{step}", step)
+        self._have_all_skipped = partial(_have_all_skipped, driver, world.transport.timeout_s)
         self.transports = frozenset({str(communication.transport)})
         self.has_one_model = True
         self.needs_one_start = True
         self.needs_equal_models = True
         self.sends_gradients = True
         self.accumulates = self.node.every > 1
-
-    def _publish(self) -> None:
-        """Publish this rank's number of steps, if another rank has asked for it."""
-        if self._counts.is_asked:
-            self._counts.publish()
 
     @property
     def has_memory(self) -> bool:
@@ -247,3 +244,12 @@ class PlainRounds(RoundProgress):
         if self._reducer is not None:
             self._reducer.close()
             self._reducer = None
+
+
+def _have_all_skipped(driver: RankDriver, timeout_s: float, step: int) -> bool:
+    """Wait until all ranks have skipped a step; return False if a rank has taken the step, or has ended."""
+    place = Place(f"skip/{step}", "a skipped step", timeout_s, steps=step)
+    outcome = driver.coordination.meet(place)
+    if outcome.absence is Absence.SILENT:
+        driver.coordination.require_all(place, outcome)
+    return outcome.is_complete

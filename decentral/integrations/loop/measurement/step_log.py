@@ -77,7 +77,7 @@ class StepLog:
     def __init__(self, world: World, measurement: Measurement) -> None:
         self._rank = world.rank
         self._size = world.size
-        self._store = world.open_store("compare")
+        self._world = world
         self._measurement = measurement
         self._folder = Path(measurement.folder)
         self._path = _locate_log(world, measurement)
@@ -181,10 +181,8 @@ class StepLog:
 
     def _is_over(self, steps: int) -> bool:
         """Return whether the run ends here. Node 0 decides, and says after which step all look again."""
-        key = f"look/{steps}"
-        if self._rank == 0:
-            self._store.set(key, str(self._choose_next_look(steps)))
-        self._next_look = int(self._store.get(key))
+        next_look = self._choose_next_look(steps) if self._world.is_first else 0
+        self._next_look = int(self._world.broadcast_text(f"compare/look/{steps}", str(next_look)))
         return self._next_look == steps
 
     def _choose_next_look(self, steps: int) -> int:

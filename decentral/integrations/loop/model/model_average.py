@@ -8,16 +8,15 @@ node that cannot average with the others uses its own model in place of the aver
 import logging
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from time import monotonic
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.integrations.loop.arguments.rank_agreement import compare_progress
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
@@ -25,17 +24,16 @@ from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
+from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.reports import Activity, Position
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.health.reports import Activity
-from decentral.runtime.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import merge_models
+from decentral.runtime.merge.slow_lines import spare_slow_lines
 
 Buffers = Literal["local", "average"]
 """Whether each node keeps its own buffers in the averaged model, or the floating-point buffers are averaged too."""
-ALLOWED_LAG_S = 5.0
-"""Seconds that a rank waits for the others at an average before it checks whether they take more steps than it does."""
 _PLACE = "decentral.evaluate_averaged"
 
 
@@ -70,16 +68,18 @@ class ModelAverage:
     rounds: RoundProgress
     optimizer: GossipOptimizer
     buffers: Buffers
-    run_number: int
-    counts: StepCounts
     matching: WeightMatching | None  # the argument `weight_matching` of `wrap`
     merges: dict[str, Any] = field(default_factory=Counter)
     is_held: bool = False
     node_count: int = 0
     _average_count: int = 0
+    _position: Position = field(default_factory=Position)  # at the latest entry into an average, or exit from it
     _was_alone: bool = False  # at the last average; so a script that comes back warns once, not at each average
+    _has_told_of_line: bool = False
     _last: LastAverage | None = None
     _merged_bytes: int = 0  # sent by this rank in merges
+    _merged_at: float = field(default_factory=monotonic)
+    _listeners: list[int] = field(default_factory=list)  # whose models the last merge has left out
     _exit: ExitStack = field(default_factory=ExitStack)
     # By id, each buffer that holds an averaged value, and a copy of the node's own value.
     _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
@@ -109,12 +109,26 @@ class ModelAverage:
             yield self.model.module
         finally:
             self._leave()
+        self._advance_position()
         if not is_alone:
-            with suppress(ExcludedNodeError, LostMeetingError):  # the node trains on, or comes back
+            with (
+                suppress(ExcludedNodeError, LostMeetingError),  # the node trains on, or comes back
+                self.driver.report_activity(Activity.WAITING, f"{_PLACE}, at its end"),
+            ):
                 compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
                 rank = self.world.rank
                 replaces_node_0 = self.world.transport.survive and rank > 0 and self.driver.living_nodes[0] == rank
                 self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.rounds.step_count)
+
+    @property
+    def position(self) -> Position:
+        """How far the script is. The entry into an average and the exit from it count as one average each."""
+        position = Position(self.optimizer.loop.calls, 0 if self.rounds.is_asynchronous else self.rounds.round)
+        return self._position if self._position[:2] == position[:2] else position
+
+    def _advance_position(self) -> None:
+        position = self.position
+        self._position = position._replace(averages=position.averages + 1)
 
     @property
     def last(self) -> LastAverage | None:
@@ -151,6 +165,7 @@ class ModelAverage:
         matching = fit_matching(matching, self.model) or self.matching
         self.optimizer.loop.check_outside(_PLACE)
         self.world.ranks.agree(_PLACE)
+        self._advance_position()
         self._last = None
         nodes: tuple[int, ...] | None = ()  # that the average covers: empty if this node is alone, None if no nodes met
         try:
@@ -161,7 +176,7 @@ class ModelAverage:
                 self.rounds.node.guard.check()
             is_alone = self.optimizer.loop.is_behind
             with (
-                self.driver.report_activity(Activity.WAITING),
+                self.driver.report_activity(Activity.WAITING, _PLACE),
                 self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError),
             ):
                 average = self._read_own_model() if is_alone else self._compute_average(matching)
@@ -170,7 +185,8 @@ class ModelAverage:
             is_alone = True
             average = self._read_own_model()
             nodes = None if isinstance(error, LostMeetingError) else ()
-        self.node_count = len(nodes) if nodes else 1
+        self.node_count = len({*nodes}.difference(self._listeners)) if nodes else 1
+        self._tell_listeners()
         self._was_alone = is_alone
         if self.driver.health is not None and nodes is not None:
             self.driver.health.see_average(nodes)
@@ -194,6 +210,13 @@ class ModelAverage:
         self.is_held = False
         self._exit.close()
         torch.clear_autocast_cache()
+
+    def _tell_listeners(self) -> None:
+        """Say once on a host with a slow line that an average has left its model out."""
+        if self.world.rank in self._listeners and self.world.ranks.is_first and not self._has_told_of_line:
+            self._has_told_of_line = True
+            line = f"node {self.world.rank} gets the others' average without adding its model, since its link is slow"
+            self.world.notify(line)
 
     def _read_own_model(self) -> _Average:
         """Return a copy of the node's own model in place of the average, and warn the user of that."""
@@ -234,10 +257,19 @@ class ModelAverage:
         node = self.world.rank
         wide = to_summation_dtype(summand).contiguous()
         weights = None if weight is None else {node: weight}
-        model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
+        with self._spare_slow_lines(wide.numel()) as self._listeners:  # a merge sends about a byte for each number
+            model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
+        self._merged_at = monotonic()
         self.merges.update(waited_s=seconds)
         self._merged_bytes += nbytes
         return model
+
+    def _spare_slow_lines(self, nbytes: int) -> AbstractContextManager[list[int]]:
+        if not self.world.transport.survive:
+            return nullcontext([])
+        own_s = self.driver.estimate_sending_s(nbytes), monotonic() - self._merged_at
+        sending_s, trained_s = map(max, self.world.ranks.agree(_PLACE, *own_s))
+        return spare_slow_lines(self.driver, sending_s, trained_s)
 
     def _count_merge(self) -> None:
         """Count the bytes that all ranks of the node have sent in merges."""
@@ -252,31 +284,9 @@ class ModelAverage:
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use`: otherwise sums of training rounds could be added to the average."""
         self._average_count += 1
-        store = self.world.run_store(self.run_number, f"average/{self._average_count}")
         timeout_s = self.world.transport.timeout_s
-        steps = self.rounds.round
-        store.add("ranks", 1)
-        began = monotonic()
-        is_complete = partial(poll, lambda: store.add("ranks", 0) == self.world.size)
-        if is_complete(ALLOWED_LAG_S):
-            return
-        with self.counts.ask() as read_begun, self.rounds.wait_since(began):
-            while not is_complete(ALLOWED_LAG_S):
-                if (
-                    not self.rounds.is_asynchronous
-                    and read_begun(self.run_number) > steps
-                    and not is_complete(ALLOWED_LAG_S)
-                ):
-                    raise LostNeighborError(
-                        f"node {self.world.rank} is in decentral.evaluate_averaged after {steps} steps, and another "
-                        f"node takes more; {SAME_NUMBER}; and every rank must enter it"
-                    )
-                self.counts.check_others(self.run_number, _PLACE)
-                if monotonic() - began > timeout_s:
-                    raise LostNeighborError(
-                        f"node {self.world.rank} waited {timeout_s:g} s in decentral.evaluate_averaged for all others; "
-                        "every rank must enter it, after the same number of steps"
-                    )
+        place = Place(f"average/{self._average_count}", _PLACE, timeout_s, self.position, may_step_on=True)
+        self.driver.coordination.require_all(place, self.driver.coordination.meet(place))
 
     def compute_mean(self, x: Tensor, weight: float | None = None) -> Tensor:
         """Return the mean of `x` over all nodes, summed in float32 at least. All ranks call this method together.

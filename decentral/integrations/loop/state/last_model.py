@@ -17,22 +17,20 @@ from torch import Tensor
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import ModelAverage
 from decentral.runtime.atomic_write import replace_atomically
+from decentral.runtime.coordination.ending import Fate
+from decentral.runtime.coordination.waits import poll
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import Handover
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.launch.step_counts import poll
-from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
-from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
 
 FILE = Path("decentral-model.safetensors")
 MINORITY_FILE = Path("decentral-minority.safetensors")
 RETURN_S = 300.0
 """Seconds that a restarted node 0 and the node that keeps the last model wait for each other."""
-_OFFER = "last model"  # the store's key that tells node 0 where to fetch the model
 
 
 def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
@@ -52,7 +50,7 @@ def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
     if last is None and first_node is not None and first_node != world.rank and health.stands_for_job:
         # Tell the supervisors, since the first node may save after all others have ended.
         with suppress(StoreError):  # the store is gone
-            Roster(world.shared_store).name_saver(first_node * world.ranks.size)
+            world.open_ending().name_saver(first_node * world.ranks.size)
     has_vector = vector is not None
     are_in_charge, have_vectors = world.ranks.agree("its end", is_substitute or has_vector, has_vector)
     if not all(are_in_charge):
@@ -129,30 +127,31 @@ def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> N
 
 def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
     """Offer the weights to node 0 if it is coming back; return whether node 0 has run its script to the end."""
-    roster = Roster(world.shared_store)
-    liveness = Liveness(world.store)
+    ending = world.open_ending()
 
     def is_decided() -> bool:
-        return roster.has_finished(0) or (liveness.is_dead(0) and not roster.is_restarted(0))
+        fate = ending.read_exit(0).fate
+        return fate is Fate.FINISHED or (world.is_left_out(0) and fate is not Fate.RESTARTED)
 
     if not is_decided():
         line = f"node {world.rank} waits for node 0, which is coming back, to give it the last model"
         log_event(logging.WARNING, "long_wait", line, node=world.rank)
         with offer_state(world.port, Handover({}, weights)) as offer:
-            world.store.set(_OFFER, offer)
+            ending.offer_last_model(offer)
             poll(is_decided, RETURN_S)
-    return roster.has_finished(0)
+    return ending.read_exit(0).fate is Fate.FINISHED
 
 
 def take_last_model(world: World, model: FlatModel) -> bool:
     """If this is node 0 and has come back after the run's end, load the last model; return whether it was loaded."""
-    store = world.store
-    if not (world.returns and world.rank == 0 and world.ranks.size == 1 and store.check(["over"])):
+    ending = world.open_ending()
+    if not (world.returns and world.rank == 0 and world.ranks.size == 1 and ending.is_training_over()):
         return False
-    if not poll(lambda: store.check([_OFFER]), RETURN_S):  # without an offer, the supervisor ends this process
+    # Without an offer, the supervisor ends this process.
+    if not poll(lambda: ending.find_last_model() is not None, RETURN_S):
         return False
     try:
-        last = fetch_state(world.port, store.get(_OFFER), 0, Handover({}, {}), world.notify)
+        last = fetch_state(world.port, str(ending.find_last_model()).encode(), 0, Handover({}, {}), world.notify)
     except (BrokenLinkError, OSError):
         return False
     model.module.load_state_dict(last.tensors, strict=False)

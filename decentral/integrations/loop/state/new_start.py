@@ -25,10 +25,10 @@ from torch import Tensor
 from decentral.errors import ConfigError, ExcludedNodeError, Notice, find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.state.load_detection import Load, LoadDetector
-from decentral.integrations.loop.state.start_agreement import AsynchronousBallots, Vote, gather_votes
+from decentral.integrations.loop.state.votes import Vote, vote_between_steps, vote_in_step
 from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
-from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
 
 
@@ -37,7 +37,6 @@ class NewStart(RoundObserver):
     """Restarts the algorithm of one wrapped model on this node when its weights were replaced.
 
     Args:
-        number: number of the model among those that the job has wrapped.
         compute_mean: takes this rank's vector `(d,)` and its weight in the mean, and returns the sum of all ranks'
             vectors divided by the sum of their weights. All ranks call it together.
     """
@@ -45,11 +44,9 @@ class NewStart(RoundObserver):
     world: World
     model: FlatModel
     rounds: RoundProgress
-    counts: StepCounts
-    number: int
+    coordination: Coordination
     compute_mean: Callable[[Tensor, float], Tensor]
     loads: LoadDetector = field(init=False)
-    _ballots: AsynchronousBallots = field(init=False)
     _is_first: bool = True  # whether no step has been taken with this State
     _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
     _load: Load = Load.NOTHING  # the load that the ranks have yet to agree on
@@ -60,7 +57,6 @@ class NewStart(RoundObserver):
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
-        self._ballots = AsynchronousBallots(self.world, self.counts, self.number, "load")
         self._fingerprint = fingerprint(self.model.x)
 
     def has_loaded_weights(self) -> bool:
@@ -165,7 +161,7 @@ class NewStart(RoundObserver):
         self._weights = None
         self._is_stale = False
         with self.rounds.wait_since(monotonic()), self.rounds.commit():
-            votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
+            votes = vote_in_step(self.world, self.coordination, self.rounds.step_count, vote)
         if not self.world.ranks.any("a step", votes is None):
             assert votes is not None
             return self._restart_together(votes, weights)
@@ -191,8 +187,9 @@ class NewStart(RoundObserver):
         if is_stale:  # streams go on while this node waits, and must not mistake the load for progress
             self.model.write_weights(weights)
             self.rounds.renew_own_model()
-        step = None if self.rounds.is_in_loop else self.rounds.step_count
-        stale_nodes = self._ballots.vote(step, says_yes=is_stale)
+        step = 0 if self.rounds.is_in_loop else self.rounds.step_count  # in a loop, ranks' steps cannot be compared
+        call = "its first step after a load"
+        stale_nodes = vote_between_steps(self.world, self.coordination, call, step, says_yes=is_stale)
         if stale_nodes:
             self.rounds.node.guard.forget()
             with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model

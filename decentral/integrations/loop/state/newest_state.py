@@ -1,16 +1,21 @@
-"""Brings all nodes to the newest checkpoint that any node has loaded, before their first loop of `optimizer.steps`.
+"""Brings all nodes to the newest checkpoint that any node has loaded, whenever that node arrives.
 
-Each node publishes the step of its checkpoint. A node whose checkpoint is lost or older then takes the model, the
-optimizer and the schedulers from a neighbor, which may first have had to take them from its own neighbor. In that case
-the algorithm's state starts anew at all nodes, since it must agree between the two ends of each edge.
+The nodes that start a job meet before their first loop of `optimizer.steps`, each with the step of its checkpoint. A
+node whose checkpoint is lost or older then takes the model, the optimizer and the schedulers from a neighbor, which may
+first have had to take them from its own neighbor. In that case the algorithm's state starts anew at all nodes, since it
+must agree between the two ends of each edge.
+
+A node that comes to a running job with a newer checkpoint takes the lead: it trains on from its own state, and the
+other nodes leave and come back with that state (`survival/link_policy.py`). A checkpoint of the running job itself is
+never newer, even if it stems from a minority that has run ahead.
 """
 
 import json
-import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from time import monotonic
+from secrets import token_hex
+from typing import Any
 
 import networkx as nx
 import torch
@@ -22,24 +27,14 @@ from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, divide_optimizer
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.patches.schedulers import find_schedulers
+from decentral.runtime.coordination.meeting import Absence, Place
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.events import log_event
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful
-from decentral.runtime.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
 
-GRACE_S = 5.0
-"""Seconds that nodes wait for each other while no node is known to have a checkpoint, plus the time to read one."""
-LOADED_BYTES_S = 5e6
-"""Bytes per second at which a node is assumed to read its checkpoint, for the time that is added to `GRACE_S`."""
-_PLACE = "its first loop of optimizer.steps"
-_HAS_LOADS = "has loads"
-_VOTES = "votes"
-_RESULT = "result"
-_HAS_TRAINED = -1  # what a node votes in place of a step if it has trained before its first loop
+_CALL = "its first loop of optimizer.steps"
 
 
 @dataclass(eq=False)
@@ -49,7 +44,6 @@ class NewestState:
     Args:
         optimizer: the optimizer that the user gave to `wrap`.
         graph: the links between the nodes; None if any two nodes may communicate.
-        number: number of the model among those that the job has wrapped.
     """
 
     world: World
@@ -58,18 +52,52 @@ class NewestState:
     optimizer: Optimizer
     rounds: RoundProgress
     graph: nx.Graph | None
-    counts: StepCounts
-    number: int
 
     def __post_init__(self) -> None:
-        self._store = self.world.run_store(self.number, "newest state")
+        self._coordination = self.driver.coordination
         trains_alone = self.world.size == 1 or (self.rounds.is_plain and not self.rounds.has_one_model)
         self._is_due = not (trains_alone or self.world.returns)  # whether `agree` still has work to do
+        self._job = self._coordination.decide("job", token_hex(8)) if self.world.transport.survive else None
+        self._loaded_step = 0  # of another job's checkpoint
+        self._may_be_newer = self.world.returns  # until this node has joined the others
+        self.rounds.before_return = self._refuse_to_lose_state
 
-    def announce_load(self) -> None:
-        """Tell the other nodes that this node loads a checkpoint, so that they wait for it beyond `GRACE_S`."""
-        if self._is_due and not self.rounds.step_count:
-            self._store.set(_HAS_LOADS, "1")
+    def name_job(self) -> dict[str, str]:
+        """Return what a saved state needs to have, for `see_load` to know whether it is of the running job."""
+        return {} if self._job is None else {"job": self._job}
+
+    def see_load(self, step: int, saved: Mapping[str, Any]) -> None:
+        """Note that the script has loaded a state of `decentral.state_dict`, which is at the job's step `step`."""
+        is_of_another_job = self._job is not None and saved.get("job") != self._job
+        self._loaded_step = step if is_of_another_job and not self.rounds.step_count else 0
+
+    def is_newer_than_job(self) -> bool:
+        """Whether this node has yet to join the others, and has a newer checkpoint. Its ranks call this together."""
+        if self._may_be_newer:
+            is_newer = self._loaded_step > 0 and self._loaded_step > self._coordination.read_job_step()
+            self._may_be_newer = not self.world.ranks.any(_CALL, not is_newer)
+        return self._may_be_newer
+
+    def take_lead(self) -> None:
+        """Train on from the checkpoint of a node that `is_newer_than_job`, so that the other nodes follow."""
+        if self.rounds.works_on_request:  # the job's model is in tokens, which this node lacks
+            self._refuse_to_lose_state()
+        self._may_be_newer = False
+        self.model.check_unchanged()
+        self.model.read_parameters()
+        with torch.no_grad():
+            self.rounds.node.take_lead(self._loaded_step)
+        self.rounds.observer.after_return()
+        if self.world.ranks.is_first:
+            line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job goes on"
+            self.world.open_announcements().post_event(line)
+
+    def _refuse_to_lose_state(self) -> None:
+        if self.is_newer_than_job():
+            raise ConfigError(
+                f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, which is newer than the job; "
+                "only a loop of `optimizer.steps` without tokens can pass it on, so start the job anew with this host"
+            )
 
     def agree(self, step: int, scheduler: LRScheduler | None, optimizers: Sequence[Optimizer]) -> int:
         """Bring this node to the newest checkpoint, and return its step. Only the first call has an effect.
@@ -86,52 +114,43 @@ class NewestState:
             return step
         self._is_due = False
         ranks = self.world.ranks
-        steps_by_rank = ranks.agree(_PLACE, step)[0]
-        has_whole_checkpoint = len(set(steps_by_rank)) == 1
-        if self.rounds.step_count:
-            voted_step = _HAS_TRAINED
-        elif has_whole_checkpoint:
-            voted_step = step
-        else:
-            voted_step = 0
-        text = self._vote(voted_step) if ranks.is_first else b"{}"
-        votes = json.loads(ranks.broadcast_bytes(_PLACE, text))
-        steps = {int(node): int(node_step) for node, node_step in votes.items()}
-        if voted_step > 0 and self.world.rank not in steps and not self.driver.is_left_out:
-            line = (
-                f"node {self.world.rank} has loaded step {voted_step} after the others had begun without a checkpoint"
-            )
-            log_event(logging.WARNING, "late_load", f"{line}; add a barrier after the load", node=self.world.rank)
-        # Nothing is passed on if this node's vote is missing, a node has trained already, or all have the same step.
-        if self.world.rank not in steps or min(steps.values()) in (_HAS_TRAINED, max(steps.values())):
+        has_whole_checkpoint = len(set(ranks.agree(_CALL, step)[0])) == 1
+        takes_part = ranks.is_first and not self.rounds.step_count
+        own_steps = self._gather_steps(step if has_whole_checkpoint else 0) if takes_part else {}
+        steps: dict[int, int] = dict(
+            json.loads(ranks.broadcast_bytes(_CALL, json.dumps([*own_steps.items()]).encode()))
+        )
+        if self.driver.leave_together() or (steps and self.world.rank not in steps):
+            self._may_be_newer = True
+            self.driver.leave("it has come too late for the start")
+            return step
+        newest = max(steps.values(), default=0)
+        if self.driver.membership is not None:
+            self.driver.membership.update_standing(resumed_step=newest)
+        if min(steps.values(), default=0) == newest:
             if not has_whole_checkpoint:
                 raise ConfigError(f"the ranks of node {self.world.rank} have loaded different steps; load one on all")
             return step
-        with self.rounds.wait_since(monotonic()):
-            self._spread(steps, find_schedulers(optimizers) if scheduler is None else [scheduler])
-        return max(steps.values())
+        self._spread(steps, find_schedulers(optimizers) if scheduler is None else [scheduler])
+        return newest
 
-    def _vote(self, step: int) -> bytes:
-        """Publish this node's step, and return the steps of all nodes that have voted in time, by node, as JSON.
+    def _gather_steps(self, step: int) -> dict[int, int]:
+        """Return the step of each node that has come in time; nothing if some node has trained before its loop."""
+        place = Place("start", _CALL, self.world.transport.timeout_s, steps=0)
+        outcome = self._coordination.meet(place, step)
+        if outcome.absence is Absence.PAST:
+            return {}
+        if not self.world.transport.survive:
+            self._coordination.require_all(place, outcome)
+        return outcome.values
 
-        A node that votes `_HAS_TRAINED` does not wait, and gets no steps.
-        """
-        store = self._store
-        store.append(_VOTES, json.dumps([self.world.rank, step]) + "\n")  # type: ignore[attr-defined]
-        if step < 0:
-            return b"{}"
-        starting = self.world.transport.list_starting_nodes(self.world.size)
-        grace_ends_s = monotonic() + GRACE_S + self.model.x.nbytes / LOADED_BYTES_S
-
-        def is_decided() -> bool:
-            votes = dict(map(json.loads, store.get(_VOTES).splitlines()))
-            is_fresh_start = monotonic() > grace_ends_s and not store.check([_HAS_LOADS])
-            if is_fresh_start or all(node in votes or self._is_dead(node) for node in starting):
-                store.compare_set(_RESULT, "", json.dumps(votes))
-            return bool(store.check([_RESULT]))
-
-        self._wait_until(is_decided)
-        return bytes(store.get(_RESULT))
+    def _meet(self, name: str, value: str, nodes: Collection[int]) -> dict[int, str]:
+        """Meet some nodes while the newest state is passed on, and return the values of those that have come."""
+        place = Place(name, _CALL, self.world.transport.timeout_s)
+        outcome = self._coordination.meet(place, value, nodes)
+        if not self.world.transport.survive:
+            self._coordination.require_all(place, outcome)
+        return outcome.values
 
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
         """Take the newest state if this node lacks it, pass the state on, and wait until all nodes have it."""
@@ -149,11 +168,15 @@ class NewestState:
             checkpoint = f"a checkpoint of step {steps[node]}" if steps[node] else "no checkpoint"
             line = f"node {node} has {checkpoint}, and starts at step {newest} with the model of node {sources[node]}"
             self.world.open_announcements().post(line, line)
-        is_source = has_state and node in sources.values()
-        # Every node publishes an offer once it is done; the offer is empty if the node has nothing to pass on.
-        with offer_state(self.world.port, self._hand_over(holders)) if is_source else nullcontext("") as offer:
-            self._store.set(f"offer/{node}", offer)
-            self._wait_until(lambda: all(self._has_offered(other) for other in sources))
+        receivers = [other for other, source in sources.items() if source == node]
+        with (
+            offer_state(self.world.port, self._hand_over(holders))
+            if has_state and receivers
+            else nullcontext("") as offer
+        ):
+            for receiver in receivers:
+                self._meet(f"offer/{receiver}", offer, (node, receiver))
+            self._meet("has state", "", steps)
         self.model.point_together_at(self.model.x)
         rounds.restart()
         rounds.observer.after_return()
@@ -179,12 +202,11 @@ class NewestState:
     def _take(self, source: int, holders: Mapping[str, Stateful]) -> bool:
         """Fetch and load the state of node `source`; return False if that fails and this node will come back later."""
         world = self.world
-        self._wait_until(lambda: self._has_offered(source))
+        offer = self._meet(f"offer/{world.rank}", "", (source, world.rank)).get(source)
         try:
-            offer = b"" if self._is_dead(source) else self._store.get(f"offer/{source}")
             if not offer:
                 raise BrokenLinkError("it has failed")
-            state = fetch_state(world.port, offer, world.rank, self._hand_over(holders), world.notify)
+            state = fetch_state(world.port, offer.encode(), world.rank, self._hand_over(holders), world.notify)
         except (BrokenLinkError, OSError) as error:
             failure = f"got no state from node {source}: {error}"
             if not world.transport.survive:
@@ -194,21 +216,3 @@ class NewestState:
         with torch.no_grad():
             self.rounds.round = state.restore(self.rounds.state, holders)[0]
         return True
-
-    def _has_offered(self, node: int) -> bool:
-        """Return whether a node has published its offer, or is dead and will publish none."""
-        return bool(self._store.check([f"offer/{node}"])) or self._is_dead(node)
-
-    def _is_dead(self, node: int) -> bool:
-        return self.world.transport.survive and Liveness(self.world.store).is_dead(node)
-
-    def _wait_until(self, condition: Callable[[], bool]) -> None:
-        timeout_s = self.world.transport.timeout_s
-        deadline_s = monotonic() + timeout_s
-        while not poll(condition, LOOK_S):
-            self.counts.check_others(self.number, _PLACE)
-            if monotonic() > deadline_s:
-                raise LostNeighborError(
-                    f"node {self.world.rank} waited {timeout_s:g} s in {_PLACE} for the others' checkpoints; every "
-                    "rank must enter it"
-                )

@@ -12,6 +12,7 @@ The saved dict has these keys:
                        model and the local optimizer, which have state dicts of their own
     rank, ranks        only for a node of several ranks: the index of this rank, and how many ranks the node has
     job_step           only for asynchronous methods: the mean number of steps of a node
+    job                only with `survive`: a random name of the job
     plan               only for a planned topology: the text of the plan's file
     resets             only if the loop has reset parameters: the time of each parameter's last reset (`ResetLog`)
     unrounded          only for parameters of 16 bits: the float32 vector from which the parameters are rounded
@@ -121,6 +122,8 @@ class StateSaver:
             return ""
         if saved["nodes"] != self.world.size:  # options that follow from the graph may differ too
             return f"{saved['nodes']} nodes"
+        if self.world.transport.survive and saved["node"] != self.world.rank and "job" in saved:
+            return f"this host as node {saved['node']}"
         graph = self.plan.node_plan.topology
         has_plans = "plan" in saved and graph is not None and graph.plan is not None
         has_other_topology = difference is not None and difference.key == "topology"

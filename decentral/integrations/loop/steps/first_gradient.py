@@ -9,7 +9,7 @@ from torch import Tensor
 
 from decentral.errors import find_stack_level
 from decentral.interface.double_precision import copy_to_host, squared_norm
-from decentral.runtime.launch.world import World
+from decentral.runtime.coordination.reporter import Reporter
 
 NO_GRADIENT = "the first optimizer.step() found no gradient; call loss.backward() before it and zero_grad() after"
 _PIECE = 1 << 18
@@ -20,45 +20,45 @@ class FirstGradientCheck:
     """Warns if the first step has no gradient, or if two neighbors compute the same first gradient.
 
     Equal gradients suggest that the nodes train on the same samples. Only node 0 compares its gradient with those of
-    its neighbors. The nodes publish fingerprints in the store, so no node waits for another.
+    its neighbors. Fingerprints are part of the nodes' reports, so no node waits for another.
 
     Args:
-        epoch: number of the model among those that the job has wrapped.
-        neighbors: the neighbors of this node.
+        neighbors: the nodes with whose gradients this node compares its own; none at other nodes than the first.
     """
 
-    def __init__(self, world: World, epoch: int, neighbors: Sequence[int]) -> None:
-        self._node = world.rank
-        self._store = world.run_store(epoch, "first gradient")
-        self._neighbors = [str(neighbor) for neighbor in neighbors]
-        self._fingerprint: str | None = None  # of this node's first gradient
-        self._is_done = not world.speaks_for_job or not neighbors  # whether nothing is left to compare
+    def __init__(self, reporter: Reporter, neighbors: Sequence[int]) -> None:
+        self._reporter = reporter
+        self._unread = [*neighbors]
 
     def record(self, gradient: Iterable[Tensor]) -> None:
         """Publish the fingerprint of this node's gradient, given in parts. Only the first call has an effect."""
-        if self._fingerprint is not None:
+        report = self._reporter.report
+        if report.first_gradient:
             return
         total, norm = fingerprint(*gradient)
-        self._fingerprint = f"{total!r} {norm!r}"
-        self._store.set(str(self._node), self._fingerprint)
+        report.first_gradient = f"{total!r} {norm!r}"
+        self._reporter.send()
         if norm == 0 or not isfinite(norm):  # such gradients may be equal although the samples differ
-            self._is_done = True
+            self._unread.clear()
         if norm == 0:
             warnings.warn(NO_GRADIENT, stacklevel=find_stack_level())
 
     def compare(self) -> None:
-        """Compare node 0's gradient with its neighbors' once all are published. Call this after each step."""
-        if self._is_done or not self._store.check(self._neighbors):
-            return
-        self._is_done = True
-        matches = [neighbor for neighbor in self._neighbors if self._store.get(neighbor).decode() == self._fingerprint]
-        if matches:
-            warnings.warn(
-                f"nodes 0 and {matches[0]} computed the same first gradient, so they seem to train on the same "
-                "samples; give each node its own, such as by "
-                "DistributedSampler(data, decentral.size(), decentral.rank())",
-                stacklevel=find_stack_level(),
-            )
+        """Compare this node's gradient with its neighbors', as far as they are published. Call this after each step."""
+        own = self._reporter.report.first_gradient
+        while own and self._unread:
+            report = self._reporter.reports.read(self._unread[0])
+            if report is None or not report.first_gradient:
+                return
+            neighbor = self._unread.pop(0)
+            if report.first_gradient == own:
+                self._unread.clear()
+                warnings.warn(
+                    f"nodes {self._reporter.node} and {neighbor} computed the same first gradient, so they seem to "
+                    "train on the same samples; give each node its own, such as by "
+                    "DistributedSampler(data, decentral.size(), decentral.rank())",
+                    stacklevel=find_stack_level(),
+                )
 
 
 def fingerprint(*vectors: Tensor) -> tuple[float, float]:

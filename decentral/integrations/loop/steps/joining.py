@@ -1,7 +1,8 @@
 """Implements `decentral.finish_steps`, for ranks that take different numbers of steps, as torch's `Join` does for DDP.
 
 A rank has *joined* once it has taken its last step and called `finish_steps`. It then keeps taking part in the rounds
-of the other ranks, without a gradient, until all ranks have joined. The ranks coordinate through the job's store.
+of the other ranks, without a gradient, until all ranks have joined. The call is a meeting, and the reports of the
+absent ranks tell which rounds they have begun.
 """
 
 from collections.abc import Sequence
@@ -10,16 +11,15 @@ from types import TracebackType
 
 from torch import nn
 
-from decentral.errors import ConfigError, LostNeighborError
+from decentral.errors import ConfigError
 from decentral.integrations.loop.wrapped_model import WrappedModel
-from decentral.runtime.launch.step_counts import StepCounts, choose_pause
-from decentral.runtime.transport.store.operations import raise_number, read_number
+from decentral.runtime.coordination.meeting import Meeting, Place
+from decentral.runtime.coordination.waits import choose_pause
 
-_MANY = 1 << 60
-"""More rounds than any run has. `raise_number` keeps a maximum, so ranks publish `_MANY - rounds` to find a minimum."""
+_CALL = "decentral.finish_steps"
 
 
-def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
+def join(models: Sequence[WrappedModel]) -> None:
     """Take part in the rounds of the other ranks until all ranks have joined.
 
     In such a round, the node mixes its model and takes no local step. All ranks leave with the same number of rounds,
@@ -30,128 +30,79 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
         models: the wrapped models, in the order in which the loop steps them.
 
     Raises:
-        LostNeighborError: a rank failed, or no other rank began a round within `timeout_s`.
+        LostNeighborError: a rank failed, or made no progress within `timeout_s`.
     """
     for model in models:
-        model.optimizer.loop.check_outside("decentral.finish_steps")
+        model.optimizer.loop.check_outside(_CALL)
         model.optimizer.loop.finish_left_loop()
         model.rounds.start_segment()  # so that a rank without any step serves the others too
         model.rounds.drain()
     models = [model for model in models if not model.rounds.is_asynchronous]
-    if models and models[0].world.transport.survive:
+    if not models:
+        return
+    if models[0].world.transport.survive:
         raise ConfigError(
             "decentral.finish_steps needs every rank, so it cannot be combined with `survive`; let all ranks end "
             "together by `for step in optimizer.steps(n)`"
         )
-    meetings = [_Meeting(model) for model in models]
-    for meeting in meetings:
-        meeting.enter()
-    with counts.ask() as read_begun:
-        while not all(meeting.is_over for meeting in meetings):
-            # In reverse, because a rank that has begun a round of a later model has already begun the same round of
-            # the earlier models.
-            for meeting in reversed(meetings):
-                meeting.update_target(read_begun(meeting.number))
-            due = next((meeting for meeting in meetings if meeting.is_due), None)
-            if due is not None:
-                due.take_part()
-            elif not all(meeting.is_over for meeting in meetings):
-                _wait(models[0], meetings, counts)
-    for meeting in meetings:
-        meeting.leave()
+    for model in models:
+        model.rounds.abandon_round()
+    joined_rounds = _serve_until_all_join(models)
+    for index, model in enumerate(models):
+        _copy_complete_model(model, {node: rounds[index] for node, rounds in joined_rounds.items()})
 
 
-def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCounts) -> None:
-    """Sleep briefly. Raise LostNeighborError if the timeout has passed, or a rank is gone before all have joined."""
-    world = model.world
-    since = max(meeting.active_at for meeting in meetings)
-    waited_s = monotonic() - since
-    if waited_s > world.transport.timeout_s:
-        raise LostNeighborError(
-            f"node {world.rank} waited {world.transport.timeout_s:g} s in decentral.finish_steps for the others, "
-            "which neither trained nor joined; every rank must call it after its last step"
-        )
-    try:
-        counts.check_others(model.run_number, "decentral.finish_steps")
-    except LostNeighborError:
-        if not all(meeting.have_all_joined() for meeting in meetings):  # a rank may end after it has joined
-            raise
-    with model.rounds.wait_since(since):
-        sleep(choose_pause(waited_s))
+def _serve_until_all_join(models: Sequence[WrappedModel]) -> dict[int, list[int]]:
+    """Take the rounds that others begin; return, by node, the rounds of each model with which it has joined."""
+    first = models[0]
+    coordination = first.driver.coordination
+    first.join_count += 1
+    place = Place(f"join/{first.join_count}", _CALL, first.world.transport.timeout_s)
+    meeting = coordination.open_meeting(place, [model.rounds.round for model in models])
+    with coordination.attend(meeting, asks_at_once=True) as while_waiting:
+        served_at = monotonic()
+        while (outcome := meeting.advance(monotonic(), looks=True)) is None:
+            if _take_due_round(models, _list_begun_rounds(models, meeting)):
+                served_at = monotonic()
+            else:
+                while_waiting(meeting)
+                sleep(choose_pause(monotonic() - served_at))
+        coordination.require_all(place, outcome)
+        while _take_due_round(models, [*outcome.values.values()]):
+            pass
+    return outcome.values
 
 
-class _Meeting:
-    """The state of one wrapped model during a call of `finish_steps`.
+def _list_begun_rounds(models: Sequence[WrappedModel], meeting: Meeting) -> list[list[int]]:
+    """Return the rounds of each model at the nodes that have joined, and those that absent nodes have begun."""
+    reports = meeting.list_absent_reports()
+    absent = [[report.begun_rounds.get(str(model.run_number), 0) for model in models] for report in reports]
+    return [*meeting.values.values(), *absent]
 
-    Attributes:
-        number: number of the model among those that the job has wrapped.
-        active_at: `monotonic()` at this rank's last round within the call, or at the start of the call.
+
+def _take_due_round(models: Sequence[WrappedModel], begun_rounds: Sequence[Sequence[int]]) -> bool:
+    """Run a round without a gradient of the first model that another node is ahead with; return False if there is none.
+
+    Args:
+        begun_rounds: for each of some nodes, its rounds of each model.
     """
+    for index, model in enumerate(models):
+        if any(model.rounds.round < rounds[index] for rounds in begun_rounds):
+            model.optimizer.loop.follow_others()
+            model.rounds.begin()
+            model.rounds.finish_without_gradient()
+            model.optimizer.loop.follow_others()
+            return True
+    return False
 
-    def __init__(self, model: WrappedModel) -> None:
-        self._model = model
-        self._rounds = model.rounds
-        self._size = model.world.size
-        model.join_count += 1
-        self._store = model.world.run_store(model.run_number, f"join/{model.join_count}")
-        self.number = model.run_number
-        self._is_complete = False  # whether all ranks had joined at the last `update_target`
-        self._target = 0  # number of rounds that this rank has to reach
-        self._rounds_at_entry = 0
-        self.active_at = monotonic()
 
-    def enter(self) -> None:
-        """Publish this node's number of rounds, and then that it has joined."""
-        self._rounds.abandon_round()
-        self._rounds_at_entry = self._rounds.round
-        raise_number(self._store, "rounds", self._rounds_at_entry)
-        raise_number(self._store, "fewer than", _MANY - self._rounds_at_entry)
-        self._store.add("ranks", 1)
+def _copy_complete_model(model: WrappedModel, joined_rounds: dict[int, int]) -> None:
+    """If all nodes must have the same model, copy it from the first node that has taken every step itself.
 
-    def update_target(self, begun: int) -> None:
-        """Read whether all ranks have joined, and up to which round this rank has to go on.
-
-        Args:
-            begun: the largest number of rounds that a rank has begun. Read it before this call: once all have joined, a
-                rank may leave `finish_steps` and begin further rounds, which must not count.
-        """
-        self._is_complete = self.have_all_joined()
-        joined_rounds = read_number(self._store, "rounds")
-        self._target = joined_rounds if self._is_complete else max(begun, joined_rounds)
-
-    def have_all_joined(self) -> bool:
-        """Return whether all ranks have joined."""
-        return self._store.add("ranks", 0) == self._size
-
-    @property
-    def is_due(self) -> bool:
-        """Whether this rank owes a round, because another rank has more rounds or has begun the next round."""
-        return self._rounds.round < self._target
-
-    @property
-    def is_over(self) -> bool:
-        """Whether all ranks have joined, and this rank has caught up with their rounds."""
-        return self._is_complete and not self.is_due
-
-    def leave(self) -> None:
-        """If all nodes must have the same model, copy it from a node that has taken every step itself.
-
-        The models may differ by now, because a rank that had joined did not run the script's clipping of gradients.
-        """
-        fewest_rounds = _MANY - read_number(self._store, "fewer than")
-        if not self._rounds.has_one_model or fewest_rounds == self._target:
-            return
-        if self._rounds_at_entry == self._target:
-            self._store.compare_set("source", "", str(self._model.world.rank))
-        self._model.copy_from(int(self._store.get("source")))
-
-    def take_part(self) -> None:
-        """Run one round without a gradient, and keep the schedulers at the job's step."""
-        self._model.optimizer.loop.follow_others()
-        self._rounds.begin()
-        self._rounds.finish_without_gradient()
-        self._model.optimizer.loop.follow_others()
-        self.active_at = monotonic()
+    The models may differ by now, because a rank that had joined did not run the script's clipping of gradients.
+    """
+    if model.rounds.has_one_model and len({*joined_rounds.values()}) > 1:
+        model.copy_from(max(joined_rounds, key=joined_rounds.__getitem__))
 
 
 class Joined:
@@ -160,9 +111,8 @@ class Joined:
     The context yields the first model's module, and joins again at its end unless the block has raised an error.
     """
 
-    def __init__(self, models: Sequence[WrappedModel], counts: StepCounts) -> None:
+    def __init__(self, models: Sequence[WrappedModel]) -> None:
         self._models = models
-        self._counts = counts
 
     def __enter__(self) -> nn.Module:
         return self._models[0].model.module
@@ -171,4 +121,4 @@ class Joined:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if kind is None:
-            join(self._models, self._counts)
+            join(self._models)

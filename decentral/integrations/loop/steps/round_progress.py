@@ -7,7 +7,7 @@ messages. A round may also ask for several minibatches, and then spans several c
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any
@@ -91,6 +91,7 @@ class RoundProgress(ABC):
         answer_total: number of gradients that the loop has given by `optimizer.step()`. Unlike `step_count`, it leaves
             out the requests that `skip_gradient` and `finish_without_gradient` have answered.
         is_in_loop: True within a loop of `optimizer.steps`.
+        has_exited: True if the script has called `sys.exit` within a round, as the handler of a signal may.
         has_just_returned: True from the node's return to the job until it begins a round with the others.
         shared: the objects whose states a node that comes back takes from a neighbor, by name.
         state: the algorithm's `State`.
@@ -99,6 +100,7 @@ class RoundProgress(ABC):
         waited_s: seconds spent in communication so far, as far as computation did not hide it.
         ranks: the processes of this node, which all make the same calls of this class.
         observer: is told of the beginning and the end of each round.
+        before_return: called before the node gives up its state for a neighbor's, to come back to the job.
         gradients: averages the gradients over the node's ranks, unless FSDP does that.
         log: times the steps if `decentral compare` started this rank; otherwise None.
     """
@@ -128,8 +130,10 @@ class RoundProgress(ABC):
         self.answer_total = 0
         self.is_suspended = False
         self.is_in_loop = False
+        self.has_exited = False
         self.has_just_returned = False
         self.observer = RoundObserver()
+        self.before_return: Callable[[], None] = lambda: None
         self._is_committed = False
         self.ranks = node.ranks
         self.gradients = GradientHooks()

@@ -28,7 +28,6 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.method_state import get_own_fields, list_tensors, observe_state
 from decentral.runtime.node import Node
 from decentral.runtime.reset_watch import ResetWatch
@@ -48,7 +47,6 @@ class RoundRunner(RoundProgress):
     Args:
         local: the user's optimizer, as the algorithm's local optimizer.
         first_gradient: checks the loop's first gradient for common mistakes.
-        counts: tells other ranks how many rounds this rank has begun, when they ask.
         explain_loss: turns the error of a lost neighbor into an error that says why the neighbor is gone.
     """
 
@@ -58,7 +56,6 @@ class RoundRunner(RoundProgress):
         model: FlatModel,
         local: UserOptimizer,
         first_gradient: FirstGradientCheck,
-        counts: StepCounts,
         explain_loss: Callable[[LostNeighborError], LostNeighborError],
     ) -> None:
         super().__init__(node, model, local)
@@ -80,11 +77,6 @@ class RoundRunner(RoundProgress):
             self.scaling = ScalingWatch(model.parameters)
             node.peer.pop_scaled_gradient = self.scaling.pop
 
-        def publish_if_asked() -> None:
-            if counts.is_asked:
-                counts.publish()
-
-        node.register_wait_hook(publish_if_asked)
         local.gather = lambda numbers: driver.gather({node_number: numbers})
         self.is_asynchronous = algorithm.is_asynchronous
         self.works_on_request = algorithm.works_on_request
@@ -131,7 +123,10 @@ class RoundRunner(RoundProgress):
 
     def _prepare_node(self) -> bool:
         """Let the node rejoin the job if it was left out; return whether it has just come back."""
-        if not self.node.survives or not self._run(self.node.prepare):
+        if not self.node.survives:
+            return False
+        self.before_return()
+        if not self._run(self.node.prepare):
             return False
         self._model.point_together_at(self._model.x)
         self.has_just_returned = True
@@ -384,6 +379,7 @@ class RoundRunner(RoundProgress):
             raise
         except BaseException as error:
             self._model.point_at(self._model.x)  # x is newer than the parameters, which `end` would read into x
+            self.has_exited = isinstance(error, SystemExit)
             self.end(f"round {self.round} failed ({type(error).__name__})")
             if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
                 raise self._explain_loss(error) from error

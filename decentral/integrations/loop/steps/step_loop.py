@@ -5,7 +5,7 @@ each other on the job's steps: two calls of `steps(100)` are steps 0 to 99 and 1
 after a load or after the node has come back, are skipped, so a script can always run from its top.
 
 With a synchronous method, the job's step is the number of rounds. With an asynchronous method, each node has its own
-pace, and the job's step is the mean of the nodes' steps, which `StepTotal` counts. Such a method runs in segments,
+pace, and the job's step is the mean of the nodes' steps, which `JobStep` counts. Such a method runs in segments,
 between which no message is in flight; `rounds.drain()` ends a segment.
 
 The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
@@ -32,14 +32,14 @@ from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, N
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
-from decentral.integrations.loop.steps.loop_end import LoopEnd
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
+from decentral.runtime.coordination.job_step import JobStep
+from decentral.runtime.coordination.loop_end import LoopEnd, Reason
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
-from decentral.runtime.step_total import StepTotal
 from decentral.runtime.transport.store.errors import StoreError
 
 
@@ -47,7 +47,6 @@ class StepLoop:
     """Runs the loops of `optimizer.steps` for one wrapped optimizer, and keeps the job's step between them.
 
     Args:
-        run_index: number of the optimizer's model among those that the job has wrapped.
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
         take_last_model: loads the job's last model if this node has come back too late; returns whether it did.
 
@@ -60,7 +59,6 @@ class StepLoop:
         world: World,
         driver: RankDriver,
         rounds: RoundProgress,
-        run_index: int,
         list_rounds: Callable[[], Mapping[int, RoundProgress]],
         newest_state: NewestState,
         take_last_model: Callable[[], bool],
@@ -72,13 +70,14 @@ class StepLoop:
         self._world = world
         self._driver = driver
         self._rounds = rounds
-        self._run_index = run_index
+        self._coordination = driver.coordination
+        self._is_stopped = False  # by `decentral stop`
         self._budget = Budget()
         self._calls = 0  # loops that this process has begun; `_budget.call` is larger if the job is ahead
         self._began = monotonic()
         self._step_count = 0  # `rounds.step_count` at the end of the last loop
         self._finished_steps = 0  # the job's step at the end of the last loop, for an asynchronous method
-        self._total: StepTotal | None = None  # counts the job's steps within a loop of an asynchronous method
+        self._total: JobStep | None = None  # counts the job's steps within a loop of an asynchronous method
         self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
         self._has_left_loop = False  # whether the script has left the last loop early
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
@@ -88,6 +87,11 @@ class StepLoop:
         self._max_in_node = partial(world.ranks.max, "optimizer.steps")
         self._spent_s = 0.0  # seconds spent in the latest loop, as the node's ranks have last agreed
         rounds.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
+
+    @property
+    def calls(self) -> int:
+        """The number of loops that this process has begun or skipped."""
+        return self._calls
 
     @property
     def job_step(self) -> int:
@@ -110,7 +114,6 @@ class StepLoop:
         self._has_warned = True
         if self._world.returns or step == self.job_step:
             return
-        self.newest_state.announce_load()
         if self._rounds.is_asynchronous:
             self.job_step = step
         else:
@@ -195,7 +198,7 @@ class StepLoop:
             self.finish_left_loop()
         self.agree_on_start(scheduler, optimizers)
         self._calls += 1
-        if self._calls < self._budget.call:  # this node has come back, and the job is in a later loop of the script
+        if self._is_stopped or self._calls < self._budget.call:  # or the node has come back to a later loop
             return
         self._open(steps, seconds, scheduler, optimizers)
         rounds.is_in_loop = True
@@ -261,6 +264,11 @@ class StepLoop:
         rounds = self._rounds
         while not rounds.is_running:
             self._update_schedulers()
+            if self.newest_state.is_newer_than_job():
+                if self._budget.seconds is None and self.job_step >= self._budget.end:
+                    return False
+                self.newest_state.take_lead()
+                self._is_skipping = False
             is_timed = self._budget.seconds is not None and not rounds.is_asynchronous
             rounds.admit_until(self._budget.end if is_timed else NO_END)
             try:
@@ -291,6 +299,8 @@ class StepLoop:
         """Return whether the budget allows a further round of a synchronous method."""
         budget = self._budget
         round = self._rounds.round
+        if self._agree_on_stop(round):
+            return False
         if budget.seconds is None:
             return round < budget.end
         clocks = [[self._agree_on_spent_s()]]
@@ -306,6 +316,19 @@ class StepLoop:
                 budget.end = round + max(1, min(rounds_done, int(rounds_left / 2)))
         return round < budget.end
 
+    def _agree_on_stop(self, round: int) -> bool:
+        """Return whether the nodes of a synchronous method have agreed to stop before a round, for `decentral stop`."""
+        membership = self._driver.membership
+        if membership is None:
+            return False
+        is_agreed = False
+        if self._world.ranks.is_first:
+            if self._coordination.is_stop_requested:
+                membership.agreement.propose(round)
+            is_agreed = membership.agreement.begin_round(round, 2 * self._world.transport.patience_s)
+        self._is_stopped = bool(self._max_in_node(is_agreed))
+        return self._is_stopped
+
     def _has_asynchronous_step(self) -> bool:
         """Return whether the budget allows a further step of an asynchronous method; if not, end the loop."""
         budget = self._budget
@@ -315,44 +338,43 @@ class StepLoop:
             self._rounds.drain()
             return False
         if self._total is None:
-            membership = self._driver.membership
-            find_cohort = None if membership is None else membership.find_cohort
-            self._total = StepTotal(self._world, self._run_index, str(budget.call), budget.done, find_cohort)
+            self._total = self._coordination.count_job_steps(budget.call, budget.done)
         self._rounds.start_segment()
         self._agree_on_total(self._total)
         if budget.seconds is None:
             has_budget_left = self.job_step < budget.end
         else:
             has_budget_left = self._agree_on_spent_s() < budget.seconds
-        if has_budget_left:
+        is_stopping = self._world.transport.survive and self._max_in_node(self._coordination.is_stop_requested)
+        if has_budget_left and not is_stopping:
             return True
         total = self._total
-        self._total = None
-        total.close(self._world.transport.patience_s)
+        self._stop_counting()
         self._agree_on_total(total)
-        if self._announce_end(self.job_step, has_spent_budget=True) or self._rounds.works_on_request:
+        if self._announce_end(Reason.STOPPED if is_stopping else Reason.SPENT) or self._rounds.works_on_request:
             self._rounds.drain()  # always with a hub, whose other nodes cannot end while they await a job
         return False
 
-    def _announce_end(self, step: int, *, has_spent_budget: bool) -> bool:
-        """Tell the others that this rank ends the loop at `step`; return whether all ranks end the segment now."""
-        self._end = LoopEnd(self._world, self._run_index, self._calls, step)
-        return self._end.announce(has_spent_budget=has_spent_budget)
+    def _announce_end(self, own_reason: Reason) -> bool:
+        """Tell the others that this rank ends the loop; return whether all ranks end the segment now."""
+        self._end = self._coordination.open_loop_end(self._calls, self.job_step)
+        reason = self._end.announce(own_reason)
+        self._is_stopped = reason is Reason.STOPPED
+        return reason is not Reason.LEFT
 
     def _agree_on_skip(self) -> bool:
         """Return whether the loop is done already. The first rank to ask decides, since saved steps may differ."""
         budget = self._budget
         is_done = budget.seconds is None and budget.first >= budget.end
         with suppress(StoreError):  # the store is gone
-            store = self._world.run_store(self._run_index, "skipped loops")
-            is_done = store.compare_set(str(budget.call), "", str(is_done)) == b"True"
+            is_done = self._coordination.decide(f"skips loop {budget.call}", is_done)
         return bool(self._max_in_node(int(is_done)))
 
     def _agree_on_spent_s(self) -> float:
         self._spent_s = self._max_in_node(monotonic() - self._began)
         return self._spent_s
 
-    def _agree_on_total(self, total: StepTotal) -> None:
+    def _agree_on_total(self, total: JobStep) -> None:
         self._budget.done = int(self._max_in_node(total.steps))
 
     def _run_pass(self) -> Iterator[int]:
@@ -369,8 +391,11 @@ class StepLoop:
             self._count_step()
 
     def _count_step(self) -> None:
-        if self._total is not None:
-            self._total.add_step()
+        self._coordination.reporter.add_job_step()
+
+    def _stop_counting(self) -> None:
+        self._coordination.reporter.follow_steps(None)
+        self._total = None
 
     def _update_schedulers(self, *, is_pass: bool = False) -> int:
         """Bring the schedulers to the job's step, and return the step. `is_pass` keeps the step within the budget."""
@@ -390,7 +415,7 @@ class StepLoop:
         planned_end = self._budget.end
         self._close(is_complete=False)
         self._budget.end = planned_end  # other ranks may still reach the planned end
-        if self._announce_end(self.job_step, has_spent_budget=False):
+        if self._announce_end(Reason.LEFT):
             with suppress(ExcludedNodeError):  # the node comes back before its next step
                 self.finish_left_loop()
 
@@ -399,15 +424,13 @@ class StepLoop:
         rounds = self._rounds
         budget = self._budget
         step = self.job_step
-        if self._total is not None:
-            self._total.close(self._world.transport.patience_s)
         if is_complete:
             self._update_schedulers()
         elif not rounds.has_failed:
             rounds.withdraw()
         if self._calls == budget.call and (budget.seconds is not None or not is_complete):
             budget.end = step
-        self._total = None
+        self._stop_counting()
         self._finished_steps = step
         self._step_count = rounds.step_count
         self._has_left_loop = not is_complete
@@ -419,6 +442,7 @@ class StepLoop:
         done = self._budget.done if self._total is None else self._total.steps
         return {
             "budget": asdict(self._budget) | {"done": done},
+            "step": self.job_step,
             "spent_s": monotonic() - self._began,
             "schedulers": self._schedulers.list_states(),
         }
@@ -431,13 +455,19 @@ class StepLoop:
             line += ", and will outlast the others; write `for step in optimizer.steps(n)`"
             log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
         if budget.call < self._calls:
+            self._check_not_ahead(state_dict["step"])
             return
         self._budget = budget
         self._began = monotonic() - state_dict["spent_s"]
         self._end = None
         is_timed = budget.seconds is not None and not self._rounds.is_asynchronous
         self._rounds.admit_until(budget.end if is_timed else NO_END)
-        if self._total is not None:
-            self._total.close(0.0)
-            self._total = None
+        self._stop_counting()
         self._schedulers.load_states(state_dict["schedulers"])
+
+    def _check_not_ahead(self, step: int) -> None:
+        """Raise ExcludedNodeError if this node has run ahead in a minority, into a loop that begins after `step`."""
+        if step + self._world.size < self._budget.start:
+            line = f"its script is past step {self._budget.start}, and the job is at step {step}"
+            self._driver.leave(line)
+            raise ExcludedNodeError(f"node {self._world.rank} cannot come back: {line}; start it again")

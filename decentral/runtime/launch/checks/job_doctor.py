@@ -3,13 +3,12 @@
 All ranks take part. The first rank of each host measures the host's links, and rank 0 gets the findings.
 """
 
-import json
 import platform
 import resource
 import socket
 from collections.abc import Sequence
 from contextlib import closing
-from time import perf_counter, sleep, time_ns
+from time import time_ns
 from typing import Any
 
 import networkx as nx
@@ -55,27 +54,21 @@ def examine_job(launched: LaunchedRank) -> list[Finding]:
         links = _gather(world, "links", _measure_links(world, hosts, first_ranks))
     except RuntimeError as error:
         raise LostNeighborError(f"rank {world.rank} waited for the others until the timeout") from error
+    world.leave_store("done")
     if world.rank > 0:
-        world.store.add("done", 1)
         return []
-    findings = [
+    return [
         _summarize_hosts(ranks, hosts),
         _check_versions(ranks),
         _check_clocks(ranks),
         _check_file_limits(ranks),
         *(Finding(**link) for links_of_rank in links for link in links_of_rank),
     ]
-    deadline = perf_counter() + ANSWER_S
-    # This rank may host the store, so it stays until the others have read what they need.
-    while world.store.add("done", 0) < world.size - 1 and perf_counter() < deadline:
-        sleep(_POLL_S)
-    return findings
 
 
 def _gather(world: World, key: str, value: Any) -> list[Any]:
     """Return the `value` of every rank, in the order of ranks. Values travel as JSON."""
-    world.store.set(f"{key}/{world.rank}", json.dumps(value))
-    return [json.loads(world.store.get(f"{key}/{rank}")) for rank in range(world.size)]
+    return [*world.meet(key, value).values()]
 
 
 def _describe_rank(world: World) -> dict[str, Any]:

@@ -5,6 +5,7 @@ Begin with `process_groups.py` for the groups that decentral uses, and with `def
     transport_choice.py       whether a rank may use NCCL or MPI
     process_groups.py         a run's groups over NCCL, MPI, shared memory or gloo
     link_groups.py            groups over our own links, for hosts with a single open port
+    run_group.py              torch's default group for one run of an experiment
     node_group.py             torch's groups and device meshes within one node
     default_group.py          torch's default group, for a script's own calls of torch.distributed
     guarded_collectives.py    keeps those calls from hanging when a rank is lost

@@ -2,7 +2,7 @@
 
 This applies under `survive`. torch's process groups cannot go on without a rank, nor take a rank back. So each
 operation first checks that every member is still the process that joined the group, and its wait watches the members.
-A member that has ended closes its connections; a frozen member no longer counts up its heartbeat in the store. Groups
+A member that has ended closes its connections; a frozen member no longer sends its report to the job's store. Groups
 within a node are left alone, since a node's ranks end and return together.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from threading import Event, Thread
+from threading import Thread
 from typing import Any, TypeVar
 
 import torch.distributed as dist
@@ -18,8 +18,10 @@ import torch.distributed as dist
 from decentral.errors import LostNeighborError
 from decentral.patches.distributed_calls import TRANSFERS, name_running_call, replace_operations
 from decentral.patches.gloo_groups import abort_cpu_backend
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Activity, Reports
+from decentral.runtime.coordination.waits import poll
 from decentral.runtime.launch.nodes.counting import name_rank
-from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
 from decentral.runtime.transport.store.errors import StoreError
@@ -28,9 +30,11 @@ from decentral.runtime.transport.survival.liveness import Liveness
 
 Result = TypeVar("Result")
 BEAT_S = 0.25
-"""Seconds between two heartbeats of a rank, and between two checks of the other ranks during a wait."""
+"""Seconds between two checks of the other ranks during a wait."""
 NAMING_S = 2.0
 """Seconds that an error waits for the other ranks or the supervisor to record which rank is lost."""
+
+_ALL_RANKS = -1  # in place of the number of a run: the reports of all ranks, from `decentral.init` on
 
 
 class BrokenCollectiveError(LostNeighborError):
@@ -57,18 +61,12 @@ class CollectiveGuard:
     def __init__(self, world: World, node_ranks: Sequence[int]) -> None:
         self._node_ranks = node_ranks
         self._world = world
-        self._store = world.store.clone()  # type: ignore[attr-defined]
-        self._liveness = Liveness(self._store)
-        self._is_closed = Event()
+        store = world.store.clone()  # type: ignore[attr-defined]
+        self._liveness = Liveness(store)
         self._restore_methods = replace_operations(self._guard_method)
-        self._store.add(f"heartbeat/{world.rank}", 1)
-        self._heartbeat_thread = Thread(target=self._send_heartbeats, name="decentral heartbeat", daemon=True)
-        self._heartbeat_thread.start()
-
-    def _send_heartbeats(self) -> None:
-        with suppress(StoreError):  # the store may have ended with its process
-            while not self._is_closed.wait(BEAT_S):
-                self._store.add(f"heartbeat/{self._world.rank}", 1)
+        self._reporter = Reporter(Reports(store, _ALL_RANKS, world.size), world.rank)
+        self._reporter.is_latest_run = False
+        self._reporter.start()
 
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return a version of a process group's method that checks the members, and watches them during waits."""
@@ -137,17 +135,18 @@ class CollectiveGuard:
             raise self._explain(error, call, members) from None
 
     def _find_silence(self, beats: dict[int, tuple[int, int]]) -> str | None:
-        """Return a text that names a rank whose heartbeat stands still; None if there is no such rank.
+        """Return a text that names a rank whose reports have stopped; None if there is no such rank.
 
         Silence is counted in checks and not in seconds, since this process may have been stopped itself.
 
         Args:
-            beats: by rank, the last heartbeat that was read, and the number of checks since it changed. Is updated.
+            beats: by rank, the number of the last report read, and the checks since it changed. Is updated.
         """
         patience_s = self._world.transport.patience_s
         with suppress(StoreError):  # the store is gone, which `_find_loss` reports
             for rank, (last_beat, silent_checks) in beats.items():
-                beat = self._store.add(f"heartbeat/{rank}", 0)
+                report = self._reporter.reports.read(rank)
+                beat = 0 if report is None else report.number
                 beats[rank] = (beat, silent_checks + 1) if beat == last_beat else (beat, 0)
                 if beat and silent_checks * BEAT_S >= max(patience_s, NAMING_S):
                     return f"{self._name(rank)} has ended or does not respond"
@@ -160,7 +159,8 @@ class CollectiveGuard:
         poll(lambda: self._find_loss(members) is not None, NAMING_S)
         if reason := self._find_loss(members):
             return BrokenCollectiveError.of_call(call, reason)
-        ended = [rank for rank in members if self._store.check([f"heartbeat/ended/{rank}"])]
+        reports = zip(members, self._reporter.reports.read_many(members), strict=True)
+        ended = [rank for rank, report in reports if report is not None and report.activity == Activity.ENDED]
         reason = f"{self._name(ended[0])} has ended" if ended else f"a node is lost ({how})"
         return BrokenCollectiveError.of_call(call, reason)
 
@@ -177,11 +177,8 @@ class CollectiveGuard:
         return is_done if is_transfer else bool(work.wait())
 
     def close(self) -> None:
-        """Stop the heartbeat, tell the other ranks that this rank has ended, and restore torch's methods."""
-        self._is_closed.set()
-        self._heartbeat_thread.join(timeout=1.0)  # it may ask a store whose host is gone
-        with suppress(StoreError):
-            self._store.set(f"heartbeat/ended/{self._world.rank}", "1")
+        """Tell the other ranks that this rank has ended, and restore torch's methods."""
+        self._reporter.close()
         self._restore_methods()
 
 

@@ -115,8 +115,7 @@ def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None
     else:
         store = job.open_store(f"nodes/{node}")
         node_world = replace(job, rank=index, size=count, store=store)
-        hosts = node_world.gather_texts("hosts", gethostname())
-        is_one_host = len(set(hosts)) == 1
+        is_one_host = len({*node_world.meet("hosts", gethostname()).values()}) == 1
     device = cache(partial(create_gloo_device, None, True, LOOPBACK)) if is_one_host else job.device
     transport = job.transport.model_copy(update={"name": "auto"})
     groups = GroupBuilder(

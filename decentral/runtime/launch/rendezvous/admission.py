@@ -34,10 +34,12 @@ from decentral.runtime.transport.store.timed_store import wait_for_keys
 
 Settings = Mapping[str, str]
 """The settings of an experiment, by key. If two digests differ, the settings let the error name the difference."""
+SCRIPT_DIGEST = 0
+"""Stands for the digest of an experiment in the job of a script; `decentral.init` admits its ranks with it."""
 NOTICE_S = 30.0
 """Seconds after which a line says for whom a process waits."""
 _FITS = "1"  # the verdict on a rank that is admitted; any other verdict is the text of an error
-_RETURN_HINT = "; to bring node 0 back to a running job with `survive`, give a living host as MASTER_ADDR"
+_RETURN_HINT = "; if a job with `survive` runs and this host has a new disk, give a living host as MASTER_ADDR"
 _PART = "decentral/part"  # holds the name of the job's part of the store
 _HAS_SECRET = "decentral/has secret"  # not signed; it only chooses the text of an error
 
@@ -142,7 +144,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
         LostNeighborError: a rank did not come in time.
     """
     who = f"node {rank}"
-    if rank == 0:
+    if rank == starting[0]:
         publish_experiment(store, digest, settings)
     if store.check(["admission/all"]):
         check_experiment(store, who, digest, settings)
@@ -151,7 +153,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
         store.set(f"admission/rank {rank}", fault or _FITS)
         if fault:
             raise ConfigError(fault)
-        if rank == 0:
+        if rank == starting[0]:
             verdicts = [_read(store, f"rank {other}", who, f"node {other}", _RETURN_HINT) for other in starting]
             refusals = [verdict for verdict in verdicts if verdict != _FITS]
             store.set("admission/all", refusals[0] if refusals else _FITS)

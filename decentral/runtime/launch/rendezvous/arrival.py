@@ -3,6 +3,7 @@
 `World.join` calls `apply_supervisor_settings` and then `arrive`.
 """
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -11,7 +12,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import ConfigError
-from decentral.runtime.launch.launchers.detection import LaunchedRank
+from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT, LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import Settings, admit
 from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
@@ -69,8 +70,9 @@ def apply_supervisor_settings(
             raise ConfigError("found max_nodes without a supervisor; start the script with `decentral supervise`")
         return launched, transport
     size = launched.size
+    vacant = open_places(supervisor.store, max_nodes, ranks_per_node) if SUPERVISED_SCRIPT in os.environ else []
     if max_nodes is not None:
-        transport = transport.model_copy(update={"vacant": open_places(supervisor.store, max_nodes, ranks_per_node)})
+        transport = transport.model_copy(update={"vacant": vacant})
         size = max_nodes * ranks_per_node
     _, keeps_out_hosts = supervisor.describe_host()
     one_machine = keeps_out_hosts or launched.local_size == size
@@ -97,9 +99,9 @@ def arrive(
         LostNeighborError: a rank did not come in time.
         MissingEnvironmentError: the others cannot be reached.
     """
-    if launched.rank == 0:
-        warn_of_short_secret()
     starting_ranks = transport.list_starting_nodes(launched.size)
+    if launched.rank == starting_ranks[0]:
+        warn_of_short_secret()
     if transport.survive and supervisor is None:  # this process keeps a replica of the store itself
         job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
         admit(job.store, launched.rank, starting_ranks, digest, settings)

@@ -19,6 +19,7 @@ from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.groups.transport_choice import init_mpi
 from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface, open_meeting, uses_launcher_store
+from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.media.interfaces import find_route
 from decentral.runtime.transport.store.timed_store import TimedStore
@@ -29,18 +30,24 @@ _RETRY_S = 0.2
 _MEETING_NUMBERS = count()  # gives each meeting of this process its own key in the store
 
 
-def meet_endpoints(launched: LaunchedRank, transport: Transport, has_own_store: bool = False) -> JobStore:
+def meet_endpoints(
+    launched: LaunchedRank, transport: Transport, has_own_store: bool = False, memory: HostMemory | None = None
+) -> JobStore:
     """Open this process's endpoint, meet the other ranks, and return its replica of the job's store.
 
     Args:
         has_own_store: whether the script has taken MASTER_PORT for a process group.
+        memory: has the job in which this host has last taken part, which is looked for first.
 
     Raises:
         ConfigError: the job has another secret, or the variables about ports contradict each other.
         MissingEnvironmentError: rank 0 cannot be reached.
     """
     is_direct = launched.master is not None and not has_own_store and not uses_launcher_store()
-    job = JobStore(_choose_place(launched, transport, is_direct), transport.connect_timeout_s)
+    place = _choose_place(launched, transport, is_direct)
+    if (job := JobStore.rejoin(place, transport.connect_timeout_s, memory)) is not None:
+        return job
+    job = JobStore(place, transport.connect_timeout_s, memory)
     try:
         if is_direct:
             _meet_at_master(job, launched, transport)
@@ -156,7 +163,7 @@ def _join(job: JobStore, launched: LaunchedRank, transport: Transport, find_firs
         try:
             job.join(first.addresses, f"node {launched.rank}", first.endpoint)
         except ConnectionError as error:
-            if monotonic() < deadline:
+            if monotonic() < deadline and not (job.memory and job.memory.has_to_move):
                 sleep(_RETRY_S)
                 continue
             remedy = f"fix it by {PORT_VARIABLE}" if first.endpoint else "check MASTER_ADDR and MASTER_PORT"

@@ -10,10 +10,10 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError, MissingEnvironmentError
+from decentral.runtime.coordination.waits import poll
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.meeting import Meeting, describe_interfaces, get_named_interface
 from decentral.runtime.launch.rendezvous.stores import ANSWER_S
-from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.transport.media.gloo import loopback_interface
 from decentral.runtime.transport.media.interfaces import (
     Route,

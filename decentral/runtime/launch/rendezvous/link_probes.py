@@ -153,7 +153,7 @@ def probe_links(world: World, key: str, graph: nx.Graph | None) -> Links | None:
     store = world.open_store(f"{key}/probes")
     try:
         store.set(f"found/{world.rank}", json.dumps(_probe_own_links(world, key, pairs)))
-        if world.rank != 0:
+        if not world.is_first:
             return None
         measurements = [_Measurement(*values) for rank in starting for values in json.loads(store.get(f"found/{rank}"))]
     except (BrokenLinkError, RuntimeError, TimeoutError) as error:

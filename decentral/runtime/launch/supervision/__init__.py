@@ -1,9 +1,10 @@
-"""Supervisors: the parent processes that start a failed rank again. Begin with `independent_ranks.py`.
+"""Supervisors: the parent processes that start a failed rank again. Begin with `supervise.py`.
 
+supervise, script_job, newcomers      the one way to start a supervisor; for a script; into a running job
 independent_ranks, child_processes    the `Supervisor`, and how it polls and ends its ranks
-script_job, newcomers                 `decentral supervise`; how a supervisor joins a running job
-job_store, places, roster             the job's store, who runs which rank, and how the job ends
+stalls                                how it finds a rank that stands still
+job_store, places, host_memory        the job's store, who runs which rank, and what a host remembers of both
 supervisor_socket, script_store       how ranks reach their supervisor, and torch's own store
-status_service                        answers `decentral status`
-survival, leaving, first_fault        in a rank: going on without others, leaving, and the run's first error
+status_service                        answers `decentral status` and `decentral stop`
+survival, leaving                     in a rank: going on without others, and ending before them
 """

@@ -5,13 +5,15 @@ supervisors claim a place together, only one gets it. A claim holds until it is 
 be reached any more, not even through other endpoints.
 """
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Sequence
 from time import monotonic, sleep
 from typing import NamedTuple
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError
+from decentral.runtime.launch.supervision.host_memory import FOLDER
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.store.operations import read_number
 from decentral.runtime.transport.survival.liveness import Liveness
@@ -24,25 +26,32 @@ _STARTING = "places/starting"
 _MAX_PLACES = "places/most"
 
 
-def announce_start(store: Store, ranks: int) -> None:
-    """Record how many ranks start a script's job."""
-    store.set(_STARTING, str(ranks))
+def announce_start(store: Store, ranks: Sequence[int]) -> None:
+    """Record which ranks start a job."""
+    store.set(_STARTING, json.dumps([*ranks]))
 
 
-def count_starting(store: Store) -> int:
-    """Return how many ranks start a script's job; wait until `announce_start` has recorded that."""
-    return int(store.get(_STARTING))
+def read_starting(store: Store) -> list[int]:
+    """Return the ranks that start a job, in ascending order; wait until `announce_start` has recorded them."""
+    return list(json.loads(store.get(_STARTING)))
 
 
-def open_places(store: Store, max_nodes: int, ranks_per_node: int = 1) -> list[int]:
+def open_places(store: Store, max_nodes: int | None, ranks_per_node: int = 1) -> list[int]:
     """Give a script's job places for `max_nodes` nodes, and return the ranks whose places are vacant at the start.
 
     Raises:
         ConfigError: more than `max_nodes` nodes start the job, or another rank has given another `max_nodes`.
     """
-    starting = count_starting(store)
-    if not isinstance(max_nodes, int) or max_nodes * ranks_per_node < starting:
-        required = f"{starting} ranks" if ranks_per_node == 1 else f"{starting // ranks_per_node} nodes"
+    starting = read_starting(store)
+    if starting[0] > 0 and (max_nodes or 0) * ranks_per_node <= starting[-1]:
+        raise ConfigError(
+            f"found max_nodes={max_nodes!r}, but this host starts the job as rank {starting[-1]}, which it was in its "
+            f"last job; raise max_nodes, or delete the folder {FOLDER}"
+        )
+    if max_nodes is None:
+        return []
+    if not isinstance(max_nodes, int) or max_nodes * ranks_per_node < len(starting):
+        required = f"{len(starting)} ranks" if ranks_per_node == 1 else f"{len(starting) // ranks_per_node} nodes"
         raise ConfigError(f"found max_nodes={max_nodes!r}; required: at least the {required} that start the job")
     places = max_nodes * ranks_per_node
     agreed = int(store.compare_set(_MAX_PLACES, "", str(places)))
@@ -51,7 +60,7 @@ def open_places(store: Store, max_nodes: int, ranks_per_node: int = 1) -> list[i
         if ranks_per_node > 1:
             advice += ", and start as many ranks on each host"
         raise ConfigError(f"found max_nodes={max_nodes}, and {agreed / ranks_per_node:g} at another rank; {advice}")
-    return [*range(starting, places)]
+    return sorted({*range(places)}.difference(starting))
 
 
 def count_places(store: Store, declared: int) -> int:

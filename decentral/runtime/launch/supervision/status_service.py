@@ -1,4 +1,4 @@
-"""Lets `decentral status` ask any endpoint of a job for the job's status.
+"""Lets `decentral status` and `decentral stop` ask any endpoint of a job.
 
 The asking process needs the job's secret, but does not join the job. Both sides run in the thread of the event loop.
 """
@@ -9,57 +9,72 @@ from contextlib import closing
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError
-from decentral.runtime.health.reporter import REPORT_EVERY_S
+from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.health.status import Status, StatusBoard
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place
 from decentral.runtime.transport.tcp.endpoint import Endpoint, WrongSecretError, describe_failure
-from decentral.runtime.transport.tcp.event_loop import get_loop, run_in_loop
+from decentral.runtime.transport.tcp.event_loop import run_in_loop
 from decentral.runtime.transport.tcp.session import Session
 
 ANSWER_S = 5.0
 """Seconds that `ask_status` waits for the answer, once it is connected."""
 
 
-def serve_status(endpoint: Endpoint, store: Store) -> None:
-    """Make an endpoint follow the nodes' reports in its store and answer requests for the status, until it closes."""
-    board = StatusBoard(store)
+def serve_status(endpoint: Endpoint, store: Store, board: StatusBoard) -> None:
+    """Make an endpoint answer requests for the status on a board, and requests to stop the job."""
 
-    async def follow() -> None:
-        while not endpoint.is_closed:
-            board.refresh()
-            await asyncio.sleep(REPORT_EVERY_S / 2)
+    def stop(session: Session) -> None:
+        session.send("status", board.describe(), _stop_job(Ending(store), board))
 
     endpoint.handlers["status?"] = lambda session: session.send("status", board.describe())
-    get_loop().call_soon_threadsafe(lambda: endpoint.tasks.start(follow()))
+    endpoint.handlers["stop"] = stop
 
 
-def ask_status(address: Address) -> Status:
-    """Return the status of the job that has an endpoint at `address`.
+def _stop_job(ending: Ending, board: StatusBoard) -> str:
+    """Ask the job to stop, or return why it cannot do that with its model."""
+    rules = ending.read_rules()
+    reports = board.list_training()
+    if rules.timeout_s is None:
+        return "has not begun to train"
+    if rules.is_script and not rules.survives:
+        return "runs without `survive`"
+    if rules.is_script and reports and all(report.steps and not report.position.loops for report in reports):
+        return "counts its own steps, in place of a loop of `optimizer.steps`"
+    ending.request_stop()
+    return ""
+
+
+def ask_status(address: Address, *, stops: bool = False) -> Status:
+    """Return the status of the job that has an endpoint at `address`; with `stops`, also ask the job to stop.
 
     Raises:
-        ConfigError: the job has another secret.
+        ConfigError: the job has another secret, or cannot stop with its model.
         ConnectionError: no job answers there; the message names the address and says why.
     """
     with closing(Endpoint(Place(LOOPBACK))) as endpoint:
         endpoint.start()
         try:
-            return run_in_loop(_ask(endpoint, address))
+            return run_in_loop(_ask(endpoint, address, "stop" if stops else "status?"))
         except WrongSecretError as error:
             raise ConfigError(f"this process is refused: it has {error}; set the job's {SECRET_VARIABLE}") from error
         except OSError as error:
             raise ConnectionError(f"{address} ({describe_failure(error)})") from error
 
 
-async def _ask(endpoint: Endpoint, address: Address) -> Status:
+async def _ask(endpoint: Endpoint, address: Address, request: str) -> Status:
     answer: asyncio.Future[Status] = asyncio.get_running_loop().create_future()
 
-    def take_answer(_: Session, status: Status) -> None:
-        answer.set_result(status)
+    def take_answer(_: Session, status: Status, refusal: str = "") -> None:
+        if refusal:
+            line = f"the job at {address} {refusal}, so it cannot stop with its model; end it by Ctrl-C on its hosts"
+            answer.set_exception(ConfigError(line))
+        else:
+            answer.set_result(status)
 
     # This endpoint has no replica, so it ignores the versions of the store that the other end offers.
     endpoint.handlers.update(status=take_answer, versions=lambda *_: None)
     session = await endpoint.dial_session(address)
-    session.send("status?")
+    session.send(request)
     async with asyncio.timeout(ANSWER_S):
         return await answer

@@ -5,7 +5,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from threading import Lock
 from time import monotonic
 
@@ -13,8 +12,8 @@ import networkx as nx
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
+from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.health.announcements import Announcements
-from decentral.runtime.launch.supervision.first_fault import read_first_fault, write_first_fault
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -43,6 +42,7 @@ class Survival:
     """
 
     store: Store
+    ending: Ending
     connector: Connector
     transport: Transport
     notify: Callable[[str], None]
@@ -64,9 +64,7 @@ class Survival:
         control = connect_again(replace(self.connector, is_bulk=False), "control", [*links.by_neighbor])
         sums = connect_again(self.connector, "sums", [*links.by_neighbor])
         kinds = [links, control, sums]  # each edge has one link of each kind
-        read_fault = partial(read_first_fault, store, run.epoch)
-        write_fault = partial(write_first_fault, store, run.epoch)
-        recorder = Recorder(run.node, store, self.announcements, self.notify, read_fault, write_fault)
+        recorder = Recorder(run.node, store, self.announcements, self.notify, self.ending)
         liveness = Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
@@ -84,7 +82,9 @@ class Survival:
         timeout_s = max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
         relinker = Relinker(self.connector, store, pools, timeout_s)
-        readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify, self.ranks)
+        readmission = Readmission(
+            run, membership, lock, store, self.ending, relinker, group.receive, self.notify, self.ranks
+        )
         neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
         announce_linked(store, run.node)
         return neighbors, group

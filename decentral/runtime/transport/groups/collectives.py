@@ -5,7 +5,7 @@ of decentralized methods never involve all ranks at once.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from functools import reduce
 from time import monotonic
@@ -64,6 +64,9 @@ class WorldGroup(ProcessGroup):
     """A process group that can also gather and broadcast, as measurements and the start of a run need."""
 
     members: tuple[int, ...] | None = None  # ranks that took part in the last operation; None if it is always all
+
+    def spare_lines(self, ranks: Collection[int]) -> None:
+        """Let some ranks pass on as little as possible from now on, if the group can. All ranks give the same."""
 
     @abstractmethod
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:

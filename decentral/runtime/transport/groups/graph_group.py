@@ -90,15 +90,22 @@ class GraphGroup(WorldGroup):
         self._adjacencies = {
             member: Adjacency(0, tuple(sorted({*neighbors} - {member}))) for member, neighbors in graph.items()
         }
+        self._spared: Collection[int] = ()
         self._tree = find_tree(node, self._adjacencies)
         self._inbox: SimpleQueue[tuple[ControlLink, list[Any], Tensor]] = SimpleQueue()
         self._mail: defaultdict[Key, _Mail] = defaultdict(_Mail)
         self._passed: Key = -1, 0  # the last operation that the node has ended, or will not begin
+        self._key: Key = self._passed  # of the present or last operation
         self._failed: Key | None = None  # an operation that failed here, and that the others complete without this node
         self.arrivals: dict[ControlLink, Arrival] = {}
         self._control_links = {neighbor: ControlLink(neighbor, link) for neighbor, link in links.by_neighbor.items()}
         for link in self._control_links.values():
             link.start(self.receive)
+
+    def spare_lines(self, ranks: Collection[int]) -> None:
+        if ranks or self._spared:
+            self._spared = ranks
+            self._tree = find_tree(self._node, self._adjacencies, ranks)
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         x.copy_(self._perform(x, timeout_s))
@@ -123,9 +130,9 @@ class GraphGroup(WorldGroup):
         match fields:
             case ["waiting", round, number, kind, waited_s]:
                 self.arrivals[link] = Arrival((round, number), kind)
-                if (round, number) > self._passed:
+                if (round, number) > max(self._passed, self._key):
                     self._on_awaited(waited_s)
-                elif (round, number) != self._failed:
+                elif (round, number) <= self._passed and (round, number) != self._failed:
                     link.send(["skipping", round, number])
             case _:
                 self._inbox.put((link, fields, data))
@@ -263,7 +270,7 @@ class GraphGroup(WorldGroup):
         """Take a node's adjacency if it is new, find the tree that follows, and tell all neighbors."""
         if adjacency > self._adjacencies[node]:
             self._adjacencies[node] = adjacency
-            self._tree = find_tree(self._node, self._adjacencies)
+            self._tree = find_tree(self._node, self._adjacencies, self._spared)
             self._tell_neighbors(["links", node, *adjacency])
 
     def _tell_neighbors(self, fields: list[Any]) -> None:
@@ -280,7 +287,7 @@ class GraphGroup(WorldGroup):
                 raise BrokenLinkError(f"{CLOSED} by node {neighbor}")
 
     def _on_awaited(self, waited_s: float) -> None:
-        """Called in a link's thread when a neighbor has waited `waited_s` in an operation that is not over here."""
+        """Called in a link's thread when a neighbor has waited `waited_s` in an operation that has not begun here."""
 
     def on_overdue(self, late: list[int], timeouts: float) -> None:  # noqa: ARG002
         """Handle an operation that has made no progress for too long.

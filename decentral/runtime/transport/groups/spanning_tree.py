@@ -1,12 +1,13 @@
 """For `GraphGroup`: a spanning tree that all nodes compute alike, and a sum that flows up and down it in pieces."""
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 from zlib import crc32
 
 import networkx as nx
+import torch
 from torch import Tensor
 
 from decentral.runtime.transport.survival.control_links import NO_DATA, PIECE_BYTES
@@ -34,14 +35,21 @@ class Tree(NamedTuple):
     depth: int = 0  # edges to the root
 
 
-def find_tree(node: int, adjacencies: Mapping[int, Adjacency]) -> Tree | None:
-    """Return a node's place in the tree of all nodes connected with it; None while the two ends of an edge disagree."""
+def find_tree(node: int, adjacencies: Mapping[int, Adjacency], leaves: Collection[int] = ()) -> Tree | None:
+    """Return a node's place in the tree of all nodes connected with it; None while the two ends of an edge disagree.
+
+    Args:
+        leaves: nodes that are to have no children, unless the others need them to be connected.
+    """
     claims = nx.DiGraph({claimant: list(adjacency.neighbors) for claimant, adjacency in adjacencies.items()})
     members = tuple(sorted({node, *nx.descendants(claims, node)}))
     if not all(claims.has_edge(neighbor, claimant) for claimant, neighbor in claims.edges(members)):
         return None
-    parents = choose_parents(members[0], {member: adjacencies[member].neighbors for member in members})
-    name = crc32(repr([(member, *adjacencies[member]) for member in members]).encode())
+    graph = {member: adjacencies[member].neighbors for member in members}
+    parents = choose_parents(min(members, key=leaves.__contains__), {**graph, **dict.fromkeys(leaves, ())})
+    if len(parents) < len(members):
+        parents = choose_parents(members[0], graph)
+    name = crc32(repr([*leaves, *((member, *adjacencies[member]) for member in members)]).encode())
     depths: dict[int | None, int] = {None: -1}
     for child, parent in parents.items():  # a child comes after its parent
         depths[child] = depths[parent] + 1
@@ -93,6 +101,7 @@ class TreeSum:
         self.tree = tree
         self.total = x.clone()
         self._send = send
+        self._has_summand = bool(tree.children) or bool(x.view(torch.uint8).any())  # a leaf sends no zeros
         pieces = split_into_pieces(self.total)
         self._rising = deque([NO_DATA] if is_broadcast else pieces)  # pieces that have yet to be summed and sent up
         self._falling = deque(pieces)  # pieces that have yet to get their result and be sent down
@@ -108,10 +117,10 @@ class TreeSum:
         while self._rising and all(received[child] for child in children) and self._may_rise(received):
             piece = self._rising.popleft()
             for summand in [received[child].popleft() for child in children]:
-                if piece.numel():
+                if summand.numel():
                     piece.add_(summand.view(piece.dtype))
             if parent is not None:
-                self._send(parent, piece)
+                self._send(parent, piece if self._has_summand else NO_DATA)
         while self._may_fall(received):
             piece = self._falling.popleft()
             if parent is not None:

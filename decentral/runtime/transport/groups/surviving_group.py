@@ -64,6 +64,7 @@ class SurvivingGroup(GraphGroup):
 
     def skip_round(self, round: int) -> None:
         self._passed = round, _ALL_OPERATIONS
+        self._key = self._passed  # which may be earlier than before, after a return from a minority
 
     def receive(self, link: ControlLink, fields: list[Any], data: Tensor) -> None:
         if fields[:1] == ["summand"]:

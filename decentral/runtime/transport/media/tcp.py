@@ -9,7 +9,7 @@ from time import monotonic
 
 from torch import Tensor
 
-from decentral.runtime.transport.links import Finish, FramePool, Link, Wait
+from decentral.runtime.transport.links import Finish, FramePool, Link, Sending, Wait
 from decentral.runtime.transport.media.transfer_queue import NO_FRAME, TransferQueue, view_bytes
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
 
@@ -39,6 +39,9 @@ class TcpLink(Link):
     @property
     def background_s(self) -> float:
         return self._sends.used_s + self._receives.used_s
+
+    def read_sending(self) -> Sending:
+        return self._stream.read_sending()
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  threads always overlap
         frame = self._acquire(incoming) if incoming else None

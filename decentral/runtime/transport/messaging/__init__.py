@@ -6,4 +6,5 @@
     responses.py    at any time: every message is answered in the background; a sender never waits
 
 Begin with `exchanges.py`. The other three share `channel.py`, which reads and checks frames, and ends links.
+`uplink.py` measures how fast the node can send.
 """

@@ -24,6 +24,7 @@ from decentral.runtime.transport.messaging.channel import POLL_INTERVALS_S, Chan
 from decentral.runtime.transport.messaging.message_kinds import MessageKinds
 from decentral.runtime.transport.messaging.processor_budget import ProcessorBudget, prepare_thread
 from decentral.runtime.transport.messaging.sent_frames import SentFrames
+from decentral.runtime.transport.messaging.uplink import Uplink
 from decentral.runtime.transport.neighbors import Operation
 
 
@@ -46,6 +47,7 @@ class Responses:
         self._bytes_sent = bytes_sent
         self._clock = clock
         self.processor = Processor(is_concurrent=True)
+        self.uplink = Uplink(lambda: [connection.link for connection in channel.connections.copy().values()])
         self.is_used = False
         self._is_closing = Event()
         # The node's own thread takes this before `_changed`. Otherwise the readers would keep it out during a burst.
@@ -78,6 +80,7 @@ class Responses:
             self._flush = effect.flush
             self._is_answering = True
             responder.is_held_back = self._budget.is_limit
+            responder.line_rate = self.uplink.measure_rate()
             self._follow_links()
             self._send(responder.settle(self._clock()))
             # Steps alone must not use up the budget, or no message would be answered.

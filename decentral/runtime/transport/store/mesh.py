@@ -33,6 +33,7 @@ REDIAL_SHARE = 0.1
 """After a long absence, that pause is this share of the absence."""
 _CARD = "endpoint/"  # the prefix of the keys of cards
 _MESSAGE_BYTES = 1 << 16
+_LOOK_S = 0.05
 _DIALED_WHEN_ALONE = 4
 _FEW_PEERS = 32  # an endpoint with more peers does not tell all of them of each new one
 
@@ -87,11 +88,13 @@ class Mesh:
         self._is_arbiter = False
         self._since: int | None = None  # None until this endpoint belongs to a job
         self._has_caught_up = Event()
+        self._is_abandoned = False
         self._peers: dict[Session, _Peer] = {}
         self._direct: list[str] = []  # the ids of the peers
         self._redials: dict[str, _Redial] = {}  # of former peers
         endpoint.handlers.update(versions=self._take_versions, entries=self._take_entries, whole=self._take_whole)
         endpoint.on_change = self._follow_sessions
+        endpoint.on_invitation = self._redial_soon
         endpoint.start()
 
     def begin_job(self, job: str) -> None:
@@ -111,7 +114,34 @@ class Mesh:
                 raise ConnectionResetError("connection closed")
         run_in_loop(self._begin())
 
+    def seek(self, job: str, addresses: Sequence[Address], wait_s: float) -> bool:
+        """Join the job with a name, through any of some addresses or any member that dials this endpoint.
+
+        Return False if no address leads to the job, and no member has dialed within `wait_s`. The mesh is then of no
+        further use, since it may hold some of that job's entries.
+        """
+        self.endpoint.is_seeking = True
+        self.endpoint.job = job
+        deadline_s = monotonic() + wait_s
+        dials = asyncio.run_coroutine_threadsafe(self._dial_all(addresses), get_loop())
+        while not self._has_caught_up.wait(_LOOK_S):
+            if dials.done() and not self.endpoint.sessions and monotonic() > deadline_s:
+                return False
+        dials.cancel()
+        run_in_loop(self._begin())
+        return True
+
+    async def _dial_all(self, addresses: Sequence[Address]) -> None:
+        await asyncio.gather(*map(self.endpoint.dial_session, addresses), return_exceptions=True)
+
+    def abandon(self) -> None:
+        """End all waits for keys, now and later, as if their time were up. Call this when the job is given up."""
+        with self._changed:
+            self._is_abandoned = True
+            self._changed.notify_all()
+
     async def _begin(self) -> None:
+        self.endpoint.is_seeking = False
         self._since = self._replica.clock
         self._write_card()
         self.endpoint.tasks.start(self._redial_peers())
@@ -119,7 +149,7 @@ class Mesh:
     def read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[str | None]:
         """Return the values of keys, None for missing ones, after waiting up to `timeout_s` for all of them."""
         with self._changed:
-            self._changed.wait_for(lambda: None not in map(self._replica.read, keys), timeout_s)
+            self._changed.wait_for(lambda: self._is_abandoned or None not in map(self._replica.read, keys), timeout_s)
             return [*map(self._replica.read, keys)]
 
     def write(self, key: str, merge: Merge, value: str) -> str:
@@ -275,6 +305,10 @@ class Mesh:
                 elif now_s >= redial.due_s and endpoint in self.cards:
                     self._redials[endpoint] = redial.postpone(now_s)
                     self.endpoint.tasks.start(self._redial(endpoint))
+
+    def _redial_soon(self, endpoint: str) -> None:
+        if endpoint in self._redials:
+            self._redials[endpoint] = _Redial(monotonic(), monotonic() + TICK_S)
 
     async def _redial(self, endpoint: str) -> None:
         with suppress(OSError):  # it is dialed again later

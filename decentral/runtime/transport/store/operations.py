@@ -1,11 +1,47 @@
 """What callers do with a store beyond torch's interface, alike for all kinds of stores."""
 
+import json
+from collections.abc import Sequence
 from secrets import token_hex
+from typing import TypeVar
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.store.replicated_store import ReplicatedStore
 from decentral.runtime.transport.store.signed_store import SignedStore
+
+T = TypeVar("T")
+
+_MISSING = token_hex(16)  # a compare-and-set that expects this reads a key without waiting for it
+
+
+def is_replicated(store: Store) -> bool:
+    """Whether a store is a replica, at which the writes of other hosts arrive a little later."""
+    return isinstance(store, ReplicatedStore)
+
+
+def read_values(store: Store, keys: Sequence[str]) -> list[str | None]:
+    """Return the values of keys, and None for those that are missing. It does not wait for them."""
+    if isinstance(store, ReplicatedStore):
+        return [None if value is None else value.decode() for value in store.read(keys)]
+    if len(keys) > 2 and store.check([*keys]):
+        return [value.decode() for value in store.multi_get([*keys])]
+    texts = (store.compare_set(key, _MISSING, _MISSING).decode() for key in keys)
+    return [None if text == _MISSING else text for text in texts]
+
+
+def propose(store: Store, key: str, value: str) -> str:
+    """Write a key unless it has a value, and return the value that holds.
+
+    A simulated replica cannot wait for its arbiter, and returns an empty text until that has decided.
+    """
+    return str(store.compare_set(key, "", value).decode())
+
+
+def decide(store: Store, key: str, value: T) -> T:
+    """Call `propose` with a value that is fit for JSON."""
+    decided: T = json.loads(propose(store, key, json.dumps(value)))
+    return decided
 
 
 def select_part(store: Store, name: str) -> Store:
@@ -44,4 +80,4 @@ def read_number(store: Store, key: str) -> int:
 def is_first_to_ask(store: Store, key: str) -> bool:
     """Return True to exactly one of all callers that pass the same key."""
     token = token_hex(8)
-    return bool(store.compare_set(key, "", token).decode() == token)
+    return propose(store, key, token) == token

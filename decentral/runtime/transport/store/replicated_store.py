@@ -50,12 +50,13 @@ class ReplicatedStore(Store):
         content = value.encode() if isinstance(value, str) else value
         return self._keys.write(self._prefix + key, merge, content.decode(_ENCODING)).encode(_ENCODING)
 
-    def _read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[bytes | None]:
+    def read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[bytes | None]:
+        """Return the values of keys, None for missing ones, after waiting up to `timeout_s` for all of them."""
         values = self._keys.read([self._prefix + key for key in keys], timeout_s)
         return [None if value is None else value.encode(_ENCODING) for value in values]
 
     def _wait_for(self, keys: Sequence[str], timeout_s: float) -> list[bytes]:
-        values = [value for value in self._read(keys, timeout_s) if value is not None]
+        values = [value for value in self.read(keys, timeout_s) if value is not None]
         if len(values) < len(keys):
             raise StoreError(f"wait timeout: {', '.join(keys)}")
         return values
@@ -69,13 +70,13 @@ class ReplicatedStore(Store):
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Return the values of keys; those that end in `OPTIONAL` are not waited for, and empty if they are missing."""
         if are_optional(keys):
-            return [value or b"" for value in self._read(keys)]
+            return [value or b"" for value in self.read(keys)]
         return self._wait_for(keys, self._wait_s)
 
     def add(self, key: str, value: int) -> int:
         if value:
             return int(self._write(key, Merge.SUM, str(value)))
-        (total,) = self._read([key])  # adding 0 only reads, and does not create the key
+        (total,) = self.read([key])  # adding 0 only reads, and does not create the key
         return int(total or 0)
 
     def raise_number(self, key: str, value: int) -> None:
@@ -92,7 +93,7 @@ class ReplicatedStore(Store):
         self._write(key, Merge.APPENDED, value)
 
     def check(self, keys: list[str]) -> bool:
-        return None not in self._read(keys)
+        return None not in self.read(keys)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         self._wait_for(keys, self._wait_s if timeout is None else timeout.total_seconds())

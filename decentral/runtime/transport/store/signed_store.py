@@ -108,9 +108,9 @@ class SignedStore(Store):
         return value
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
-        """Return the values of keys. Any number of `OPTIONAL` keys take three round trips, and are not waited for."""
+        """Return the values of keys. Any number of them take three round trips, and `OPTIONAL` ones no wait."""
         if not are_optional(keys):
-            return [self.get(key) for key in keys]
+            self.wait(keys)
         known = [self._known.get(key) for key in keys]
         full_keys = [f"{self._prefix}/{key}" for key in keys]
         if not self._store.check(full_keys):

@@ -145,7 +145,7 @@ class TimedStore(Store):
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         if not are_optional(keys):
-            return [self.get(key) for key in keys]
+            self.wait(keys)
         return list(self._call("multi_get", keys))
 
     def add(self, key: str, value: int) -> int:

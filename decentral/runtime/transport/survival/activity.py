@@ -4,6 +4,7 @@ A timeout alone would not do. Behind one node that stands still, all others come
 other at the same time.
 """
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
@@ -13,6 +14,10 @@ from decentral.runtime.transport.survival.notices import NO_EXCHANGE, ExchangeId
 
 RESPONSE_S = 2.0
 """Seconds within which a running process responds."""
+
+
+USUAL_STEPS = 8
+"""The number of recent steps of which the longest counts as usual for a node."""
 
 
 def compute_silence_s(transport: Transport) -> float:
@@ -49,8 +54,10 @@ class Activity:
         self._read_s = clock()  # when the clock was last read
         self._frozen_s = 0.0
         self._is_stepping = False
+        self._step_durations_s = deque[float](maxlen=USUAL_STEPS)
         self._progressed_s = self._read_s
         self._waited_s = 0.0  # since the last exchange began
+        self._begun_s = self._read_s
         self.begun = NO_EXCHANGE
         self.wait: _Wait | None = None
 
@@ -67,12 +74,15 @@ class Activity:
 
     def set_stepping(self, is_stepping: bool) -> None:
         """Record the beginning or end of a step; evaluations and checkpoints between steps may take long."""
+        if self._is_stepping and not is_stepping:
+            self._step_durations_s.append(self.busy_s)
         self._progressed_s = self.read_clock()
         self._is_stepping = is_stepping
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Record that the node sends its part of an exchange."""
         self.begun = exchange
+        self._begun_s = self.read_clock()
         self._waited_s = 0.0
 
     def begin_wait(self, neighbor: int, exchange: ExchangeId, allowed_s: float) -> None:
@@ -105,13 +115,31 @@ class Activity:
         """
         if self._transport.late == "wait" or not self._is_stepping or not NO_EXCHANGE < self.begun < awaited:
             return False
+        # A neighbor that has just come back waits for a later round, and so also during this node's earlier steps.
+        waited_s = min(waited_s, self.read_clock() - self._begun_s)
         own_delay_s = waited_s - self._waited_s  # the time that this node had to wait itself is another node's fault
         return min(2 * self.busy_s, own_delay_s) >= self._transport.patience_s
+
+    @property
+    def _stalled_s(self) -> float:
+        """Seconds for which the node has been busy beyond twice its usual step."""
+        return self.busy_s - 2 * max(self._step_durations_s, default=0.0)
+
+    def holds_up(self, waited_s: float) -> bool:
+        """Whether a node of an asynchronous run must leave, because others have waited `waited_s` for its last step."""
+        is_patient = self._transport.late == "wait" or not self._is_stepping
+        patience_s = self._transport.timeout_s if is_patient else self._transport.patience_s
+        return min(self._stalled_s, waited_s) >= patience_s
+
+    def stalls_beside(self, heartbeat: Heartbeat) -> bool:
+        """Whether a step of an asynchronous run has stood still for `timeout_s`, while a neighbor trains on."""
+        is_stalled = self._is_stepping and bool(self._step_durations_s) and self._stalled_s >= self._transport.timeout_s
+        return is_stalled and heartbeat.busy_s < self._stalled_s / 2
 
     def build_heartbeat(self, neighbor: int) -> Heartbeat:
         """Return the heartbeat for a neighbor, which says how long this node has waited for it, if it does."""
         if self.wait is None or self.wait.neighbor != neighbor:
-            return Heartbeat(self.begun, self.is_stuck)
+            return Heartbeat(self.begun, self.is_stuck, busy_s=round(self.busy_s, 1))
         return Heartbeat(self.begun, False, self.wait.exchange, self.read_clock() - self.wait.began_s)
 
     def has_waited_too_long(self, neighbor: int, heartbeat: Heartbeat, nodes: int) -> bool:

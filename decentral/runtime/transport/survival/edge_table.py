@@ -29,7 +29,7 @@ class EdgeTable(Generic[E]):
         """Take the edges with which the run begins. Neighbors without an edge count as newly lost."""
         for edge in edges:
             self.current[edge.neighbor] = edge
-        self.lost.difference_update(self.current)
+            self.lost.discard(edge.neighbor)
         self._newly_lost = sorted(self.lost)
 
     @property

@@ -3,8 +3,9 @@
 A new link begins in a round that neither end has begun. A round has the same number at all nodes, so no two nodes can
 wait for each other. Asynchronous runs count segments in place of rounds, and use a new link from the next step on.
 
-The parts of a graph that has fallen apart go on at their own pace. When they meet, a node that is far behind leaves,
-and comes back at the other part's round, with a snapshot from there but its own model. Its neighbors then do the same.
+The parts of a graph that has fallen apart go on at their own pace. When they meet, the part with the greater
+`Standing` keeps its round, and of two equal parts the one that is further. A node of the other part leaves, and comes
+back at that round, with a snapshot from there but its own model. Its neighbors then do the same.
 """
 
 from collections.abc import Callable
@@ -15,7 +16,7 @@ import networkx as nx
 
 from decentral.runtime.transport.survival.bridges import Bridges
 from decentral.runtime.transport.survival.edge_table import EdgeTable
-from decentral.runtime.transport.survival.notices import NEVER, NOT_NOW, LinkRequest
+from decentral.runtime.transport.survival.notices import NEVER, NOT_NOW, LinkRequest, Standing
 from decentral.runtime.transport.survival.partitions import Census
 
 RETRY_INTERVAL_S = 0.5
@@ -29,7 +30,7 @@ class Decision(NamedTuple):
 
     first_round: int  # in which the link is used; NOT_NOW or NEVER if the request is refused
     granted_incarnation: int  # of the node that asks
-    rounds_to_skip: int = 0  # if positive, this node is so far behind the other one that it must leave and catch up
+    rounds_to_skip: int | None = None  # given if this node must leave and take the other's round; may be negative
 
 
 class LinkPolicy:
@@ -43,6 +44,7 @@ class LinkPolicy:
         round: the last round that the node has begun; -1 before its first.
         is_admitting: whether the node makes new links at present.
         is_asynchronous: whether the run has segments in place of rounds.
+        standing: that of the node's part of the job.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class LinkPolicy:
         self._spare_rounds = spare_rounds
         self.is_admitting = False
         self.is_asynchronous = False
+        self.standing = Standing()
         self.round = -1
         self._next_round = 0  # the earliest that a new link can be used in
         self._rounds: float = 0  # of the whole run
@@ -120,7 +123,7 @@ class LinkPolicy:
         if not self.is_admitting or not self._table.lacks_link(neighbor):
             return None
         self._unanswered.add(neighbor)
-        return LinkRequest(incarnation, self._next_round, is_return=False)
+        return LinkRequest(incarnation, self._next_round, False, *self.standing)
 
     def note_answer(self, neighbor: int) -> None:
         """Record that the request to a neighbor has been answered, or has failed."""
@@ -149,16 +152,20 @@ class LinkPolicy:
         if caller in self._unanswered and self._node < caller:
             return Decision(NOT_NOW, incarnation)  # of two requests that cross, the lower node's holds
         lead = request.earliest_round - self._next_round  # rounds by which the caller is ahead
-        if not request.is_return and self._is_of_distant_part(caller, lead):
-            # If this node is the one that is ahead, its own request makes the caller catch up.
-            must_catch_up = lead > 0 and request.earliest_round + self._spare_rounds < self._rounds
-            return Decision(NOT_NOW, incarnation, rounds_to_skip=lead if must_catch_up else 0)
+        if not request.is_return and self._is_of_distant_part(caller, lead, request.standing):
+            # If this node's part keeps its round, its own request makes the caller follow.
+            yields = (request.standing, lead) > (self.standing, 0)
+            has_time = request.earliest_round + self._spare_rounds < self._rounds
+            return Decision(NOT_NOW, incarnation, rounds_to_skip=lead if yields and has_time else None)
         return Decision(self._choose_first_round(request.earliest_round), incarnation)
 
-    def _is_of_distant_part(self, caller: int, lead: int) -> bool:
-        """Whether a caller has trained in another part of the graph, and is too many rounds away to be waited for."""
+    def _is_of_distant_part(self, caller: int, lead: int, standing: Standing) -> bool:
+        """Whether a caller descends from another checkpoint, or is of another part and too far away to wait for."""
+        if standing.resumed_step != self.standing.resumed_step:
+            return True
         is_of_another_part = self._census.is_gone(caller) or caller not in self._neighbors
-        largest_lead = 0 if self.is_asynchronous else self._rounds_per_s * CATCH_UP_S + self._nodes
+        awaited_rounds = self._rounds_per_s * CATCH_UP_S if standing == self.standing else 0
+        largest_lead = 0 if self.is_asynchronous else awaited_rounds + self._nodes
         return is_of_another_part and abs(lead) > largest_lead
 
     def _choose_first_round(self, earliest_round: int) -> int:

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.coordination.ending import Cause, Ending
 from decentral.runtime.handover import Handover
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.transport.store.errors import StoreError
@@ -68,15 +69,16 @@ class Liveness:
         """Return the version of the latest `Rumor` about a rank: how often it has gone or come back."""
         return read_number(self._store, name_record(self._store, "version", rank))
 
-    def record(self, rumor: Rumor) -> None:
-        """Record a rumor, unless a later one is known."""
+    def record(self, rumor: Rumor, *, is_certain: bool = False) -> None:
+        """Record a rumor, unless a later one is known; `is_certain` if it is known that the rank does not train."""
         raise_number(self._store, name_record(self._store, "version", rumor.node), rumor.version)
+        if is_certain:
+            raise_number(self._store, name_record(self._store, "ended", rumor.node), rumor.version)
 
     def declare_dead(self, rank: int) -> None:
         """Record that a rank's process has ended."""
         version = self.read_version(rank) | 1  # the next odd version, unless the rank is known to be gone
-        self.record(Rumor(rank, version))
-        raise_number(self._store, name_record(self._store, "ended", rank), version)
+        self.record(Rumor(rank, version), is_certain=True)
 
     def has_ended(self, rank: int) -> bool:
         """Whether a rank is known to have no process that trains. A rank that only `is_dead` may train out of reach."""
@@ -97,8 +99,7 @@ class Recorder(Listener):
     Args:
         node: the node of this rank.
         notify: called with lines for the user.
-        read_fault: returns the exit code and text of the first error that is known to end the run, or None.
-        write_fault: records such an error, unless another one is known.
+        ending: has the first error that is known to end the run.
 
     Attributes:
         log_link: called with the record of each link that the node drops.
@@ -110,16 +111,14 @@ class Recorder(Listener):
         store: Store,
         announcements: Announcements,
         notify: Callable[[str], None],
-        read_fault: Callable[[], tuple[int, str] | None],
-        write_fault: Callable[[int, str], None],
+        ending: Ending,
     ) -> None:
         self._node = node
         self._announcements = announcements
         self._liveness = Liveness(store)
         self._calls = StoreCalls(RESPONSE_S)
         self.notify = notify
-        self._read_fault = read_fault
-        self._write_fault = write_fault
+        self._ending = ending
         self.log_link: Callable[[LinkRecord], None] = lambda _: None
         self._telling: list[Thread] = []  # threads that may still have a line to tell
         self._partition: int | None = None  # the number of the last one
@@ -131,10 +130,11 @@ class Recorder(Listener):
         self._tell_if_first(key, line)
 
     def on_rumor(self, rumor: Rumor) -> None:
-        self._calls.submit(lambda: self._liveness.record(rumor))
+        is_certain = rumor.node == self._node and rumor.is_gone  # a false rumor of this node is denied at once
+        self._calls.submit(lambda: self._liveness.record(rumor, is_certain=is_certain))
 
     def on_failure(self, failure: Failure) -> None:
-        self._calls.submit(lambda: self._write_fault(*failure))
+        self._calls.submit(lambda: self._ending.decide(Cause(*failure)))
 
     def on_partition(self, number: int, line: str) -> None:
         if number != self._partition:
@@ -166,8 +166,8 @@ class Recorder(Listener):
 
     def find_failure(self) -> Failure | None:
         """Return the first error that is known to end the run, or None. Waits until earlier writes are in the store."""
-        fault = _wait_for_answer(self._calls.submit(self._read_fault))
-        return None if fault is None else Failure(*fault)
+        cause = _wait_for_answer(self._calls.submit(self._ending.find_failure))
+        return None if cause is None else Failure(cause.exit_code, cause.text, cause.rank or 0)
 
     def flush(self) -> None:
         """Wait until the user has been told all lines."""

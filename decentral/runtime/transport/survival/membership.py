@@ -33,6 +33,7 @@ from decentral.runtime.transport.survival.edge_table import E, EdgeTable
 from decentral.runtime.transport.survival.edges import LinkRecord, Listener
 from decentral.runtime.transport.survival.link_policy import LinkPolicy, list_neighbors
 from decentral.runtime.transport.survival.notices import (
+    EVERY_EXCHANGE,
     NEVER,
     NO_EXCHANGE,
     Departure,
@@ -45,6 +46,7 @@ from decentral.runtime.transport.survival.notices import (
     Notice,
     Proposal,
     Rumor,
+    Standing,
 )
 from decentral.runtime.transport.survival.partitions import Census
 
@@ -69,6 +71,7 @@ class Membership(Generic[E]):
         keeps_state: whether the node, if it is left out, comes back with its own state.
         departure: the line that says why the node was last left out.
         guide: the node in another part of the graph whose round this node is to take, if it has left for that.
+        keeps_model: whether the node's model is to be mixed into the guide's part, and not replaced.
         tick_s: seconds between two calls of `tick`.
         on_proposal: called with each notice for the `RoundAgreement`.
     """
@@ -105,6 +108,7 @@ class Membership(Generic[E]):
         self.keeps_state = False
         self.departure = ""
         self.guide: int | None = None
+        self.keeps_model = False
         self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
         self._refusals: Counter[int] = Counter()  # by neighbor, its messages that this node has refused
         self._partition_check_at_s = inf
@@ -116,6 +120,24 @@ class Membership(Generic[E]):
         for edge in self.edges.values():
             edge.heard_s = self.activity.read_clock() + self._transport.connect_timeout_s
         self.is_left_out = False
+
+    def take_lead(self, resumed_step: int) -> None:
+        """Take part without any link, with a checkpoint that is newer than the job. The other nodes then follow.
+
+        The node must be left out, and have dropped all its links.
+        """
+        self.incarnation += 1
+        self.policy.standing = Standing(resumed_step)
+        self._table.start([])
+        self._take_part()
+
+    def _take_part(self) -> None:
+        self.is_left_out = False
+        self.keeps_state = False
+        self.keeps_model = False
+        self.guide = None
+        self.activity.begin_exchange(NO_EXCHANGE)
+        self.note(self._census.build_rumor(self.node, is_gone=False))
 
     @property
     def lost(self) -> set[int]:
@@ -143,6 +165,10 @@ class Membership(Generic[E]):
         """Return this node and the nodes that train together with it, as far as it has heard."""
         return self._census.find_cohort(self.node)
 
+    def list_living(self) -> dict[int, int]:
+        """Return a number for the present stay of each node of the cohort; nothing if this node is left out."""
+        return {} if self.is_left_out else self._census.list_incarnations(self.node)
+
     def tick(self) -> None:
         """Send heartbeats, and give up the neighbors that are silent or too late. Call this every `tick_s`."""
         now_s = self.activity.read_clock()
@@ -163,10 +189,14 @@ class Membership(Generic[E]):
             case Heartbeat():
                 edge.heartbeat = notice
                 self.leave_if_lagging(notice.awaited, notice.waited_s)
+                if self.policy.is_asynchronous and self.activity.stalls_beside(notice):
+                    self.leave(self._describe_lag())
             case Expulsion():
                 self._depart(notice.line, keeps_state=False)
             case Departure():
                 edge.departure = notice
+                if self.policy.is_asynchronous:  # no exchange has to end, and the neighbor may never close the link
+                    self.give_up(edge, None)
                 self._end_hopeless_wait()
             case Failure():
                 edge.has_failed = True
@@ -285,9 +315,14 @@ class Membership(Generic[E]):
 
     def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
         """Leave if a neighbor that has waited `waited_s` for an exchange is held up by this node's step."""
-        if self.activity.lags(awaited, waited_s):
-            reason = f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
-            self.leave(reason, keeps_state=self._transport.late == "skip")
+        if not self.policy.is_asynchronous:
+            if self.activity.lags(awaited, waited_s):
+                self.leave(self._describe_lag(), keeps_state=self._transport.late == "skip")
+        elif awaited == EVERY_EXCHANGE and self.policy.is_admitting and self.activity.holds_up(waited_s):
+            self.leave(self._describe_lag())
+
+    def _describe_lag(self) -> str:
+        return f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
 
     def _depart(self, line: str, keeps_state: bool) -> None:
         """Mark this node as left out, and tell its neighbors. If it is left out already, only set `keeps_state`."""
@@ -391,13 +426,24 @@ class Membership(Generic[E]):
     def answer_request(self, edge: E, request: LinkRequest) -> LinkAnswer:
         """Answer a request that has come over a new link. The caller closes the link if the answer is a refusal."""
         decision = self.policy.decide(edge.neighbor, request)
-        if decision.rounds_to_skip:
-            self.guide = edge.neighbor
-            unit = "segments" if self.policy.is_asynchronous else "rounds"
-            self.leave(f"it skips {decision.rounds_to_skip} {unit} to meet node {edge.neighbor}")
+        if decision.rounds_to_skip is not None:
+            self._follow(edge.neighbor, request.standing, decision.rounds_to_skip)
         if decision.first_round >= 0:
             self._add_edge(edge, decision.granted_incarnation, decision.first_round)
-        return LinkAnswer(self.incarnation, decision.first_round, decision.granted_incarnation)
+        resumed_step = self.policy.standing.resumed_step
+        return LinkAnswer(self.incarnation, decision.first_round, decision.granted_incarnation, resumed_step)
+
+    def _follow(self, guide: int, standing: Standing, rounds: int) -> None:
+        """Leave, to come back through a node of another part that is so many rounds ahead."""
+        self.guide = guide
+        self.keeps_model = standing.resumed_step == self.policy.standing.resumed_step
+        unit = "segments" if self.policy.is_asynchronous else "rounds"
+        if not self.keeps_model:
+            self.leave(f"it takes the state of node {guide}, which stems from step {standing.resumed_step}")
+        elif rounds > 0:
+            self.leave(f"it skips {rounds} {unit} to meet node {guide}")
+        else:
+            self.leave(f"it has trained in a minority, and goes back {-rounds} {unit} to meet node {guide}")
 
     def take_answer(self, edge: E, request: LinkRequest, answer: LinkAnswer | None) -> bool:
         """Handle the answer to a request, which is None if the link broke. Return False if the caller must close it."""
@@ -409,12 +455,9 @@ class Membership(Generic[E]):
             return False
         if request.is_return:
             self.incarnation = answer.granted_incarnation
-            self.is_left_out = False
-            self.keeps_state = False
-            self.guide = None
-            self.activity.begin_exchange(NO_EXCHANGE)
+            self.policy.standing = Standing(answer.resumed_step)
             self.policy.note_return(answer.first_round)
-            self.note(self._census.build_rumor(self.node, is_gone=False))
+            self._take_part()
         self._add_edge(edge, answer.incarnation, answer.first_round)
         return True
 

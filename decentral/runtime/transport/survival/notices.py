@@ -21,6 +21,7 @@ class Heartbeat(NamedTuple):
     is_stuck: bool = False  # whether the sender has computed for `timeout_s` without progress
     awaited: ExchangeId = NO_EXCHANGE  # the exchange in which the sender waits for the receiver
     waited_s: float = 0.0  # how long it has waited in that exchange
+    busy_s: float = 0.0  # how long the sender has computed without progress
 
 
 class Expulsion(NamedTuple):
@@ -41,6 +42,7 @@ class Failure(NamedTuple):
 
     exit_code: int
     text: str
+    rank: int = 0  # whose error it is
 
 
 class Rumor(NamedTuple):
@@ -66,12 +68,26 @@ class Proposal(NamedTuple):
 Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal
 
 
+class Standing(NamedTuple):
+    """What a part of a divided job has to show. When two parts meet, the greater one keeps its step."""
+
+    resumed_step: int = 0  # of the checkpoint from which the part's state descends
+    is_job: bool = True  # by the rule of `coordination/quorum.py`
+
+
 class LinkRequest(NamedTuple):
     """The first message over a new link, from the node that asks for it."""
 
     incarnation: int  # of the sender
     earliest_round: int  # in which the sender can use the link
     is_return: bool  # whether the sender is left out, and begins a new incarnation with this link
+    resumed_step: int = 0
+    is_job: bool = True
+
+    @property
+    def standing(self) -> Standing:
+        """The standing of the sender's part."""
+        return Standing(self.resumed_step, self.is_job)
 
 
 class LinkAnswer(NamedTuple):
@@ -80,3 +96,4 @@ class LinkAnswer(NamedTuple):
     incarnation: int  # of the node that answers
     first_round: int  # in which the link is used; NOT_NOW or NEVER if the request is refused
     granted_incarnation: int  # of the node that has asked
+    resumed_step: int = 0  # as in the `Standing` of the node that answers

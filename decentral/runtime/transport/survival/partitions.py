@@ -73,6 +73,10 @@ class Census:
             self._cohorts[node] = tuple(sorted(members))
         return self._cohorts[node]
 
+    def list_incarnations(self, node: int) -> dict[int, int]:
+        """Return the version of the latest rumor about each node of `find_cohort`; it changes with each return."""
+        return {member: self._get_latest(member).version for member in self.find_cohort(node)}
+
     def is_first(self, node: int) -> bool:
         """Whether no path through living nodes leads from `node` to a node with a lower number."""
         living = nx.restricted_view(self._graph, self.gone - {node}, [])

@@ -18,6 +18,7 @@ from typing import Any
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
+from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -37,8 +38,8 @@ MOST_HELPERS = 3
 """The number of further neighbors from which a node that comes back gets pieces of its state."""
 NOTICE_S = 60.0
 """Seconds of failed attempts to come back after which the user is told; the job may have ended meanwhile."""
-_REQUEST = Struct("<qq?")  # a LinkRequest
-_ANSWER = Struct("<qqq")  # a LinkAnswer
+_REQUEST = Struct("<qq?q?")  # a LinkRequest
+_ANSWER = Struct("<qqqq")  # a LinkAnswer
 _RETURN = "its return to the job"  # the `place` of all collectives of the node's ranks here
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, StoreError  # an attempt fails, and a later one may not
 
@@ -49,6 +50,7 @@ class Readmission:
     Args:
         lock: held during every call of the membership.
         store: the job's store.
+        ending: tells whether the job still trains.
         receive_collective: handles the messages of each edge's link for collectives.
         notify: called with lines for the user.
         ranks: the ranks of this node.
@@ -60,6 +62,7 @@ class Readmission:
         membership: Membership[RankEdge],
         lock: Lock,
         store: Store,
+        ending: Ending,
         relinker: Relinker,
         receive_collective: Receive,
         notify: Callable[[str], None],
@@ -71,7 +74,7 @@ class Readmission:
         self._extra_rounds = 0  # added to the round that the node's ranks ask for, so that all are granted the same
         self._run = run
         self._node = run.node
-        self._store = store
+        self._ending = ending
         self._relinker = relinker
         self._liveness = Liveness(store)
         self._receive_collective = receive_collective
@@ -216,18 +219,19 @@ class Readmission:
 
     def _find_obstacle(self, deadline: float) -> str | None:
         """Return why the node cannot come back any more; None if it should go on trying."""
-        if self._store.check(["over"]):
+        if self._ending.is_training_over():
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
             return "all its neighbors have refused too many messages; see transport.max_refusals"
-        if self.membership.guide is None and all(map(self._liveness.is_dead, range(self._run.nodes))):
+        others = (node for node in range(self._run.nodes) if node != self._node)
+        if self.membership.guide is None and all(map(self._liveness.has_ended, others)):
             return "no other node is left"
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
         """Make one attempt to come back; raises one of `_FAILURES` at all ranks of the node if it fails."""
         keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
-        keeps_model = self.ranks.any(_RETURN, self.membership.guide is not None)
+        keeps_model = self.ranks.any(_RETURN, self.membership.keeps_model)
         earliest = self.membership.round + 1
         snapshot = None
         if not keeps_state:
@@ -318,9 +322,9 @@ class Readmission:
         for edge in self._edges:
             edge.has_ended.wait(max(deadline - monotonic(), 0.0))
             edge.abort()
-        if not self.membership.is_left_out:  # so that nodes that try to come back give up
+        if not self.membership.is_left_out and self.membership.policy.standing.is_job:
             with suppress(StoreError):  # the store may have ended already
-                self._store.set("over", "1")
+                self._ending.report_last_step()
         self._relinker.stop_listening()
         for stream in self._serving.copy():
             stream.close()

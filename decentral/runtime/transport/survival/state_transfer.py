@@ -36,6 +36,8 @@ Copy = Callable[[int, Handover], T]
 PIECE_BYTES = 1 << 20
 SMALL_BYTES = 1 << 22
 """Size up to which a state is sent whole."""
+SLOW_HEAD_S = 1.0
+"""Seconds of travel after which a small state is kept as pieces, so that a further attempt needs only the head."""
 FIRST_REQUEST_BYTES = 1 << 24
 """Bytes that a neighbor copies between two steps at first. They double while waiting for its steps takes more than a
 tenth of the time."""
@@ -83,14 +85,14 @@ class Piece(NamedTuple):
         return cls(tuple(Part(*part) for part in parts), is_constant)
 
 
-def split_state(handover: Handover) -> list[Piece]:
-    """Return the pieces of a state; none if it is small."""
+def split_state(handover: Handover, *, splits_small: bool = False) -> list[Piece]:
+    """Return the pieces of a state; none if it is small, unless `splits_small`."""
     pieces: list[Piece] = []
     for names in handover.list_separable():
         pieces += _split_group(handover.tensors, names, is_constant=False)
     for name in handover.list_constants():
         pieces += _split_group(handover.tensors, [name], is_constant=True)
-    return pieces if sum(piece.nbytes for piece in pieces) > SMALL_BYTES else []
+    return pieces if splits_small or sum(piece.nbytes for piece in pieces) > SMALL_BYTES else []
 
 
 def _split_group(tensors: Mapping[str, Tensor], names: list[str], is_constant: bool) -> Iterator[Piece]:
@@ -149,12 +151,12 @@ def serve_state(stream: SealedStream, request_copy: Callable[[Copy[Any]], Future
 
     constants: dict[str, Tensor] | None = None  # these can be read at any time, once they are known
     while True:
-        request = _receive_json(stream)
+        splits_small, *request = _receive_json(stream)
         digests = {Piece.from_json(fields): digest for fields, digest in request}
         changing = [piece for piece in digests if not piece.is_constant]
         try:
             if not digests:  # the request for the head
-                _send_head(stream, *copy_between_steps(_copy_head))
+                _send_head(stream, *copy_between_steps(partial(_copy_head, splits_small)))
                 continue
             copies: dict[Piece, memoryview] = {}
             if changing or constants is None:
@@ -177,9 +179,9 @@ def _copy_pieces(
     return copies, {name: state.tensors[name] for name in state.list_constants()}
 
 
-def _copy_head(round: int, state: Handover) -> tuple[list[Any], dict[str, Tensor]]:
+def _copy_head(splits_small: bool, round: int, state: Handover) -> tuple[list[Any], dict[str, Tensor]]:
     """Return the description of a state (round, document, pieces, layouts of their tensors), and its other tensors."""
-    pieces = split_state(state)
+    pieces = split_state(state, splits_small=splits_small)
     large = {part.name: state.tensors[part.name] for piece in pieces for part in piece.parts}
     layouts = {name: [str(tensor.dtype).removeprefix("torch."), tensor.shape] for name, tensor in large.items()}
     small = {name: tensor.to("cpu", copy=True) for name, tensor in state.tensors.items() if name not in large}
@@ -191,9 +193,9 @@ def _send_head(stream: SealedStream, description: list[Any], tensors: dict[str, 
     stream.send(write_bytes(description, tensors))
 
 
-def _request(stream: SealedStream, pieces: Sequence[tuple[Piece, str]]) -> None:
+def _request(stream: SealedStream, pieces: Sequence[tuple[Piece, str]], *, splits_small: bool = False) -> None:
     """Ask for pieces, each with the digest of this node's copy, or without any for the head. Wait until granted."""
-    _send_json(stream, *pieces)
+    _send_json(stream, splits_small, *pieces)
     deadline = monotonic() + LONGEST_WAIT_S
     while (answer := _receive_json(stream)) == ["wait"]:
         if monotonic() > deadline:
@@ -226,6 +228,7 @@ class StateFetch:
         self._arrived: set[Piece] = set()
         self._missing: dict[Piece, bool] = {}  # whether each has been asked for
         self._sources: set[int] = set()  # the neighbors that have sent pieces
+        self._splits_small = False
         self._told_at = monotonic()
         self.progressed_at = -inf
 
@@ -238,12 +241,16 @@ class StateFetch:
         """
         while True:
             with closing(self._call(neighbor)) as stream:
-                _request(stream, [])
+                _request(stream, [], splits_small=self._splits_small)
+                granted_at = monotonic()
                 description, small = read_bytes(bytes(stream.receive(_MOST_HEAD_BYTES)))
             round, document, pieces, layouts = description
             self._prepare([Piece.from_json(fields) for fields in pieces], layouts)
             if not self._missing:
-                return round, Handover(document, small | {name: self._tensors[name] for name in layouts})
+                state = Handover(document, small | {name: self._tensors[name] for name in layouts})
+                if not pieces and monotonic() > granted_at + SLOW_HEAD_S:
+                    self._keep_as_pieces(state)
+                return round, state
             is_over = Event()
             for helper in helpers:
                 arguments = helper, is_over
@@ -253,6 +260,13 @@ class StateFetch:
             finally:
                 with self._lock:  # so that no helper writes any more
                     is_over.set()
+
+    def _keep_as_pieces(self, state: Handover) -> None:
+        pieces = split_state(state, splits_small=True)
+        self._splits_small = True
+        self._arrived = {*pieces}
+        self._tensors = {part.name: state.tensors[part.name] for piece in pieces for part in piece.parts}
+        self.progressed_at = monotonic()
 
     def name_sources(self, neighbor: int) -> str:
         """Return `node 1`, or `node 1 and pieces from 2, 3`, where `neighbor` has sent the head."""

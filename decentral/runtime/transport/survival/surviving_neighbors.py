@@ -7,6 +7,7 @@ of the membership holds one lock, which the threads of the control links and of 
 from collections.abc import Callable, Mapping
 from threading import Event, Thread
 from time import monotonic
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -176,6 +177,24 @@ class SurvivingNeighbors(Neighbors):
         """Return this node and the nodes that train together with it. Any thread may call this."""
         with self._lock:
             return self._membership.find_cohort()
+
+    def list_living(self) -> dict[int, int]:
+        """Return what `Membership.list_living` does. Any thread may call this."""
+        with self._lock:
+            return self._membership.list_living()
+
+    def update_standing(self, **fields: Any) -> None:
+        """Replace fields of the `Standing` of this node's part. Any thread may call this."""
+        with self._lock:
+            policy = self._membership.policy
+            policy.standing = policy.standing._replace(**fields)
+
+    def take_lead(self, resumed_step: int) -> None:
+        """Let a node that is left out go on with a checkpoint that is newer than the job; the others then follow."""
+        self.stop_admitting()
+        with self._lock:
+            self._membership.drop_all()
+            self._membership.take_lead(resumed_step)
 
     def pop_lost_neighbors(self) -> list[int]:
         """Return the neighbors lost since the last call, which the method is to forget before its next step."""

@@ -29,6 +29,8 @@ TICK_S = 0.5
 """Seconds between two checks of all sessions."""
 SILENT_S = 5.0
 """Seconds without a message after which a session ends. Links go on; a new session is dialed if needed."""
+_YIELDS = "the job there yields to this one"
+_ANOTHER_PROCESS = "another process of the job answers"
 _BEAT_TICKS = 2  # without a sent message, after which a heartbeat is sent
 _SPARE_TICKS = 20  # after which a second session with the same peer is closed; no call that uses it takes so long
 _NEXT_ADDRESS_S = 0.25  # after which a further address is tried beside the earlier ones
@@ -52,6 +54,8 @@ class Hello(NamedTuple):
     allows_links: bool  # whether the session uses an interface on which the sender allows links
     round_trip_s: float = 0.0  # as the end that dials has measured it
     refusal: str = ""  # why the end that listens refuses the session
+    program: str = ""  # a digest of what the sender's job runs
+    step: int = -1  # the step of the sender's job; negative unless that trains
 
 
 class Endpoint:
@@ -68,6 +72,10 @@ class Endpoint:
         on_change: called after a session has begun or ended.
         known_addresses: by endpoint id, the addresses that the endpoint has published in the job's replicated store.
             The store keeps them up to date, and they are dialed in place of those given to `reach`.
+        program, step: what this endpoint says of its job in a `Hello`.
+        is_seeking: whether this endpoint knows its job only by name, and lets any member that trains dial it.
+        yields_to: whether this endpoint gives up its job for the other job of a caller.
+        on_invitation: called with the id of a wanted peer at whose address a job has yielded to this one.
         refusals: how many incoming connections have failed the TLS handshake, which proves the secret.
 
     Raises:
@@ -88,6 +96,11 @@ class Endpoint:
         self.handlers: dict[str, Callable[..., None]] = {}
         self.on_change: Callable[[], None] = lambda: None
         self.known_addresses: dict[str, list[Address]] = {}
+        self.program = ""
+        self.step = -1
+        self.is_seeking = False
+        self.yields_to: Callable[[Hello], bool] = lambda _: False
+        self.on_invitation: Callable[[str], None] = lambda _: None
         self.refusals = 0
         self.tasks = Tasks()
         self.is_closed = False
@@ -154,7 +167,8 @@ class Endpoint:
 
         async def attempt(address: Address) -> None:
             try:
-                await self.dial_session(address, peer)
+                if (await self.dial_session(address, peer)).peer != peer:
+                    failures.append(f"{address}: {_ANOTHER_PROCESS}")
             except OSError as error:
                 failures.append(f"{address}: {describe_failure(error)}")
 
@@ -171,7 +185,8 @@ class Endpoint:
 
         Raises:
             WrongSecretError: the other endpoint has another secret.
-            OSError: nothing answers there, or not the wanted `peer`.
+            OSError: nothing answers there, or not the wanted `peer`. Another member of this endpoint's job is accepted
+                if it has no session with this endpoint yet.
         """
         dialed = await dial(address, FOR_SESSION)
         contexts = derive_contexts(self._secret, dialed.salt)
@@ -185,6 +200,8 @@ class Endpoint:
             try:
                 session.send(*self._build_hello(session, peer, address))
                 answer = Hello(*await session.receive())
+                if answer.refusal == _YIELDS:
+                    self.on_invitation(peer)
                 if answer.refusal:
                     raise RefusedError(answer.refusal)
             except BaseException:
@@ -218,16 +235,24 @@ class Endpoint:
 
     def _build_hello(self, session: Session, receiver: str, seen_as: Address) -> Hello:
         allows_links = self.place.allows(session.own_host)
-        return Hello(self.job, self.id, receiver, list(seen_as), allows_links, session.round_trip_s)
+        return Hello(
+            self.job, self.id, receiver, list(seen_as), allows_links, session.round_trip_s, "", self.program, self.step
+        )
 
     def _find_refusal(self, hello: Hello) -> str:
         """Return why an incoming session is refused; empty if it is accepted."""
+        if self.is_seeking and not self.is_closed:
+            return "" if hello.job == self.job and hello.step >= 0 else "no job runs there"
+        if hello.job not in ("", self.job) and not self.is_closed and self.yields_to(hello):
+            return _YIELDS
         if not self.job or self.is_closed:
             return "no job runs there"
         if hello.job not in ("", self.job):
             return "another job answers"
-        if hello.sender == self.id or hello.receiver not in ("", self.id):
-            return "another process of the job answers"
+        # A member behind NAT may know only the process that had this address before a reboot.
+        is_only_way = hello.job == self.job and all(session.peer != hello.sender for session in self.sessions)
+        if hello.sender == self.id or not (hello.receiver in ("", self.id) or is_only_way):
+            return _ANOTHER_PROCESS
         return ""
 
     def _add_session(self, session: Session, hello: Hello) -> None:

@@ -31,7 +31,7 @@ HANDSHAKE_S = 15.0
 MOST_PENDING = 128
 """The most connections that have not done so yet. A further one ends the oldest of the host that has the most."""
 MAGIC = b"decentral"
-VERSION = 2
+VERSION = 3
 PREFACE = Struct(f"<{len(MAGIC)}sB{TICKET_BYTES}s")  # magic, version, ticket
 _GREETING = Struct(f"<{len(MAGIC)}sB?")  # magic, version, whether the listener has a secret; its salt follows
 # Keepalive packets are to keep the connection open in routers. The high count prevents them from ending a link.

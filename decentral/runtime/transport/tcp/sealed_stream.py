@@ -15,6 +15,7 @@ import termios
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from struct import Struct
+from struct import error as StructError  # noqa: N812
 from threading import Lock
 from typing import NamedTuple
 
@@ -24,12 +25,13 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from decentral.runtime.transport.forks import close_in_forks
-from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, WrongSizeError
+from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Sending, WrongSizeError
 
 KEY_BYTES = 16
 """As strong as the exchange of keys in TLS; AES-256 would take a tenth more time."""
 RECORD_BYTES = 1 << 20
 """The most bytes of content in one record."""
+_TCP_INFO = Struct("=120xQ40xQQ")  # of Linux: tcpi_bytes_acked, tcpi_busy_time and tcpi_rwnd_limited
 STRIPE_BYTES = 1 << 18
 """Bytes after which the next connection has its turn."""
 REKEY_BYTES = 1 << 36
@@ -210,6 +212,15 @@ class SealedStream:
             counts = [fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) for connection in self._connections]
             return sum(int.from_bytes(count, sys.byteorder) for count in counts)
         return 0
+
+    def read_sending(self) -> Sending:
+        """Return what the stream has sent so far; zeros where the system does not tell."""
+        with suppress(AttributeError, OSError, StructError):  # only Linux has these counts
+            infos = [each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size) for each in self._connections]
+            counts = [*map(_TCP_INFO.unpack, infos)]
+            busy_us = max(busy_us - unread_us for _, busy_us, unread_us in counts)
+            return Sending(sum(acknowledged for acknowledged, _, _ in counts), busy_us / 1e6)
+        return Sending()
 
     def close(self) -> None:
         """Close the stream; sends and receives that wait in other threads then raise BrokenLinkError."""

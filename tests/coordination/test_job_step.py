@@ -1,16 +1,13 @@
 """The job's step, for a rank so far away that others step during each of its requests, and as nodes come and go."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import pytest
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
-from decentral.config import Transport
+from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
-from decentral.runtime.launch.world import World
-from decentral.runtime.step_total import StepTotal
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
@@ -33,15 +30,13 @@ class FarClient:
         return getattr(self._client, name)
 
 
-def open_total(rank: int, store: Store, cohorts: Cohorts | None = None, known: int = 0) -> StepTotal:
-    """Return a rank's count without its thread, so that the test decides when it is updated."""
-    world = replace(World.single_rank(Transport()), rank=rank, size=2, store=store)
-    total = StepTotal(world, 0, "loop", known, None if cohorts is None else lambda: cohorts[rank])
-    total.close(30)
-    return total
+def open_total(rank: int, store: Store, cohorts: Cohorts | None = None, known: int = 0) -> JobStep:
+    """Return a rank's count in a job of two nodes, or of the `cohorts`; a majority of three nodes is the job."""
+    cohorts = cohorts or dict.fromkeys((0, 1), (0, 1))
+    return JobStep(store, rank, lambda: dict.fromkeys(cohorts[rank], 0), lambda nodes: len(nodes) > 1, known)
 
 
-def report_steps(total: StepTotal, steps: int) -> None:
+def report_steps(total: JobStep, steps: int) -> None:
     for _ in range(steps):
         total.add_step()
     total.update()
@@ -72,7 +67,7 @@ def test_a_far_rank_reports_while_a_near_one_keeps_stepping(monkeypatch: pytest.
     assert near.steps == far.steps == (8 + near_steps) // 2
 
 
-def train(totals: dict[int, StepTotal], steps: dict[int, int]) -> list[int]:
+def train(totals: dict[int, JobStep], steps: dict[int, int]) -> list[int]:
     """Let some nodes take steps; return the job's step as each of them then knows it."""
     for node, count in steps.items():
         report_steps(totals[node], count)
@@ -92,13 +87,13 @@ def test_the_step_goes_by_the_nodes_that_train() -> None:
     assert train(totals, {0: 4, 1: 6}) == [35, 35]
 
 
-def test_the_parts_of_a_partition_advance_side_by_side_and_go_on_from_the_faster() -> None:
-    """Nodes that had once lost the first host's store counted their steps for all, and then waited for the rest."""
+@pytest.mark.parametrize("minority_steps", [15, 500])
+def test_the_parts_of_a_partition_advance_side_by_side_and_the_job_keeps_its_step(minority_steps: int) -> None:
     store, cohorts = HashStore(), dict.fromkeys(range(3), (0, 1, 2))
     totals = {node: open_total(node, store, cohorts) for node in cohorts}
     assert train(totals, dict.fromkeys(range(3), 10)) == [10] * 3
     cohorts |= {0: (0,), 1: (1, 2), 2: (1, 2)}
-    assert train(totals, {0: 15, 1: 20, 2: 20}) == [25, 30, 30]
+    assert train(totals, {0: minority_steps, 1: 20, 2: 20}) == [10 + minority_steps, 30, 30]
     cohorts |= dict.fromkeys(range(3), (0, 1, 2))
     assert train(totals, dict.fromkeys(range(3), 0)) == [30] * 3
     assert train(totals, dict.fromkeys(range(3), 10)) == [40] * 3

@@ -1,15 +1,19 @@
 """The report that each rank writes about itself to the job's store, about once a second.
 
-`decentral status` shows the reports, and nodes read each other's. A *jump* is an unusually large step or gradient. If
-most nodes show a similar one, it belongs to the training; otherwise it is a *spike* of one node (`corroboration.py`).
+Only that rank writes it. `decentral status` shows the reports, a meeting reads those of absent ranks, and a supervisor
+those of its own. A *jump* is an unusually large step or gradient. If most nodes show a similar one, it belongs to the
+training; otherwise it is a *spike* of one node (`health/corroboration.py`).
 """
 
 import json
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, Self
 
 from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.transport.store.operations import read_values
 
 _LATEST_RUN = "reports/latest run"
 
@@ -23,6 +27,14 @@ class Activity(StrEnum):
     EVALUATING = "evaluating"
     COMING_BACK = "coming back"
     ENDED = "ended"
+
+
+class Position(NamedTuple):
+    """How far a rank is in a user's script. A later position compares as greater."""
+
+    loops: int = 0  # calls of `optimizer.steps`
+    rounds: int = 0  # completed, or held up by a neighbor; 0 with an asynchronous method
+    averages: int = 0  # entries into `evaluate_averaged` and exits from it, since the other two have last changed
 
 
 class Jump(NamedTuple):
@@ -41,6 +53,12 @@ class Report:
     activity: str = Activity.STARTING
     activity_s: float = 0.0  # time since the activity began or a step ended
     steps: int = 0  # the node's own count
+    position: Position = field(default_factory=Position)
+    begun_steps: int = 0  # by this process, whatever it has loaded
+    begun_rounds: dict[str, int] = field(default_factory=dict)  # that neighbors must take part in, by run of the job
+    waited_s: float = 0.0  # for which the rank has been waiting for others now
+    has_finished: bool = False  # whether the rank has ended its training normally
+    first_gradient: str = ""  # a fingerprint of the rank's first gradient
     effects: int = 0  # communications that the step under way has begun; with `steps`, it tells how far the node is
     job_step: int | None = None  # the mean steps of a node; set only by a user's loop with an asynchronous method
     steps_per_s: float = 0.0
@@ -54,11 +72,22 @@ class Report:
     usual: dict[str, float] = field(default_factory=dict)  # the largest change that is ordinary for this node
     jumps: dict[str, Jump] = field(default_factory=dict)  # the node's latest jump, while that is recent
 
+    @property
+    def progress(self) -> tuple[object, ...]:
+        """A value that changes whenever the rank gets further in its training or its script."""
+        return self.steps, self.position, self.begun_steps, self.begun_rounds
+
+    @property
+    def shown_step(self) -> int:
+        """The job's step as this rank knows it."""
+        return self.steps if self.job_step is None else self.job_step
+
     @classmethod
-    def from_text(cls, text: bytes) -> Self:
+    def from_text(cls, text: str) -> Self:
         """Parse a report from the JSON that `Reports.write` has stored."""
         fields = json.loads(text)
         fields["jumps"] = {quantity: Jump(*jump) for quantity, jump in fields["jumps"].items()}
+        fields["position"] = Position(*fields["position"])
         return cls(**fields)
 
 
@@ -92,16 +121,25 @@ class Reports:
 
     def write(self, node: int, report: Report) -> None:
         """Replace the report of a node."""
-        self.store.set(self._name_key(node), json.dumps(asdict(report), separators=(",", ":")))
+        self.store.set(self.name_key(node), json.dumps(asdict(report), separators=(",", ":")))
 
     def read(self, node: int) -> Report | None:
         """Return the latest report of a node; None if it has none."""
-        key = self._name_key(node)
-        return Report.from_text(self.store.get(key)) if self.store.check([key]) else None
+        return self.read_many([node])[0]
+
+    def read_many(self, nodes: Iterable[int]) -> list[Report | None]:
+        """Return what `read` would for each of some nodes, in fewer round trips."""
+        texts = read_values(self.store, [*map(self.name_key, nodes)])
+        return [None if text is None else Report.from_text(text) for text in texts]
+
+    def count_waiting(self, change: int = 0) -> int:
+        """Change the number of ranks that wait for fresh reports, and return it."""
+        return int(self.store.add(self.name_key("waiting"), change))
 
     def count_jump(self) -> int:
         """Count one more jump in the run, and return its `Jump.number`."""
-        return int(self.store.add(self._name_key("jumps"), 1))
+        return int(self.store.add(self.name_key("jumps"), 1))
 
-    def _name_key(self, name: int | str) -> str:
+    def name_key(self, name: int | str) -> str:
+        """Return a key of the store that belongs to this run and index."""
         return f"reports/{self.run}/{self.index}/{name}"

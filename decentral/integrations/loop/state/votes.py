@@ -1,0 +1,62 @@
+"""Lets a rank that loads weights or saves find out whether all other ranks do the same.
+
+Each vote is a meeting (`coordination/meeting.py`), to which a rank comes only when it does such a thing. So ordinary
+steps cost no message.
+"""
+
+from typing import NamedTuple
+
+from decentral.runtime.coordination.meeting import SPARE_STEPS, Absence, Place
+from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.launch.world import World
+
+
+class Vote(NamedTuple):
+    """What a rank tells the other ranks about its weights, so that all decide alike on a restart."""
+
+    node: int
+    is_changed: bool  # the weights were loaded or changed
+    is_stale: bool  # the algorithm's state belongs to earlier weights
+    can_withdraw: bool  # the round under way has neither changed nor sent anything
+    fingerprint: str  # equal for equal weights
+
+
+def vote_in_step(world: World, coordination: Coordination, step: int, vote: Vote) -> list[Vote] | None:
+    """With a synchronous method, return all ranks' votes sorted by node; None if a rank takes the step without one.
+
+    Args:
+        step: number of steps that this process has taken. A rank that has come back counts differently, so there is no
+            vote once a rank has been lost.
+
+    Raises:
+        LostNeighborError: a rank failed, or did not reach the step in time.
+    """
+    place = Place(
+        f"start/{step}", "its first step with these weights", world.transport.timeout_s, steps=step, needs_all=True
+    )
+    outcome = coordination.meet(place, vote)
+    if outcome.absence is Absence.SILENT:
+        coordination.require_all(place, outcome)
+    return [Vote(*fields) for fields in outcome.values.values()] if outcome.is_complete else None
+
+
+def vote_between_steps(
+    world: World, coordination: Coordination, call: str, step: int, *, says_yes: bool = True, is_patient: bool = True
+) -> int | None:
+    """With an asynchronous method, return how many nodes say yes; None unless all living nodes come to the same call.
+
+    Args:
+        call: the script's call, which also names the place.
+        step: a rank that has taken more steps, and takes further ones, does not come.
+        is_patient: False to take every rank that is late for one that does not come.
+    """
+    patience_s = world.transport.patience_s
+    if is_patient:
+        place = Place(call, call, patience_s, steps=step, spare_steps=SPARE_STEPS, is_repeated=True)
+    else:
+        place = Place(call, call, 0.0, is_repeated=True)
+    outcome = coordination.meet(place, says_yes)
+    # Each rank of a node meets its counterparts in the other nodes, so the outcomes may differ within the node.
+    if world.ranks.any("a save or a load", not outcome.is_complete):
+        return None
+    return sum(map(bool, outcome.values.values()))

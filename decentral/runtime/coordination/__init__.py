@@ -1,0 +1,19 @@
+"""How the ranks of a job agree, through the job's store. Begin with `meeting.py`.
+
+There are three means. Each rank alone writes its *report*. Ranks *meet* at a call, by one rule for waiting. And what
+must be chosen once is a *decision*, a key that can be written only once. These parts are state machines, without
+threads or a clock, so real ranks and the simulation of faults share them:
+
+    reports     what a rank tells of itself, and where it is in its script
+    meeting     who has come to a call, and why another rank will not
+    quorum      which part of a divided job is the job
+    job_step    the job's step in an asynchronous run
+    loop_end    how the ranks end a loop of `optimizer.steps`
+    ending      why the job ends, and how each rank has ended
+
+These drive them in a real process:
+
+    rank        `Coordination`, whose methods wait; the script's thread calls them
+    reporter    the one thread, which sends the report and counts steps
+    waits       polls a meeting, and tells the user of a long wait
+"""

@@ -1,0 +1,177 @@
+"""`Coordination`: a real rank's means to agree with the other ranks of one run. The script's thread calls it."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from math import inf
+from typing import Any, TypeVar
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.coordination import meeting as meetings
+from decentral.runtime.coordination.ending import Ending
+from decentral.runtime.coordination.job_step import JobStep
+from decentral.runtime.coordination.loop_end import LoopEnd
+from decentral.runtime.coordination.meeting import Absence, Meeting, Members, Outcome, Place
+from decentral.runtime.coordination.quorum import Quorum
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.waits import attend
+from decentral.runtime.transport.store.errors import StoreError
+from decentral.runtime.transport.store.operations import add_prefix, decide
+
+T = TypeVar("T")
+
+SAME_NUMBER = "take the same number on every rank, or call decentral.finish_steps(model) after the last one"
+
+
+class Coordination:
+    """Meetings and decisions of one rank in one run. The methods raise StoreError if the store is gone.
+
+    A rank meets its counterparts, the ranks with the same index in the other nodes. Decisions hold for all ranks.
+
+    Args:
+        reporter: sends this rank's report.
+        ending: how the job ends.
+        members: the nodes that take part.
+        quorum: says which part is the job.
+
+    Attributes:
+        is_stop_requested: whether `follow_stop` has seen a request of `decentral stop`.
+    """
+
+    def __init__(self, reporter: Reporter, ending: Ending, members: Members, quorum: Quorum) -> None:
+        self.reporter = reporter
+        self.reports = reporter.reports
+        self.ending = ending
+        self.members = members
+        self.quorum = quorum
+        self.is_stop_requested = False
+        self._node = reporter.node
+        self._open_numbers: dict[str, int] = {}  # by repeated place, the first meeting that may be open
+
+    def follow_stop(self) -> None:
+        """Look for a request of `decentral stop`; a periodic task of the reporter's thread."""
+        self.is_stop_requested = self.is_stop_requested or self.ending.is_stop_requested()
+
+    def open_meeting(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Meeting:
+        """Return a meeting for a caller that has other work while it waits; it advances the meeting within `attend`.
+
+        Args:
+            among: the nodes that meet; by default all.
+        """
+        members = self.members
+        if among is not None:
+            members = members._replace(list_living=lambda: _select(self.members.list_living(), among))
+        return Meeting(self.reports, self._node, members, place, value, self._open_numbers.get(place.name, 0))
+
+    def meet(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Outcome:
+        """Wait for the other nodes at a place, by the rule of `meeting.py`; the arguments are as for `open_meeting`.
+
+        Raises:
+            LostNeighborError: the error of some rank has ended the job meanwhile.
+        """
+        meeting = self.open_meeting(place, value, among)
+        with self.attend(meeting) as while_waiting:
+            outcome = attend(meeting, while_waiting)
+        if place.is_repeated:
+            self._open_numbers[place.name] = meeting.number
+        return outcome
+
+    @contextmanager
+    def attend(self, meeting: Meeting, *, asks_at_once: bool = False) -> Iterator[Callable[[Meeting], None]]:
+        """Yield a function to call while a meeting is open. It raises LostNeighborError if the job has failed.
+
+        Args:
+            asks_at_once: whether to ask the absent ranks for fresh reports at the first call, and not after `LOOK_S`.
+        """
+        is_asking = False
+        checked_s = -inf if asks_at_once else 0.0
+
+        def while_waiting(_: Meeting) -> None:
+            nonlocal is_asking, checked_s
+            if meeting.waited_s < checked_s + meetings.LOOK_S:
+                return
+            checked_s = meeting.waited_s
+            if not is_asking:
+                is_asking = True
+                self.reports.count_waiting(1)
+            if (failure := self.ending.find_failure()) is not None:
+                raise LostNeighborError(f"{self._describe_wait(meeting.place)}, but {failure.text}")
+
+        try:
+            with self.reporter.wait_in(meeting):
+                yield while_waiting
+        finally:
+            if is_asking:
+                with suppress(StoreError):
+                    self.reports.count_waiting(-1)
+
+    def _describe_wait(self, place: Place) -> str:
+        return f"node {self._node} waits in {place.call} for all others"
+
+    def require_all(self, place: Place, outcome: Outcome) -> None:
+        """Raise LostNeighborError, with the reason and a remedy, unless a meeting is complete."""
+        if outcome.is_complete:
+            return
+        absent = f"node {outcome.absent}"
+        if (failure := self.ending.find_failure()) is not None:
+            reason = failure.text
+        elif outcome.absence is Absence.PAST:
+            raise LostNeighborError(
+                f"node {self._node} is in {place.call} after {self.reporter.report.steps} steps, and another node "
+                f"takes more; {SAME_NUMBER}; and every rank must enter it"
+            )
+        elif outcome.absence is Absence.SILENT:
+            reason = f"{absent} has made no progress for {place.patience_s:g} s (timeout_s); every rank must call it"
+        elif outcome.absence is Absence.ENDED and (report := self.reports.read(outcome.absent)) is not None:
+            reason = f"{absent} has ended after {report.steps} steps"
+        else:
+            reason = f"{absent} is lost"
+        raise LostNeighborError(f"{self._describe_wait(place)}, but {reason}")
+
+    def explain_loss(self, error: LostNeighborError, neighbors: Collection[int] = ()) -> LostNeighborError:
+        """Return an error that says why one of `neighbors` was lost, or `error` itself if no rank has told why."""
+        if (failure := self.ending.find_failure()) is not None:
+            return LostNeighborError(f"node {self._node} ends, since {failure.text}")
+        with suppress(StoreError):  # the store may have ended with its process
+            for neighbor, report in zip(neighbors, self.reports.read_many(neighbors), strict=True):
+                if report is not None and report.has_finished:
+                    return LostNeighborError(
+                        f"node {neighbor} has ended after {report.steps} steps, and node {self._node} takes more; "
+                        f"{SAME_NUMBER}"
+                    )
+        return error
+
+    def decide(self, name: str, value: T) -> T:
+        """Propose a value, which must be fit for JSON, and return the first that any rank has proposed by this name."""
+        return decide(self._open_part("decisions"), name, value)
+
+    def _open_part(self, name: str) -> Store:
+        return add_prefix(self.reports.store, f"runs/{self.reports.run}/{name}")
+
+    def open_loop_end(self, loop: int, step: int) -> LoopEnd:
+        """Return the agreement on the end of a loop, which this rank ends at the job's step `step`."""
+        return LoopEnd(self._open_part(f"loop ends/{loop}"), step)
+
+    def count_job_steps(self, loop: int, known: int) -> JobStep:
+        """Begin to count the job's steps in a loop, from the `known` step on. The reporter's thread updates it."""
+        store = self._open_part(f"steps/{self.reports.index}/{loop}")
+        count = JobStep(store, self._node, self.members.list_living, self.quorum.is_reached, known)
+        self.reporter.follow_steps(count)
+        return count
+
+    def read_job_step(self) -> int:
+        """Return the largest step that another node of the job has reported, among those that are not known as dead."""
+        others = [node for node in range(self.reports.nodes) if node != self._node and not self.members.is_dead(node)]
+        return max((report.shown_step for report in self.reports.read_many(others) if report is not None), default=0)
+
+    def report_finished(self, steps: int) -> None:
+        """Tell the other ranks that this node ends normally, after a number of steps."""
+        self.reporter.report.steps = steps
+        self.reporter.report.has_finished = True
+        with suppress(StoreError):  # the store may have ended with its process
+            self.reporter.send()
+
+
+def _select(living: Mapping[int, int], among: Collection[int]) -> dict[int, int]:
+    return {node: living[node] for node in among if node in living}
