@@ -15,8 +15,9 @@ from decentral.algorithms.mixers.streams.state import Hold
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
 from tests.fault_schedules.invariants import require
+from tests.fault_schedules.kernel import Node
 from tests.fault_schedules.streams.ledger import find_components
-from tests.fault_schedules.streams.network import Network, Node
+from tests.fault_schedules.streams.network import Network
 from tests.fault_schedules.streams.schedule import STANDSTILL_S, Fault, Schedule, draw_schedule
 
 LR = 0.15

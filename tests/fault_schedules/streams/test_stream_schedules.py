@@ -12,8 +12,8 @@ from decentral.algorithms.mixers.streams.messages import add_differences_
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from tests.fault_schedules.__main__ import COMMAND, main
 from tests.fault_schedules.invariants import InvariantError
-from tests.fault_schedules.streams.__main__ import COMMAND, main
 from tests.fault_schedules.streams.run import run_schedule
 
 EVENTS = {"steps", "messages", "averages", "declines", "copies", "segments"}
@@ -27,7 +27,7 @@ def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 300, 100))
 def test_more_schedules_hold(first: int) -> None:
-    assert main(["16", "--seed", str(first)]) == 0
+    assert main(["16", "--seed", str(first), "--method", "streams"]) == 0
 
 
 @pytest.mark.long
@@ -90,7 +90,7 @@ def test_the_printed_command_replays_a_failure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(owner, "add_differences_", pay_half)
-    assert main(["3", "--seed", "0"]) == 1
+    assert main(["3", "--seed", "0", "--method", "streams"]) == 1
     error, command, *_ = capsys.readouterr().out.splitlines()
     assert main(shlex.split(command.strip().removeprefix(COMMAND))) == 1
     assert error in capsys.readouterr().out.splitlines()

@@ -1,0 +1,63 @@
+"""Some fixed schedules of whole jobs hold, and faults that released versions had are found."""
+
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+import pytest
+
+from decentral.runtime.coordination.quorum import Quorum
+from decentral.runtime.transport.survival.activity import Activity
+from decentral.runtime.transport.survival.membership import Membership
+from decentral.runtime.transport.survival.notices import LinkRequest, Standing
+from tests.fault_schedules.__main__ import check_seed, main
+from tests.fault_schedules.jobs.run import run_schedule
+from tests.fault_schedules.jobs.schedule import PHASES
+
+FAULTS = {"kill", "hang", "reboot", "partition", "exit", "error", *(f"in {phase}" for phase in PHASES)}
+
+
+def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
+    assert sum(map(run_schedule, range(10, 30)), Counter[str]()).keys() >= {*FAULTS, "returns", "messages"}
+
+
+@pytest.mark.long
+def test_more_schedules_hold() -> None:
+    assert main(["200", "--seed", "30", "--method", "jobs"]) == 0
+
+
+def test_a_host_that_returns_after_the_last_round_does_not_make_the_other_a_minority() -> None:
+    assert run_schedule(557)["returns"] == 1
+
+
+def do_nothing(*_: Any) -> None:
+    return None
+
+
+def count_half_as_the_job(quorum: Quorum, nodes: Collection[int], *_: Any) -> bool:
+    elsewhere = [node for node in quorum.read_voters().difference(nodes) if not quorum._liveness.has_ended(node)]
+    return len(nodes) >= max(len(elsewhere), 1)
+
+
+def forget_the_quorum(request: LinkRequest) -> Standing:
+    return Standing(request.resumed_step)
+
+
+MUTATIONS = {
+    "heartbeats count as progress": (Activity, "busy_s", property(lambda _: 0.0), "hang"),
+    "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), "a minority's step"),
+    "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, "both save"),
+    "a newcomer's checkpoint has no vote": (Membership, "take_lead", do_nothing, "overwrites its checkpoint"),
+}
+"""What is replaced and by what, and words of the violation."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutation", MUTATIONS)
+def test_a_defect_is_found(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    *replacement, violation = MUTATIONS[mutation]
+    with monkeypatch.context() as patch:
+        patch.setattr(*replacement)
+        seed = next((seed for seed in range(600) if violation in check_seed("jobs", seed).error), None)
+    assert seed is not None
+    assert not check_seed("jobs", seed).error
