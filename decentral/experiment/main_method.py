@@ -80,7 +80,8 @@ def run_main_method(
     tracing = TraceSettings(folder, trace_rounds) if trace_rounds else None
     if (log_round := open_round_log(world.rank)) is not None:
         followed = followed.report_rounds(log_round)
-    shared = SharedMetricsWriter(folder) if prepared.survives or not world.one_machine else None
+    is_shared = prepared.survives or not world.one_machine
+    shared = SharedMetricsWriter(folder, prepared.is_asynchronous) if is_shared else None
     record = _Record(recording, prepared, shared or MetricsWriter(folder))
     if shared and not origin:
         describe_run(folder, prepared)

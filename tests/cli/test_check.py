@@ -60,6 +60,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         "decentral: no paper has qg-dsgdm with compression=bf16 and every=24, so no proof covers it",
         "decentral: no paper has sa-srrw with compression=bf16 and every=12, so no proof covers it",
     ]
+    costs["scaling"] = costs["five_families"][:1]
     assert told == costs.get(name, []), "it compares what that costs"
 
 

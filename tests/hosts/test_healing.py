@@ -45,6 +45,23 @@ def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: 
     print(f"longest pause {find_pause(hosts, range(4)):.1f} s")  # noqa: T201
 
 
+def test_a_minority_that_has_run_ahead_goes_back_and_its_evaluations_do_not_count(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    write_job(hosts, ring(3), 1000, checkpoint={"every": 100})
+    commands = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, range(3), 5)
+    hosts.unplug(2)
+    (hosts.get_disk(2) / "fast").touch()
+    train_on(hosts, [2], 250)
+    hosts.plug(2)
+    commands[2].wait_for("node 2 is back, with its own model", PATIENCE_S)
+    train_on(hosts, range(3), 10)
+    finish(hosts, commands)
+    rows = read_rows(hosts, 2)
+    assert [row["round"] for row in rows] == [*range(0, 1001, 50)]
+    assert None not in (row["node_accuracy"][0] for row in rows)
+
+
 @pytest.mark.parametrize("method", ["DSGD", "Streaming"])
 def test_a_ring_heals_without_two_opposite_hosts(create_hosts: CreateHosts, method: str) -> None:
     """One of them comes back, and makes the link around it needless."""

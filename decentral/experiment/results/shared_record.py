@@ -4,6 +4,7 @@ Hosts may share no disk, and after failures any host may be the only one that is
 writer in place of `MetricsWriter` if the run spans several hosts or survives failures.
 """
 
+import json
 from pathlib import Path
 
 from decentral.experiment.results.evaluation import Evaluation
@@ -18,8 +19,9 @@ class SharedMetricsWriter(MetricsWriter):
     One rank makes an evaluation and calls its writer, which holds the row back. All ranks write it in `share`.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, is_asynchronous: bool = False) -> None:
         super().__init__(folder)
+        self._is_asynchronous = is_asynchronous
         self._new_row = b""
 
     def __call__(self, row: Evaluation) -> None:
@@ -39,5 +41,12 @@ class SharedMetricsWriter(MetricsWriter):
         # rank has one, as when all have been restarted, does this rank go on from the rows in its own file.
         on_disk = b"" if self.content else self.read_file()
         histories, new_rows = pool(driver, [self.content, new_row], patience_s)
+        if new_rows and not self._is_asynchronous:  # a rank that has run ahead in a minority has gone back
+            round = _read_last_round(new_rows[0])
+            histories = [rows for rows in histories if _read_last_round(rows) < round] or histories
         history = max(histories, key=len, default=on_disk)
         self.write(history + (new_rows[0] if new_rows else b""))
+
+
+def _read_last_round(rows: bytes) -> int:
+    return int(json.loads(rows.splitlines()[-1])["round"])

@@ -211,8 +211,12 @@ class Reporter:
         elif (waited_s := self._measure_wait_s(self.read_progress())) >= waits.NOTICE_S:
             suspects = _select_nearest(self.report.neighbors, self.node)
             reports = zip(suspects, self.reports.read_many(suspects), strict=True)
-            awaited = [node for node, report in reports if report is None or report.waited_s < REPORT_EVERY_S]
+            awaited = [node for node, report in reports if report is None or self._may_hold_up(report)]
             self._long_waits.tell(self._call or "a step", awaited, waited_s, round=self.report.steps + 1)
+
+    def _may_hold_up(self, other: Report) -> bool:
+        has_passed = other.position.rounds > self.report.steps or other.activity == Activity.ENDED
+        return not has_passed and other.waited_s < REPORT_EVERY_S / 2
 
     def _run(self) -> None:
         try:

@@ -278,12 +278,12 @@ def test_an_average_that_one_node_alone_asks_for() -> None:
         trained(model, optimizer, seed=world.rank)
         if world.rank == 0:
             with (
-                pytest.raises(LostNeighborError, match=r"evaluate_averaged for all others; every rank must enter it"),
+                pytest.raises(LostNeighborError, match=r"evaluate_averaged after 6 steps, .* every rank must enter it"),
                 session.find_wrapped(model).use_average(0.0),
             ):
                 pass
             return
-        with pytest.raises(LostNeighborError, match="AllReduce"):
+        with pytest.raises(LostNeighborError, match="node 0 has ended after 6 steps"):
             trained(model, optimizer, seed=world.rank)
 
     told_on_ranks(loop, timeout_s=3.0, wire="gloo", algorithm="allreduce")

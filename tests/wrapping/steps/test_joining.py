@@ -112,13 +112,13 @@ def test_who_evaluates_while_others_train_is_told() -> None:
 @pytest.mark.long
 def test_a_long_wait_is_told_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Rank 0 may evaluate for minutes; a job that hangs looks the same, but for this line."""
-    monkeypatch.setattr(waits, "NOTICE_S", 0.5)
+    monkeypatch.setattr(waits, "NOTICE_S", 1.5)
 
     def loop(world: World, session: Session) -> None:
         model, optimizer = wrap_linear(session)
         take_step(model, optimizer, world.rank)
         if world.rank == 0:
-            sleep(2.5)
+            sleep(3.5)
         take_step(model, optimizer, world.rank)
 
     run_on_ranks(loop)
