@@ -31,6 +31,7 @@ from decentral.experiment.report.console import print_table
 from decentral.interface.fused import warm_up
 from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT
 from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.supervision.places import announce_start
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
@@ -126,6 +127,7 @@ def run_ranks(count: int, measure: Callable[[bool], Figures], survive: bool) -> 
         decentral.shutdown()
 
     with closing(JobStore.keep("", 120)) as job:
+        announce_start(job.store, range(count))
         variables = job.build_environment(0, count) | {SUPERVISED_SCRIPT: "1"} if survive else by_hand
         ranks = [context.Process(target=run, args=(rank, variables)) for rank in range(count)]
         for process in ranks:

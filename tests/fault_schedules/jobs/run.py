@@ -233,7 +233,8 @@ class Job(Network):
     def _check_end(self) -> None:
         for one, other in combinations(self._savers, 2):
             is_one_part = nx.is_connected(self.schedule.graph.subgraph({*self._savers[one], *self._savers[other]}))
-            require(not is_one_part or self._were_apart(one, other), f"nodes {one} and {other} both save the model")
+            are_halves = self._were_apart(one, other) or (self.partitions and not is_one_part)
+            require(are_halves, f"nodes {one} and {other} both save the model")
         for (one, cause), (other, second) in combinations(self._causes.items(), 2):
             require(cause == second or self._were_apart(one, other), f"nodes {one} and {other} end for two causes")
         if len(self._befallen) == 1 and len(self.starting) > 1:

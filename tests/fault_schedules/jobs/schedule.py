@@ -67,7 +67,7 @@ def draw_schedule(seed: int) -> Schedule:
     nodes = random.choice([2, 3, 3, 3, 4, 5])
     graph = random.choice([nx.complete_graph, nx.complete_graph, nx.cycle_graph, nx.path_graph])(nodes)
     arrivals_s = {nodes - 1: random.uniform(1, 12)} if random.random() < 0.25 else {}
-    checkpoints = [random.choice([0, 0, LOOP_STEPS]) if seed % 3 == 0 else 0 for _ in range(nodes)]
+    checkpoints = [random.choice([0, 0, 2 * LOOP_STEPS]) if seed % 3 == 0 else 0 for _ in range(nodes)]
     transport = Transport(survive=True, patience_s=PATIENCE_S, timeout_s=TIMEOUT_S, connect_timeout_s=CONNECT_S)
     transport = transport.model_copy(update={"vacant": [*arrivals_s], "heal": False})
     return Schedule(

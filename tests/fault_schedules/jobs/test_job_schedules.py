@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from decentral.runtime.coordination.quorum import Quorum
-from decentral.runtime.transport.survival.activity import Activity
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import LinkRequest, Standing
 from tests.fault_schedules.__main__ import check_seed, main
@@ -44,7 +43,7 @@ def forget_the_quorum(request: LinkRequest) -> Standing:
 
 
 MUTATIONS = {
-    "heartbeats count as progress": (Activity, "busy_s", property(lambda _: 0.0), "hang"),
+    "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, "hang"),
     "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), "a minority's step"),
     "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, "both save"),
     "a newcomer's checkpoint has no vote": (Membership, "take_lead", do_nothing, "overwrites its checkpoint"),
