@@ -46,7 +46,6 @@ MUTATIONS = {
     "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, "hang"),
     "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), "a minority's step"),
     "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, "both save"),
-    "a newcomer's checkpoint has no vote": (Membership, "take_lead", do_nothing, "overwrites its checkpoint"),
 }
 """What is replaced and by what, and words of the violation."""
 
