@@ -180,6 +180,7 @@ class Node:
         if self.algorithm.is_asynchronous and not self.is_in_segment:
             self.start_segment()
         self._rank.begin_round(self.round)
+        self._reporting.record_beginning()
         step = self.next_step()
         self.reset_watch.check(self.peer.round, ResetPhase.BEFORE_ROUND)
         self.effect_count = 0

@@ -16,6 +16,9 @@ from decentral.runtime.health.waiting import GPUWaitClock, WaitClock, WaitWatch
 class NoReporting:
     """Is told of a node's progress, and passes nothing on."""
 
+    def record_beginning(self) -> None:
+        """Record that a step begins."""
+
     def record_effects(self, count: int) -> None:
         """Record how often the step under way has communicated."""
 
@@ -47,6 +50,9 @@ class HealthReporting(NoReporting):
         self._waits = WaitWatch(self._reporter, health.list_others, clock, timing.period, advise)
         self._reporter.periodic_tasks.append(self._waits.tell)
         return clock
+
+    def record_beginning(self) -> None:
+        self._health.see_step()
 
     def record_effects(self, count: int) -> None:
         self._reporter.report.effects = count

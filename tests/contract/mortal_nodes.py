@@ -8,20 +8,21 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from decentral.interface.peer import Effect
+from decentral.interface.peer import SENDER_DIED, Effect, Message, Receive, Send
 from decentral.runtime.drivers.driver import PENDING, FinishedStep, GradientFunction, Step, advance_step
-from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
+from decentral.runtime.simulator import Scenario, SimulatedLink, SurvivingRoundSimulator, VirtualTime
 from decentral.runtime.simulator.event_queue import Phase
+from decentral.runtime.simulator.packets import Packet
+from decentral.runtime.transport.payload_checks import kind_of
 from decentral.topology.topology import Topology
-from tests.fault_schedules.simulators import SurvivingMessageSimulator
 
 
 class Death(Effect[None]):
     """Awaited in place of the effect at which a node fails."""
 
 
-class MortalNodes(SurvivingMessageSimulator):
-    """Nodes of which some fail; nothing takes time, and only `link` makes new links.
+class MortalNodes(SurvivingRoundSimulator):
+    """Nodes of which some fail, also of token methods; nothing takes time, and only `link` makes new links.
 
     Args:
         deaths: by node, the number of the effect, counted from 0 over all rounds, that is not performed any more.
@@ -42,7 +43,7 @@ class MortalNodes(SurvivingMessageSimulator):
             steps[node].close()
         losses = super().advance({i: cast(Step, self._watch(i, steps.get(i))) for i in self.living_nodes}, round)
         while (event := self.cluster.pop_event()) is not None:
-            self._process(event)
+            event.action(event.at_s)
         return losses
 
     def _watch(self, node: int, step: Step | None) -> Generator[Effect[Any], Any, Tensor]:
@@ -56,10 +57,27 @@ class MortalNodes(SurvivingMessageSimulator):
         return effect.loss
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
-        if not isinstance(effect, Death):
-            return super()._answer(node, effect, at_s)
-        self._queue.schedule(at_s, Phase.RESUME, node, partial(self.cluster.crash, node))
-        return PENDING
+        match effect:
+            case Death():
+                self._queue.schedule(at_s, Phase.RESUME, node, partial(self.cluster.crash, node))
+                return PENDING
+            case Send():
+                self._send(node, {effect.to: effect.payload}, (kind_of(effect.payload, effect.kinds, node),), at_s)
+                return None
+            case Receive():
+                return self._receive(node) or (PENDING if effect.wait else None)
+        return super()._answer(node, effect, at_s)
+
+    def _receive(self, node: int) -> Message | None:
+        """Return the oldest message; that of the kind SENDER_DIED follows the last one of each closed link."""
+        inbox = self.cluster.inboxes[node]
+        for neighbor in self.cluster.memberships[node].edges:
+            if neighbor not in self.cluster.lost[node] and self.cluster.notice(node, neighbor):
+                inbox.append(Packet(neighbor, node, (SENDER_DIED,), ()))
+        if not inbox:
+            return None
+        packet = inbox.pop(0)
+        return Message(packet.sender, packet.tag[0], packet.payload)
 
     def cut(self, node: int, neighbor: int) -> None:
         """Break a link at both ends at once, between two rounds."""

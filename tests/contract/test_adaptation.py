@@ -1,6 +1,6 @@
 """Streams that fit themselves to their links, in virtual time: bits, window, messages, and groups that change."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import inf, nan
 from random import Random
@@ -19,8 +19,7 @@ from decentral.interface.peer import Peer
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
 from tests.contract.runs import sgd
-from tests.fault_schedules.streams.network import Network, Node
-from tests.fault_schedules.streams.schedule import Schedule
+from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
 
 SIZE = 1 << 15
 SMALL = 1 << 13
@@ -29,33 +28,34 @@ Link = Callable[[int, int, float], tuple[float, float]]
 """Returns the steps that a model of 16 bits takes from one node to another at some time, and those of latency."""
 
 
-class Job(Network):
+class Job(PatientNetwork):
     """Nodes that take a step each second, each in a direction of its own."""
 
     def __init__(self, plan: str, link: Link, size: int = SIZE) -> None:
         parsed = Plan.parse(plan)
         topology = replace(Topology.static("plan", parsed.build_graph(), "metropolis"), plan=parsed)
         self.mixer: Any = Streaming(local=sgd(0.1), outer_momentum=0).for_topology(topology).parts[1]
-        super().__init__(Schedule(0, self.mixer, parsed.nodes, size, "still", True, False, inf, 0, {}, []))
-        self.link, self.free_s, self.ledger.see_read = link, dict[tuple[int, int], float](), lambda *_: None
+        super().__init__(0, parsed.nodes)
+        self.link, self.free_s = link, dict[tuple[int, int], float]()
         self.ways = torch.randn(parsed.nodes, size, generator=torch.Generator().manual_seed(0))
-        for number in range(parsed.nodes):
-            node = self.add_node(number, torch.zeros(size), 0, set())
-            self.call_at(0, self.settle, node, self.mixer.start(node.state, node.x, node.peer, 0))
-            self.call_at(1, self._step, node)
+        self.nodes = {node: Streamer(self.boot(node), self.mixer, torch.zeros(size)) for node in range(parsed.nodes)}
+        self.link_all(self.nodes)
+        for node in self.nodes.values():
+            node.run(self._train(node))
 
-    def _step(self, node: Node) -> None:
-        if not node.is_dead:
+    def _train(self, node: Streamer) -> Iterator[float | None]:
+        node.begin_step(0)
+        while True:
+            yield from node.sleep(1)
             node.x.add_(self.ways[node.number])
-            self.settle(node, self.mixer.apply_(node.state, node.x, None, node.peer, 0))
-            self.call_at(self.now_s + 1, self._step, node)
+            node.end_step()
 
-    def _post(self, sender: int, node: Node, message: Any, head: Head | None) -> None:
-        (model_s, latency_s), edge = self.link(sender, node.number, self.now_s), (sender, node.number)
-        nbytes = sum(map(len, message.payload))
-        self.free_s[edge] = max(self.free_s.get(edge, 0.0), self.now_s) + model_s * nbytes / (2 * len(node.x))
-        node.unread[sender] += head is not None
-        self.call_at(self.free_s[edge] + latency_s, self._arrive, node, message, head)
+    def draw_arrival_s(self, link: Any, packet: Any) -> float:
+        edge = link.process.number, link.neighbor
+        model_s, latency_s = self.link(*edge, self.now_s)
+        nbytes = sum(map(len, packet.payload)) if packet else 0
+        self.free_s[edge] = max(self.free_s.get(edge, 0.0), self.now_s) + model_s * nbytes / (2 * self.ways.shape[1])
+        return self.free_s[edge] + latency_s
 
     def read_at(self, at_s: float, number: int = 0) -> dict[str, Any]:
         while self.now_s < at_s:
@@ -179,7 +179,7 @@ def test_a_member_whose_link_stays_slow_gets_a_pair_and_comes_back(slow: set[int
 @pytest.mark.parametrize(("spares", "most_steps"), [([[0, 2]], (0, 5)), ([], (20, inf))])
 def test_a_spare_link_joins_what_a_death_would_part(spares: list[list[int]], most_steps: tuple[float, float]) -> None:
     job = Job(f"{{nodes: 4, groups: [[1, 2, 3], [0, 1]], spares: {spares}}}", lambda *_: (1.0, 0.01))
-    job.call_at(5, job.kill, 1)
+    job.call_at(5, lambda: job.nodes.pop(1).end())
     assert most_steps[0] < job.read_at(65)["apart_steps"] < most_steps[1]
 
 

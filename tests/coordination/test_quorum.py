@@ -57,3 +57,25 @@ def test_newcomers_vote() -> None:
     voting.follow((0, 5, 6), 0.0)
     assert not voting.is_reached([0])
     assert voting.is_reached([5, 6])
+
+
+def test_nodes_that_are_back_too_late_for_any_step_outvote_nobody() -> None:
+    """Otherwise nobody would save the model if most nodes came back after the last step."""
+    voting, liveness = Quorum(store := HashStore(), range(3)), Liveness(store)
+    for node in (1, 2):
+        liveness.declare_dead(node)
+        liveness.record(Rumor(node, 2))
+    assert voting.is_reached([0], cohort=range(3))
+    assert not voting.is_reached([0], cohort=[0])  # out of reach, they may have stepped
+    for node in (1, 2):
+        voting.report_step(node, 2)
+    assert not voting.is_reached([0], cohort=range(3))
+
+
+def test_no_other_part_is_the_job_once_one_has_finished() -> None:
+    voting = Quorum(store := HashStore(), [0, 1])
+    for node in (0, 1):
+        Liveness(store).record(Rumor(node, 1))  # each has lost the other
+    assert [voting.is_reached([node]) for node in (0, 1)] == [True, True]
+    voting.report_finished([1])
+    assert [voting.is_reached([node]) for node in (0, 1)] == [False, True]

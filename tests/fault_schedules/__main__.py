@@ -14,9 +14,9 @@ from typing import NamedTuple
 import torch
 
 from tests.fault_schedules.jobs import run as jobs
-from tests.fault_schedules.methods import choose_method, list_methods
-from tests.fault_schedules.run import run_schedule
-from tests.fault_schedules.schedule import draw_schedule
+from tests.fault_schedules.methods.catalog import choose_method, list_methods
+from tests.fault_schedules.methods.run import run_schedule
+from tests.fault_schedules.methods.schedule import draw_schedule
 from tests.fault_schedules.streams import run as streams
 
 COMMAND = "python -m tests.fault_schedules"

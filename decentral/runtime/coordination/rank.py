@@ -161,9 +161,9 @@ class Coordination:
         return count
 
     def read_job_step(self) -> int:
-        """Return the largest step that another node of the job has reported, among those that are not known as dead."""
+        """Return the largest step that another node has trained to, among those that are not known as dead."""
         others = [node for node in range(self.reports.nodes) if node != self._node and not self.members.is_dead(node)]
-        return max((report.shown_step for report in self.reports.read_many(others) if report is not None), default=0)
+        return self.reports.read_job_step(others)
 
     def report_finished(self, steps: int) -> None:
         """Tell the other ranks that this node ends normally, after a number of steps."""

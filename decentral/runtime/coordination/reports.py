@@ -7,7 +7,7 @@ training; otherwise it is a *spike* of one node (`health/corroboration.py`).
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, Self
 
@@ -121,7 +121,7 @@ class Reports:
 
     def write(self, node: int, report: Report) -> None:
         """Replace the report of a node."""
-        self.store.set(self.name_key(node), json.dumps(asdict(report), separators=(",", ":")))
+        self.store.set(self.name_key(node), json.dumps(vars(report), separators=(",", ":")))
 
     def read(self, node: int) -> Report | None:
         """Return the latest report of a node; None if it has none."""
@@ -131,6 +131,10 @@ class Reports:
         """Return what `read` would for each of some nodes, in fewer round trips."""
         texts = read_values(self.store, [*map(self.name_key, nodes)])
         return [None if text is None else Report.from_text(text) for text in texts]
+
+    def read_job_step(self, nodes: Iterable[int]) -> int:
+        """Return the largest step that some nodes have trained to. A checkpoint that is only loaded does not count."""
+        return max((report.shown_step for report in self.read_many(nodes) if report and report.steps), default=0)
 
     def count_waiting(self, change: int = 0) -> int:
         """Change the number of ranks that wait for fresh reports, and return it."""

@@ -54,6 +54,7 @@ class NodeHealth:
         self.max_refusals = transport.max_refusals
         self.companions = () if membership and membership.is_left_out else self._find_cohort(membership)
         self._quorum = quorum
+        self._stepped_version = 0  # the membership's `version` at the beginning of the last step
         self._neighbors = {*neighbors}
         self._membership = membership
         self._undecided_jumps = deque[tuple[Corroboration, str]]()  # each with its description
@@ -96,6 +97,21 @@ class NodeHealth:
     def is_first_living(self) -> bool:
         """Whether this node has the lowest number among its companions, and they stand for the job."""
         return self.companions[:1] == (self.reporter.node,) and self.stands_for_job
+
+    def finish_as_job(self) -> bool:
+        """Return whether this node stands for the job at the end of its training; if so, no other part will."""
+        if stands_for_job := self.stands_for_job:
+            with suppress(StoreError):  # the store is gone
+                self._quorum.report_finished(self.companions)
+        return stands_for_job
+
+    def see_step(self) -> None:
+        """Note that a step begins. The first one after a return goes to the store at once, for the quorum."""
+        version = 0 if self._membership is None else self._membership.version
+        if version > self._stepped_version:
+            self._stepped_version = version
+            with suppress(StoreError):  # the store is gone
+                self._quorum.report_step(self.reporter.node, version)
 
     def see_average(self, nodes: tuple[int, ...]) -> None:
         """Record which nodes an average of the models covers, and tell the user if some are missing."""

@@ -10,7 +10,7 @@ crashed. And making a new link takes no time.
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -18,12 +18,12 @@ from typing import NamedTuple
 import networkx as nx
 
 from decentral.config.experiment import Transport
-from decentral.interface.peer import SENDER_DIED, Payload
+from decentral.interface.peer import SENDER_DIED
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import Event, EventQueue, Phase
 from decentral.runtime.simulator.network import LinkEnd, Network
 from decentral.runtime.simulator.outages import next_up_s
-from decentral.runtime.simulator.packets import Observer, Packet
+from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.transport.frames import FrameError
 from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.payload_checks import check_values
@@ -43,17 +43,13 @@ class Scenario:
     Attributes:
         neighbors: for each node, the nodes that it sends to or receives from.
         transport: the settings of the memberships.
-        network: builds the links of all nodes; tests give one with more faults.
-        observer: is told what happens, for tests.
-        decode: returns the numbers that a payload stands for at a node, as `Algorithm.decode_payload` does.
+        network: builds the links of all nodes; a subclass may have partitions.
         bridge_weights: from `compute_bridge_weights`, if the neighbors of a lost node are to link up around it.
     """
 
     neighbors: Sequence[Sequence[int]]
     transport: Transport = PATIENT
     network: Callable[..., Network] = Network
-    observer: Observer = field(default_factory=Observer)
-    decode: Callable[[int, Payload], Payload] = lambda _, payload: payload
     bridge_weights: Sequence[float] = ()
 
 
@@ -110,7 +106,6 @@ class Cluster:
         nodes = range(len(scenario.neighbors))
         self._graph = nx.DiGraph({node: list(neighbors) for node, neighbors in enumerate(scenario.neighbors)})
         self._scenario = scenario
-        self._observer = scenario.observer
         self._wake = wake
         self._stop = stop
         self._outages = time.outages
@@ -121,7 +116,7 @@ class Cluster:
         self.lost: dict[int, set[int]] = {node: set() for node in nodes}
         self.bridges: dict[int, dict[int, float]] = {node: {} for node in nodes}
         self.inboxes: list[list[Packet]] = [[] for _ in nodes]
-        self.network = scenario.network(self.time, self.queue, self._observer, self._deliver, self._handle_close)
+        self.network = scenario.network(self.time, self.queue, self._deliver, self._handle_close)
         self.memberships = [self._build_membership(node) for node in nodes]
         self._edges: dict[tuple[int, int], SimulatedEdge] = {}  # by node and neighbor, of their newest link
         for node, neighbor in self._graph.edges:
@@ -182,7 +177,7 @@ class Cluster:
         if edge.unread:
             self.memberships[edge.node].receive(edge, edge.unread.popleft())
         if self.memberships[edge.node].is_left_out and edge.node not in self.down:
-            self.queue.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._go_down, edge.node, "exclusion"))
+            self.queue.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._go_down, edge.node))
 
     def _deliver(self, packet: Packet) -> None:
         self.inboxes[packet.receiver].append(packet)
@@ -192,13 +187,12 @@ class Cluster:
         """Handle that a node's end of a link has closed: its membership reads the last notices, and the node wakes."""
         membership = self.memberships[node]
         edge = self._edges[node, neighbor]
-        self._observer.on_close(node, neighbor)
         if edge.is_open:  # the neighbor has closed it
             while edge.unread:
                 membership.receive(edge, edge.unread.popleft())
             membership.receive(edge, None)
             if membership.is_left_out:
-                self._go_down(node, "exclusion", self.queue.now_s)
+                self._go_down(node, self.queue.now_s)
         if neighbor not in self.lost[node]:
             self._wake_soon(node)
 
@@ -212,32 +206,17 @@ class Cluster:
             self.memberships[node].lose(neighbor, CLOSED)
         return neighbor in self.lost[node]
 
-    def take(self, packet: Packet, reference: Payload | None) -> bool:
-        """Take a message out of its inbox and check its numbers; return False if it is refused, which closes its link.
-
-        Args:
-            reference: the receiver's own payload, with which the message's magnitude is compared. If None, the numbers
-                only have to be finite.
-        """
-        if packet.is_death_notice:
-            self.inboxes[packet.receiver].remove(packet)
-            return True
-        decode = partial(self._scenario.decode, packet.receiver)
+    def take(self, packet: Packet) -> bool:
+        """Take a message out of its inbox; return False if a number is not finite, which closes the message's link."""
         try:
-            numbers = decode(packet.payload)
-            if reference is None:
-                check_values(numbers, numbers, None)
-            else:
-                check_values(numbers, decode(reference), self._scenario.transport.max_magnitude)
-        except (FrameError, ValueError) as error:
+            check_values(packet.payload, packet.payload, None)
+        except FrameError as error:
             self._refuse(packet.receiver, packet.sender, str(error))
             return False
         self.inboxes[packet.receiver].remove(packet)
-        self._observer.on_take(packet)
         return True
 
     def _refuse(self, node: int, sender: int, fault: str) -> None:
-        self._observer.on_fault("corruption", node)
         self.drop_unread(node, sender)
         if sender not in self.lost[node]:
             self.inboxes[node].append(Packet(sender, node, (SENDER_DIED,), ()))
@@ -248,7 +227,6 @@ class Cluster:
         unread = [packet for packet in self.inboxes[node] if packet.sender == sender and not packet.is_death_notice]
         for packet in unread:
             self.inboxes[node].remove(packet)
-            self._observer.on_drop(packet)
 
     def admit(self, node: int, round: int, rounds: float | None) -> None:
         """Let a node use its new links, between two of its steps; arguments as of `Membership.admit`."""
@@ -284,7 +262,6 @@ class Cluster:
             for neighbor in living:
                 if self._can_meet(node, neighbor, at_s) and self.ask(node, neighbor, at_s, round):
                     del self.down[node]
-                    self._observer.on_fault("rejoin", node)
                     self.time.log_event("up", node, at_s, rejoin="neighbor")
                     self._schedule_crashes(node, at_s)
                     yield Comeback(node, neighbor, at_s)
@@ -346,14 +323,12 @@ class Cluster:
 
     def crash(self, node: int, at_s: float) -> None:
         """End a node's process, and with it all that its membership knew."""
-        self._go_down(node, "crash", at_s)
+        self._go_down(node, at_s)
         self.memberships[node] = self._build_membership(node)
 
-    def _go_down(self, node: int, cause: str, at_s: float) -> None:
+    def _go_down(self, node: int, at_s: float) -> None:
         if node in self.down:
             return
-        self._observer.on_fault(cause, node)
-        self._observer.on_down(node)
         self.time.log_event("down", node, at_s, rejoin="neighbor")
         self.down[node] = at_s
         self.queue.cancel_events(node)

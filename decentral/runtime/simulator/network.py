@@ -13,7 +13,7 @@ from functools import partial
 
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import EventQueue, Phase
-from decentral.runtime.simulator.packets import Observer, Packet
+from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
 
@@ -52,7 +52,6 @@ class Network:
 
     time: VirtualTime
     queue: EventQueue
-    observer: Observer
     deliver: Callable[[Packet], None]
     on_close: Callable[[int, int], None]
     ends: dict[tuple[int, int], LinkEnd] = field(default_factory=dict)
@@ -65,13 +64,11 @@ class Network:
             if edge in self.ends:
                 self._close_end(self.ends[edge], at_s)
             self.ends[edge] = LinkEnd(*edge, self._link_count)
-            self.observer.on_connect(*edge)
         return self.ends[node, neighbor], self.ends[neighbor, node]
 
     def admit(self, end: LinkEnd) -> None:
         """Begin to use a new link at one end."""
         end.is_admitted = True
-        self.observer.on_link(end.node, end.neighbor)
         self._pass_on(end)
 
     def close(self, end: LinkEnd, other: LinkEnd, at_s: float) -> None:
@@ -93,42 +90,21 @@ class Network:
             raise RuntimeError(f"node {sender} sent a message to node {receiver}, which is not its neighbor")
         sending_end = self.ends[sender, receiver]
         receiving_end = self.ends[receiver, sender]
-        self.observer.on_send(packet)
         if not (sending_end.is_open and sending_end.is_admitted):
-            self.observer.on_drop(packet)
             return 0
         if receiving_end.is_open:
             receiving_end.expected[sending_end.sent] = packet
-        else:
-            self.observer.on_drop(packet)
         nbytes = HEADER_BYTES + payload_bytes(packet.payload)
         transfer = self.time.transfer(sender, receiver, nbytes, at_s)
-        for _ in range(transfer.tries - len(transfer.arrivals_s)):
-            self.observer.on_fault("loss", receiver)
         arrive = partial(self._arrive, packet, sending_end.number, sending_end.sent)
-        for arrival_s in self._disturb(packet, [*transfer.arrivals_s], at_s):
-            held_s = self.reachable_s(sender, receiver, arrival_s)
-            if held_s > arrival_s:
-                self.observer.on_fault("partition", receiver)
-            self._schedule(held_s, receiver, arrive)
+        for arrival_s in transfer.arrivals_s:
+            self._schedule(self.reachable_s(sender, receiver, arrival_s), receiver, arrive)
         sending_end.sent += 1
         return nbytes * transfer.tries
 
-    def _disturb(self, packet: Packet, arrivals_s: list[float], at_s: float) -> list[float]:  # noqa: ARG002
-        """Return the times at which copies of a message arrive; a subclass may add faults here."""
-        return arrivals_s
-
     def _arrive(self, packet: Packet, link: int, number: int, _at_s: float) -> None:
         end = self.ends[packet.receiver, packet.sender]
-        if not end.is_open:
-            return
-        if end.is_outdated(link):
-            self.observer.on_fault("old incarnation", end.node)
-        elif end.is_duplicate(number):
-            self.observer.on_fault("duplication", end.node)
-        else:
-            if number < max(end.arrived, default=0):
-                self.observer.on_fault("reordering", end.node)
+        if end.is_open and not end.is_outdated(link) and not end.is_duplicate(number):
             end.arrived[number] = packet
             self._pass_on(end)
 
@@ -146,8 +122,6 @@ class Network:
         if not end.is_open:
             return
         end.is_open = False
-        for packet in end.expected.values():
-            self.observer.on_drop(packet)
         end.expected.clear()
         end.arrived.clear()
         self.on_close(end.node, end.neighbor)

@@ -32,7 +32,7 @@ from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId
 from decentral.runtime.simulator.cluster import Cluster, Scenario
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.engine import EventSimulator
-from decentral.runtime.simulator.event_queue import Event, Phase
+from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.simulator.watchdog import Waiting, describe_waiting
 from decentral.runtime.transport.payload_checks import check_alike
@@ -57,7 +57,6 @@ class SurvivingRoundSimulator(EventSimulator):
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
         self.cluster = Cluster(scenario, time, self._wake, self._stop_step)
         super().__init__(gradients, self.cluster.time, self.cluster.queue)
-        self._observer = scenario.observer
         self.lost_neighbors = self.cluster.lost
         self.bridges = self.cluster.bridges
         self.time_all_reduce = time.all_reduce_s
@@ -143,12 +142,8 @@ class SurvivingRoundSimulator(EventSimulator):
             if event.node in self._losses:
                 postponed.append(event)
             else:
-                self._process(event)
+                event.action(event.at_s)
         self._queue.put_back(postponed)
-
-    def _process(self, event: Event) -> None:
-        event.action(event.at_s)
-        self._observer.on_event(event.at_s)
 
     def _start_step(self, node: int, step: Step, at_s: float) -> None:
         """Schedule the beginning of a node's step."""
@@ -173,14 +168,9 @@ class SurvivingRoundSimulator(EventSimulator):
         """Compute only when the computation's time is over, so that a node that crashes before draws no minibatch."""
         self._resume(node, effect.ask(self._gradients[node]), at_s)
 
-    def _finish_step(self, node: int, loss: Tensor, at_s: float) -> None:
+    def _finish_step(self, node: int, loss: Tensor, at_s: float) -> None:  # noqa: ARG002
         del self._steps[node]
         self.cluster.memberships[node].activity.set_stepping(False)
-        self._observer.on_step(node)
-        self._end_step(node, loss, at_s)
-
-    def _end_step(self, node: int, loss: Tensor, at_s: float) -> None:  # noqa: ARG002
-        """Keep the loss of a finished step. Only a subclass in the tests, without rounds, overrides this."""
         self._losses[node] = loss
 
     def _wake(self, node: int) -> None:
@@ -281,7 +271,7 @@ class SurvivingRoundSimulator(EventSimulator):
         for j in sorted(partners):
             if j in messages.sources:
                 check_alike(arrived[j].payload, messages.like, j, node)
-                if cluster.take(arrived[j], messages.to.get(j, messages.like)):
+                if cluster.take(arrived[j]):
                     received[j] = arrived[j].payload
                     continue
             # The neighbor only receives, or its message was refused.

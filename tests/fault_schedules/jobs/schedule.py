@@ -8,9 +8,11 @@ from typing import NamedTuple
 import networkx as nx
 
 from decentral.config import Transport
-from tests.fault_schedules.faulty_network import Partition
+from tests.fault_schedules.simulation.network import Partition
 
 LOOPS, LOOP_STEPS = 3, 6
+SIZE = 4
+"""Numbers of a model."""
 PHASES = "load", "step", "save", "average", "exit"
 PATIENCE_S, TIMEOUT_S, CONNECT_S = 2.0, 12.0, 30.0
 FOR_EVER_S = 1000.0

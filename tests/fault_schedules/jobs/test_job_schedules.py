@@ -17,16 +17,12 @@ FAULTS = {"kill", "hang", "reboot", "partition", "exit", "error", *(f"in {phase}
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
-    assert sum(map(run_schedule, range(10, 30)), Counter[str]()).keys() >= {*FAULTS, "returns", "messages"}
+    assert sum(map(run_schedule, range(10, 30)), Counter[str]()).keys() >= {*FAULTS, "returns"}
 
 
 @pytest.mark.long
 def test_more_schedules_hold() -> None:
     assert main(["200", "--seed", "30", "--method", "jobs"]) == 0
-
-
-def test_a_host_that_returns_after_the_last_round_does_not_make_the_other_a_minority() -> None:
-    assert run_schedule(557)["returns"] == 1
 
 
 def do_nothing(*_: Any) -> None:

@@ -17,7 +17,7 @@ from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.algorithms.mixers.streams.streaming_node import Snapshot, StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
 from decentral.compression.stream_code_table import CODES
-from tests.fault_schedules.invariants import require
+from tests.fault_schedules.simulation.observer import require
 from tests.fault_schedules.streams.schedule import Schedule
 
 Encoded = tuple[Head, Tensor]

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from itertools import combinations, pairwise
-from math import inf
 from typing import Any
 from unittest.mock import patch
 
@@ -10,15 +9,17 @@ import numpy as np
 import torch
 
 from decentral.algorithms.mixers.streams import costs
+from decentral.algorithms.mixers.streams.messages import Act, read_packets
 from decentral.algorithms.mixers.streams.rearrangement import leave_group
 from decentral.algorithms.mixers.streams.state import Hold
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
-from tests.fault_schedules.invariants import require
-from tests.fault_schedules.kernel import Node
-from tests.fault_schedules.streams.ledger import find_components
-from tests.fault_schedules.streams.network import Network
+from tests.fault_schedules.simulation.links import Link, Packet
+from tests.fault_schedules.simulation.observer import require
+from tests.fault_schedules.simulation.process import Process, Script
+from tests.fault_schedules.streams.ledger import Account, Ledger, find_components
 from tests.fault_schedules.streams.schedule import STANDSTILL_S, Fault, Schedule, draw_schedule
+from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
 
 LR = 0.15
 BOUNDS = {"still": 3.0, "quadratic": 10.0}
@@ -30,11 +31,20 @@ MOST_SETBACK = 30
 """Steps by which a node that has stood still may pull back another."""
 
 
-class Run(Network):
-    """Each node has an optimum of its own, and all the same in the calm."""
+class Run(PatientNetwork):
+    """Each node has an optimum of its own, and all the same in the calm.
+
+    Attributes:
+        nodes: those that take part.
+    """
 
     def __init__(self, schedule: Schedule) -> None:
-        super().__init__(schedule)
+        super().__init__(schedule.seed, schedule.nodes)
+        self.schedule = schedule
+        self.ledger = Ledger(schedule, self.counts)
+        self.nodes: dict[int, Streamer] = {}
+        self._done: set[Streamer] = set()  # that have taken their last step of the segment
+        self._returning = 0  # processes
         nodes, generator = range(schedule.nodes), np.random.default_rng(schedule.seed)
         starts, self.optima = generator.uniform(-1, 1, (2, schedule.nodes, schedule.size))
         self.start, self.ends, self.is_over = starts[0], [*schedule.ends], False
@@ -50,7 +60,10 @@ class Run(Network):
             self.call_at(fault.from_s, self._begin_fault, fault)
         for number in nodes:
             x = torch.tensor(starts[0 if schedule.starts_equal else number])
-            self.call_at(0, self._begin_step, self.add_node(number, x, 0, set()))
+            node = Streamer(self.boot(number), schedule.mixer, x)
+            self._add_node(node)
+            node.run(self._train(node))
+        self.link_all(self.nodes)
         if schedule.task == "straight":
             self.call_at(schedule.calm_s - STANDSTILL_S / 2, self.ledger.met.clear)
             self.call_at(schedule.calm_s - 1, self._check_others_go_on)
@@ -64,32 +77,60 @@ class Run(Network):
             require(self.counts["messages"] < MOST_MESSAGES, f"messages go on for ever; {self._unmet}")
             if self.ledger.copiers - self.may_copy:
                 self._check_copiers()
-            if (self.ends or self.is_over) and self.is_quiet():
+            if (self.ends or self.is_over) and self._is_quiet():
                 self._check_drained()
                 if self.is_over:
                     return
                 self._resume()
 
-    def _begin_step(self, node: Node) -> None:
-        mixer, now_s = self.schedule.mixer, self.now_s
-        if node.is_dead:
-            return
-        if now_s < node.frozen_until_s:
-            self.call_at(node.frozen_until_s, self._begin_step, node)
-        elif node.responder is not None and (self.is_over or (self.ends and now_s >= self.ends[0][node.number])):
-            node.is_done = True
-            self.settle(node, mixer.serve(node.state, node.x, node.peer))
-        else:
-            self.settle(node, mixer.start(node.state, node.x, node.peer, node.peer.round))
-            step_s = self.schedule.speeds[node.number][min(int(3 * now_s / self.schedule.calm_s), 2)]
-            self.call_at(now_s + step_s * self.random.uniform(0.9, 1.1), self._end_step, node, step_s)
+    def _add_node(self, node: Streamer) -> None:
+        self.nodes[node.number] = node
+        self.ledger.accounts[node.number] = Account(node.x.clone())
 
-    def _end_step(self, node: Node, step_s: float) -> None:
-        if node.is_dead:
-            return
-        if self.now_s < node.paused_until_s:
-            self.call_at(node.paused_until_s + 0.1 * self.random.random(), self._end_step, node, step_s)
-            return
+    def draw_arrival_s(self, link: Link, packet: Packet | None) -> float:
+        schedule = self.schedule
+        at_s = self.now_s + schedule.calm_delay_s * self.random.random()
+        if self.now_s < schedule.calm_s and (delay := schedule.delays.get((link.process.number, link.neighbor))):
+            at_s = min(delay.draw_arrival_s(self.now_s, self.random), schedule.calm_s)
+        return at_s
+
+    def on_send(self, packet: Packet) -> None:
+        head = read_packets(packet.payload)[0][0][0]
+        self.counts["messages"] += 1
+        self.counts["declines"] += head.act == Act.DECLINE
+
+    def on_take(self, packet: Packet) -> None:
+        for part in read_packets(packet.payload)[0]:
+            self.ledger.see_read(packet.receiver, packet.sender, *part)
+
+    def on_loss(self, process: Process, neighbor: int) -> None:
+        self.ledger.see_loss(process.number, neighbor)
+
+    def _is_quiet(self) -> bool:
+        """Whether a segment ends: all nodes are done, no message is in flight, and no responder has a time to wake."""
+        return all(node in self._done and node.is_quiet for node in self.nodes.values())
+
+    def _has_step(self, node: Streamer) -> bool:
+        is_over = self.is_over or (self.ends and self.now_s >= self.ends[0][node.number])
+        return node.responses.responder is None or not is_over
+
+    def _train(self, node: Streamer) -> Script[None]:
+        """Take the steps of one segment, and then serve the others."""
+        while True:
+            while self.now_s < node.frozen_until_s:
+                yield node.frozen_until_s
+            if not self._has_step(node):
+                break
+            node.begin_step(self.counts["segments"])
+            step_s = self.schedule.speeds[node.number][min(int(3 * self.now_s / self.schedule.calm_s), 2)]
+            yield from node.sleep(step_s * self.random.uniform(0.9, 1.1))
+            while self.now_s < node.paused_until_s:
+                yield node.paused_until_s + 0.1 * self.random.random()
+            self._end_step(node, step_s)
+        self._done.add(node)
+        node.serve()
+
+    def _end_step(self, node: Streamer, step_s: float) -> None:
         task, x = self.schedule.task, node.x.numpy()
         if task != "still":
             optimum = self.optima[node.number if self.now_s < self.schedule.calm_s else 0]
@@ -97,21 +138,20 @@ class Run(Network):
             x += change
             self.ledger.accounts[node.number].model.numpy()[:] += change
         self.steps[node.number].append((self.now_s, step_s))
-        self.settle(node, self.schedule.mixer.apply_(node.state, node.x, None, node.peer, node.peer.round))
-        node.peer.round += 1
+        node.end_step()
         self.counts["steps"] += 1
         self._check_bounds(node.number, x)
         self._judge_at_random(node)
-        self._begin_step(node)
 
-    def _judge_at_random(self, node: Node) -> None:
+    def _judge_at_random(self, node: Streamer) -> None:
         """Let members leave a plan's groups far more often than slow links would."""
         is_planned = self.schedule.mixer.spares is not None and self.schedule.task != "straight"
         if is_planned and self.now_s < self.schedule.calm_s and self.random.random() < 3 / self.schedule.calm_s:
             streams = self.schedule.mixer.streams
             index = self.random.choice([index for index, each in enumerate(streams) if node.number in each.members])
-            leave_group(node.responder.node, -1, index)  # type: ignore[union-attr]
-            self._send(node, node.responder.respond(None, self.now_s - self.origin_s))  # type: ignore[union-attr]
+            responder = node.responses.responder
+            leave_group(responder.node, -1, index)
+            node.responses.send(responder.respond(None, self.now_s - self.origin_s))
 
     def _check_bounds(self, number: int, x: Any) -> None:
         if self.schedule.task != "straight":
@@ -132,28 +172,25 @@ class Run(Network):
             return
         self.counts[f"{fault.kind}s"] += 1
         if fault.kind == "death":
-            self.kill(fault.node)
-            if fault.until_s < inf:
-                self.call_at(fault.until_s, self._come_back, fault.node)
+            self.nodes.pop(fault.node).end()
+            node.host.liveness.declare_dead(fault.node)
+            self.call_at(fault.until_s, self._restart, node)
             return
         node.paused_until_s = max(node.paused_until_s, fault.until_s)
         if fault.kind == "freeze":
             node.frozen_until_s = max(node.frozen_until_s, fault.until_s)
 
-    def _come_back(self, number: int) -> None:
-        """Start from another node's model, once all know of the death."""
-        others = [*self.nodes.values()]
-        if self.is_over:
-            return
-        if any(number not in other.lost for other in others) or all(other.is_done for other in others):
-            self.call_at(self.now_s + 3, self._come_back, number)
-            return
-        self.counts["returns"] += 1
-        for other in others:
-            other.lost.remove(number)
-        source, lost = self.random.choice(others), {*range(self.schedule.nodes)} - {number, *self.nodes}
-        self.may_copy.add(number)
-        self._begin_step(self.add_node(number, source.x.clone(), source.peer.round, lost))
+    def _restart(self, dead: Streamer) -> None:
+        node = Streamer(dead.host, self.schedule.mixer, torch.zeros_like(dead.x))
+        self._returning += 1
+        node.run(self._come_back(node))
+
+    def _come_back(self, node: Streamer) -> Script[None]:
+        yield from node.rejoin()
+        self._returning -= 1
+        self.may_copy.add(node.number)
+        self._add_node(node)
+        yield from self._train(node)
 
     def _check_copiers(self) -> None:
         """A node may copy once it has had a pause in which a neighbor made steps."""
@@ -184,7 +221,7 @@ class Run(Network):
         self._check_references()
         has_moved = any(node.state.partners for node in self.nodes.values())  # so a group need not join its members
         starved = "" if has_moved else self.ledger.find_starved(self.nodes)
-        self._unmet = "a segment goes on" if self.ends else starved or self._find_apart()
+        self._unmet = "a segment or a return goes on" if self.ends or self._returning else starved or self._find_apart()
         self.is_over, calm_s = not self._unmet, self.now_s - self.schedule.calm_s
         require(self.is_over or calm_s < MOST_CALM_S, f"in the calm, {self._unmet}")
         if not self.is_over:
@@ -217,9 +254,9 @@ class Run(Network):
         at_s = self.now_s + self.random.choice([0, 100])
         self.origin_s = self.random.choice([self.origin_s, at_s])  # as in a new run that loads the state
         for node in self.nodes.values():
-            node.is_done = False
-            self.reload(node)
-            self.call_at(at_s + self.random.random(), self._begin_step, node)
+            node.reload()
+            node.run(self._train(node), at_s + self.random.random())
+        self._done.clear()
 
 
 def run_schedule(seed: int) -> Counter[str]:

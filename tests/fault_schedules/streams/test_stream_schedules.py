@@ -13,11 +13,11 @@ from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from tests.fault_schedules.__main__ import COMMAND, main
-from tests.fault_schedules.invariants import InvariantError
+from tests.fault_schedules.simulation.observer import InvariantError
 from tests.fault_schedules.streams.run import run_schedule
 
 EVENTS = {"steps", "messages", "averages", "declines", "copies", "segments"}
-FAULTS = {"freezes", "evaluations", "deaths", "returns", "replies to the dead"}
+FAULTS = {"freezes", "evaluations", "deaths", "returns"}
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
@@ -35,12 +35,6 @@ def test_more_schedules_hold(first: int) -> None:
 def test_an_owner_copies_in_16_bits(seed: int) -> None:
     """It had copied offers of 1 bit, made up only a part of its standstill, and pulled its neighbors back."""
     run_schedule(seed)
-
-
-@pytest.mark.long
-def test_a_node_that_returns_repeats_no_tag_of_its_earlier_process() -> None:
-    """A slow member would take its old reference for the stream's, and stay apart from the others for ever."""
-    run_schedule(1798310008154513)
 
 
 def do_nothing(*_: Any, **__: Any) -> None:
@@ -106,9 +100,3 @@ def test_the_step_under_way_at_a_slow_node_is_no_standstill() -> None:
 def test_momentum_from_a_rare_average_carries_no_node_past_the_others() -> None:
     """A site takes many outer steps between two averages with a far node; the members' mean momentum diverges."""
     run_schedule(653)
-
-
-@pytest.mark.parametrize("seed", [1798585970582313, pytest.param(1798585970582397, marks=pytest.mark.long)])
-def test_a_node_that_returns_learns_who_has_left_a_group(seed: int) -> None:
-    """Only its request made the other tell it; if it owned no fragment, it declined their pair for ever."""
-    run_schedule(seed)

@@ -66,7 +66,7 @@ def leave_on_trouble(world: World, error: BaseException, drivers: Iterable[RankD
 
 def report_minority(world: World, health: NodeHealth | None) -> None:
     """If a node ends its training without the quorum, warn the user, and keep the node from counting as finished."""
-    if health is None or not health.survives or health.stands_for_job:
+    if health is None or not health.survives or health.finish_as_job():
         return
     reason = f"has ended {health.describe_minority()}"
     if world.ranks.is_first:

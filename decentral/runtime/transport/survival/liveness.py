@@ -85,6 +85,15 @@ class Liveness:
         ended = read_number(self._store, name_record(self._store, "ended", rank))
         return ended > 0 and ended >= self.read_version(rank)
 
+    def record_step(self, rank: int, version: int) -> None:
+        """Record that a rank begins a step while the latest `Rumor` about it had this version."""
+        raise_number(self._store, name_record(self._store, "stepped", rank), version)
+
+    def has_stepped(self, rank: int) -> bool:
+        """Whether a rank has begun a step since it last ended; True if it has never ended."""
+        ended = read_number(self._store, name_record(self._store, "ended", rank))
+        return ended == 0 or read_number(self._store, name_record(self._store, "stepped", rank)) > ended
+
     def is_dead(self, rank: int) -> bool:
         """Whether the others go on without a rank: it has ended or is left out, and is not back."""
         return Rumor(rank, self.read_version(rank)).is_gone

@@ -153,6 +153,11 @@ class Membership(Generic[E]):
         """The links that this node has not closed, including those whose first round has not come."""
         return self._table.open_edges
 
+    @property
+    def version(self) -> int:
+        """The version of the latest rumor about this node."""
+        return self._census.get_version(self.node)
+
     def pop_lost_neighbors(self) -> list[int]:
         """Return the neighbors lost since the last call, which the method is to forget before its next step."""
         return self._table.pop_newly_lost()

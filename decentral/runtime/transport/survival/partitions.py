@@ -48,6 +48,10 @@ class Census:
     def _get_latest(self, node: int) -> Rumor:
         return self._rumors.get(node, Rumor(node, 0))
 
+    def get_version(self, node: int) -> int:
+        """Return the version of the latest rumor about a node."""
+        return self._get_latest(node).version
+
     def is_gone(self, node: int) -> bool:
         """Whether the latest rumor says that a node is gone."""
         return self._get_latest(node).is_gone
@@ -75,7 +79,7 @@ class Census:
 
     def list_incarnations(self, node: int) -> dict[int, int]:
         """Return the version of the latest rumor about each node of `find_cohort`; it changes with each return."""
-        return {member: self._get_latest(member).version for member in self.find_cohort(node)}
+        return {member: self.get_version(member) for member in self.find_cohort(node)}
 
     def is_first(self, node: int) -> bool:
         """Whether no path through living nodes leads from `node` to a node with a lower number."""

@@ -77,6 +77,11 @@ class SurvivingNeighbors(Neighbors):
     def is_left_out(self) -> bool:
         return self._membership.is_left_out
 
+    @property
+    def version(self) -> int:
+        """The version of the latest rumor about this node, which rises whenever it goes or comes back."""
+        return self._membership.version
+
     def _tick(self) -> None:
         while True:
             with self._lock:

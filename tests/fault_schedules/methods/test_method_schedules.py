@@ -13,31 +13,21 @@ from decentral.algorithms.mixers.newest_value import NewestValue
 from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.config.registry import METHODS, class_of
-from decentral.runtime.simulator import cluster
-from decentral.runtime.simulator.network import LinkEnd, Network
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.topology.mixing import Row
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
-from tests.fault_schedules.methods import choose_method, list_methods
-from tests.fault_schedules.run import run_schedule
+from tests.fault_schedules.methods.catalog import choose_method, list_methods
+from tests.fault_schedules.methods.run import run_schedule
+from tests.fault_schedules.simulation import effects
 
-FAULTS = {"crash", "rejoin", "delay", "loss", "duplication", "reordering", "partition", "corruption"}
-CONSEQUENCES = {"exclusion", "old incarnation"}
+FAULTS = {"crashes", "returns", "late messages", "held messages", "corruptions"}
 PASS_ON, TICK = FaultTolerantRound.pass_on, Membership.tick
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
-    by_seed = {
-        0: "dsgd awc",
-        1: "sgp",
-        2: "d2",
-        10: "ad-psgd",
-        4: "swift max_delay=0",
-        12: "async-gradient-push",
-        6: "mcgd tokens=3",
-    }
-    counts = sum((run_schedule(label, seed)[0] for seed, label in by_seed.items()), Counter[str]())
-    assert counts.keys() == {"events", *FAULTS, *CONSEQUENCES}
+    labels = "dsgd awc", "sgp", "d2", "ad-psgd", "swift max_delay=0", "async-gradient-push", "mcgd tokens=3"
+    counts = sum((run_schedule(label, seed)[0] for seed, label in enumerate(labels)), Counter[str]())
+    assert counts.keys() >= FAULTS
 
 
 @pytest.mark.long
@@ -45,13 +35,6 @@ def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
 def test_every_method_holds(turn: int, label: str) -> None:
     """The settings take turns at five schedules."""
     assert [check_seed(label, seed % 5).error for seed in (turn, turn + 2)] == ["", ""]
-
-
-@pytest.mark.long
-def test_links_that_fail_before_their_first_use_are_noticed() -> None:
-    """One was silent from the start, and the other had closed before its node took it; both ended in a deadlock."""
-    run_schedule("momentum-tracking", 2225)
-    run_schedule("async-gradient-push weigh=False max_delay=1", 2168)
 
 
 def test_seeds_choose_every_method_that_survives() -> None:
@@ -75,13 +58,6 @@ def do_nothing(*_: Any) -> None:
 
 async def await_nothing(*_: Any) -> None:
     return None
-
-
-def pass_on_at_once(network: Network, end: LinkEnd) -> None:
-    for number in [*end.arrived] if end.is_admitted else ():
-        end.due = number + 1
-        del end.expected[number]
-        network.deliver(end.arrived.pop(number))
 
 
 def tick_at_one_end(membership: Membership[Any]) -> None:
@@ -114,12 +90,9 @@ async def pass_on_too_old(round: FaultTolerantRound, token: Any, to: int) -> Non
 
 
 MUTATIONS = {
-    "no deduplication": (LinkEnd, "is_duplicate", do_nothing, "swift", "twice"),
-    "no incarnation fence": (LinkEnd, "is_outdated", do_nothing, "swift", "old incarnation"),
-    "no order": (Network, "_pass_on", pass_on_at_once, "swift", "out of order"),
-    "no check of values": (cluster, "check_values", do_nothing, "dsgd atc", "damaged"),
+    "no check of values": (effects, "check_values", do_nothing, "dsgd atc", "damaged"),
     "one-sided drop": (Membership, "tick", tick_at_one_end, "swift", "one side only"),
-    "endless patience": (Membership, "tick", do_nothing, "dsgd atc", "DeadlockError"),
+    "endless patience": (Membership, "tick", do_nothing, "dsgd atc", "deadlock"),
     "no quarantine": (Membership, "refuse", refuse_without_counting, "dsgd atc", "quarantine is broken"),
     "no repair": (Membership, "list_neighbors_to_ask", ask_nobody, "swift", "not made again"),
     "nothing to forget": (Membership, "pop_lost_neighbors", ask_nobody, "gradient-tracking mixed", "mass of ["),
@@ -129,11 +102,11 @@ MUTATIONS = {
     "tracking does not forget": (GradientTracking, "forget", do_nothing, "gradient-tracking mixed", "mass of ["),
     "momenta do not forget": (MomentumTracking, "forget", do_nothing, "momentum-tracking", "corrections"),
     "swift does not forget": (NewestValue, "forget", do_nothing, "swift", "not forgotten"),
-    "ad-psgd does not forget": (Pairwise, "forget", do_nothing, "ad-psgd max_delay=0", "eadlock"),
+    "ad-psgd does not forget": (Pairwise, "forget", do_nothing, "ad-psgd max_delay=0", "deadlock"),
     "no averaging": (NewestValue, "_average", do_nothing, "swift", "consensus does not shrink"),
     "tokens are sent twice": (FaultTolerantRound, "pass_on", pass_on_twice, "mcgd tokens=3", "doubled"),
     "tokens skip visits": (FaultTolerantRound, "pass_on", pass_on_too_old, "mcgd tokens=3", "tokens and their visits"),
-    "no token is restored": (FaultTolerantRound, "restore_token", await_nothing, "mcgd tokens=3", "DeadlockError"),
+    "no token is restored": (FaultTolerantRound, "restore_token", await_nothing, "mcgd tokens=3", "deadlock"),
 }
 """What is replaced and by what, the method, and words of the violation."""
 

@@ -1,0 +1,1 @@
+"""Schedules of every method that survives failures, with what it conserves."""
