@@ -76,6 +76,8 @@ class StreamResponder:
         pace.is_held_back = self.is_held_back
         ensure_shadow(node, self.x, is_training=self.moment is not Moment.END)
         for number, neighbor in pace.neighbors.items():
+            if neighbor.is_dead and number not in node.peer.lost:
+                tell_moves(node, number)
             neighbor.is_dead = number in node.peer.lost
         self._update_pairs()
         if self.moment in (Moment.STEP, Moment.LOCAL_STEP):
@@ -143,6 +145,9 @@ class StreamResponder:
         """Pass one packet to the function for its kind."""
         node = self.node
         pace = self.node.state.pace
+        has_not_stepped = head.act in (Act.PROBE, Act.PING) and head.step_s == inf
+        if pace.neighbors[sender].is_dead or has_not_stepped:  # it may be a new process, which knows of no move
+            tell_moves(node, sender)
         pace.hear(sender, head, node.now_s)
         match head.act:
             case Act.REQUEST:
@@ -156,8 +161,6 @@ class StreamResponder:
                 handle_answer(node, sender, head, packed)
             case Act.PROBE | Act.PING:
                 node.send(sender, Head(Act.ECHO if head.act == Act.PROBE else Act.PONG))
-                if head.step_s == inf:  # the sender has not stepped yet, so it may have been started again
-                    tell_moves(node, sender)
             case Act.ECHO:
                 pace.end_probe(sender, node.now_s)
             case Act.PONG:
