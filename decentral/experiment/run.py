@@ -71,7 +71,6 @@ from decentral.runtime.initial_model import broadcast_initial_model, broadcast_w
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
-from decentral.runtime.meetings import Board
 from decentral.runtime.multirank.share import Share
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
@@ -372,7 +371,7 @@ def _train(
             return train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
         segments = SegmentCheckpointer(checkpointer) if checkpointer else None
         report = partial(_report_skip, driver) if hosted.ranks.is_first else lambda _: None
-        board = Board(world, epoch, driver, is_compared=policy is None) if world else None
+        board = world.open_board(epoch, driver.find_cohort, is_compared=policy is None) if world else None
         pacer = world.pacer if world else None
         return train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report, pacer, board)
 

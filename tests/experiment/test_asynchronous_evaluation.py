@@ -23,8 +23,8 @@ from decentral.experiment.results.run_folder import read_metrics
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training import asynchronous_evaluation, kept_snapshots
-from decentral.runtime import meetings
-from decentral.runtime.meetings import Board, Post, may_stop
+from decentral.runtime.coordination import evaluations
+from decentral.runtime.coordination.evaluations import Board, Post, may_stop
 from decentral.runtime.transport.store.errors import StoreError
 from tests.combinations import for_each
 from tests.contract.ranks import on_ranks
@@ -161,7 +161,7 @@ def test_the_clock_counts_messages_but_no_evaluation(monkeypatch: pytest.MonkeyP
 
 
 def test_meetings_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meetings, "MEETING_EVERY_S", 0.0)
+    monkeypatch.setattr(evaluations, "MEETING_EVERY_S", 0.0)
     monkeypatch.setattr(kept_snapshots, "MAX_SNAPSHOTS", 8)
     length = {"duration_s": 0.5, "evaluate_every_s": 0.0625, "checkpoint": {"every_s": 0.5}}
     slow = {"least_gradient_s": 0.01, "stragglers": [{"node": 1, "slowdown": 7}], "diagnostics": []}

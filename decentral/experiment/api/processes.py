@@ -6,10 +6,8 @@ fails, it leaves the error's message in a file beside the request.
 """
 
 import os
-import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Literal
@@ -19,10 +17,7 @@ from pydantic import BaseModel
 from decentral.config.notices import print_warnings
 from decentral.errors import INTERRUPTED, ConfigError, build_error, explain_error
 from decentral.runtime.launch.launchers.detection import detect_launcher
-from decentral.runtime.launch.process_settings import end_with_parent
-
-STOP_S = 15.0
-"""Seconds that a job has to end after an interrupt, before it is killed."""
+from decentral.runtime.launch.process_settings import end_with_parent, interrupt_sessions
 
 
 class JobRequest(BaseModel):
@@ -62,24 +57,13 @@ def run_in_child(request: JobRequest) -> None:
                     sys.stderr.write(line)
                 code = process.wait()
             except BaseException:
-                _stop(process)
+                interrupt_sessions([process])
                 raise
         error_file = _locate_error(request_file)
         if error_file.exists():
             raise build_error(error_file.read_text(encoding="utf-8"), code)
         if code:
             raise build_error(f"the job ended with exit code {code}; its messages are above", code)
-
-
-def _stop(process: "subprocess.Popen[str]") -> None:
-    """Interrupt a command as Ctrl-C does, and kill it if it does not end."""
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGINT)
-    try:
-        process.wait(STOP_S)
-    except subprocess.TimeoutExpired:
-        os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
 
 
 def _locate_error(request_file: Path) -> Path:

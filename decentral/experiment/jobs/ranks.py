@@ -13,7 +13,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from secrets import token_hex
 from typing import TYPE_CHECKING
 
 from decentral.config import Experiment
@@ -41,11 +40,11 @@ from decentral.runtime.launch.launchers.detection import (
 from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
 from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device, select_own_device
-from decentral.runtime.launch.process_settings import end_with_parent, use_environment
+from decentral.runtime.launch.process_settings import end_with_parent
+from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator
 
 if TYPE_CHECKING:
@@ -221,14 +220,6 @@ def launch_job(invocation: Invocation, experiment: Experiment, folder: Path, lab
     with provide_secret():
         outcome = start(invocation.list_arguments(folder), build_rank_variables(experiment))
     raise_on_failure(outcome, invocation, folder)
-
-
-@contextmanager
-def provide_secret() -> Iterator[str | None]:
-    """Give the job a secret for the context, and yield it; yield None if the user has given one."""
-    made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
-    with use_environment({SECRET_VARIABLE: made_secret} if made_secret else {}):
-        yield made_secret
 
 
 def build_rank_variables(experiment: Experiment) -> dict[str, str]:

@@ -46,7 +46,7 @@ from decentral.runtime.launch.launchers.detection import SUPERVISED_ALONE, Launc
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE
+from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, provide_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.host_memory import HostMemory
@@ -75,7 +75,7 @@ def supervise_all(
     Raises:
         JobFailedError: the job failed.
     """
-    with ranks.provide_secret() as made_secret:
+    with provide_secret() as made_secret:
         program = _AllRanks(invocation, experiment, folder, environment or {}, made_secret)
         program.disturb = disturb
         program.run()

@@ -111,7 +111,7 @@ def _take_over(folder: Path) -> bool:
         ConfigError: the command still runs.
     """
     with _open_claim(folder) as claim:
-        if not _try_lock(claim.fileno()):
+        if not try_lock(claim.fileno()):
             return False
         if any(path.name not in _HARMLESS_FILES for path in folder.iterdir()):
             kept = move_run_aside(folder, staying=_HARMLESS_FILES)
@@ -208,7 +208,7 @@ def lock_run_folder(folder: Path) -> Iterator[None]:
     if not (folder / "started.json").exists():
         check_begun(folder)
     with _open_claim(folder) as claim:
-        _try_lock(claim.fileno())
+        try_lock(claim.fileno())
         yield
 
 
@@ -222,14 +222,14 @@ def _open_claim(folder: Path) -> Iterator[TextIO]:
         raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
 
 
-def _try_lock(descriptor: int) -> bool:
+def try_lock(descriptor: int, *, waits: bool = False) -> bool:
     """Lock an open file; return False if its file system has no locks, as on some Lustre and NFS mounts.
 
     Raises:
-        BlockingIOError: another process holds the lock.
+        BlockingIOError: another process holds the lock, and this one is not to wait.
     """
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno not in _NO_LOCKS:
             raise

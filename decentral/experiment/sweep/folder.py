@@ -4,7 +4,6 @@ The tasks of a job array share this folder and begin at any time, so each writes
 same `sweep.json` as the others.
 """
 
-import fcntl
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from pydantic import ValidationError
 
 from decentral.errors import ConfigError, build_error
 from decentral.experiment.results.document import Document
-from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
+from decentral.experiment.results.run_folder import EXPERIMENT_FILE, try_lock, write_json
 from decentral.experiment.sweep.cells import Cell
 
 SWEEP_FILE = "sweep.json"
@@ -154,9 +153,7 @@ def hold_lock(folder: Path, name: str, *, waits: bool) -> Iterator[None]:
     """
     with (folder / f".{name}.lock").open("w") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            try_lock(file.fileno(), waits=waits)
         except BlockingIOError as error:
             raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
-        except OSError:  # as on some mounts of Lustre and NFS
-            pass
         yield

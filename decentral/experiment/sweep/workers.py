@@ -1,7 +1,6 @@
 """Runs the cells of a sweep as processes of this machine, each on cores and GPUs that no other cell has."""
 
 import os
-import signal
 import subprocess
 from collections.abc import Generator, Sequence
 from contextlib import suppress
@@ -13,10 +12,9 @@ import torch
 
 from decentral.config import Experiment
 from decentral.errors import ConfigError
-from decentral.runtime.launch.process_settings import bind_to_parent
+from decentral.runtime.launch.process_settings import bind_to_parent, interrupt_sessions
 
 _LOOK_EVERY_S = 0.05
-_STOP_S = 15.0
 
 
 @dataclass
@@ -96,7 +94,7 @@ def run_all(works: Sequence[Work], devices: Devices) -> Generator[tuple[int, int
                     free.give_back(taken)
                     yield index, code
     finally:
-        _stop([process for process, _ in running.values()])
+        interrupt_sessions([process for process, _ in running.values()])
 
 
 def _start(work: Work, devices: Devices) -> "subprocess.Popen[bytes]":
@@ -114,16 +112,3 @@ def _start(work: Work, devices: Devices) -> "subprocess.Popen[bytes]":
         with suppress(ProcessLookupError):
             os.sched_setaffinity(process.pid, devices.cores)
     return process
-
-
-def _stop(processes: "Sequence[subprocess.Popen[bytes]]") -> None:
-    """Interrupt processes as Ctrl-C does, and kill those that do not end."""
-    for process in processes:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGINT)
-    for process in processes:
-        try:
-            process.wait(_STOP_S)
-        except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()

@@ -22,8 +22,8 @@ from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedul
 from decentral.experiment.training.segments import SegmentPolicy, SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
+from decentral.runtime.coordination.evaluations import Board
 from decentral.runtime.emulation.paced_links import Pacer
-from decentral.runtime.meetings import Board
 
 MAX_FAILED_MEETINGS = 3
 """After the nodes have failed to meet at the end of this many segments in a row, the run ends without evaluations."""

@@ -2,7 +2,7 @@
 
 An evaluation needs all nodes, so when a row is due the node only copies its model (`kept_snapshots.py`). It looks for
 due rows at the end of each gradient and each wait, before the method uses the result. So even a slow node's copy shows
-the model as it was at the row's time. The copies are evaluated at the end of the segment (`runtime/meetings.py`).
+the model as it was at the row's time. The copies are evaluated at the segment's end (`coordination/evaluations.py`).
 
 All ranks of a node run the segments. The first alone reads the board, copies the model, and decides by its clock.
 """
@@ -21,11 +21,11 @@ from decentral.experiment.training.asynchronous_training import AsynchronousTrai
 from decentral.experiment.training.kept_snapshots import KeptSnapshots
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.segments import SegmentPolicy
-from decentral.runtime import meetings
+from decentral.runtime.coordination import evaluations
+from decentral.runtime.coordination.evaluations import Board, Post
 from decentral.runtime.drivers.asynchronous import TimeOverError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.meetings import Board, Post
 
 LEAST_PAUSE_S = 5e-3
 """Seconds between two readings of the board, at least; with more than eight nodes, longer in proportion."""
@@ -136,10 +136,12 @@ class RankTraining(AsynchronousTraining):
         if others is None or self._earliest_meeting_s == inf:
             return False
         now_s = self._driver.now_s()
-        if board.own.step_s is None and (meetings.is_called(board.own.segment, others) or self._wants_meeting(now_s)):
+        if board.own.step_s is None and (
+            evaluations.is_called(board.own.segment, others) or self._wants_meeting(now_s)
+        ):
             steps = max(self._node.round - (self._began_steps or 0), 1)
             board.announce(board.own._replace(step_s=(now_s - self._node.elapsed_s) / steps))
-        if meetings.may_stop(board.own, others):
+        if evaluations.may_stop(board.own, others):
             self._stopped_s = now_s
         return self._stopped_s is not None
 
@@ -155,7 +157,7 @@ class RankTraining(AsynchronousTraining):
         row_s = self._row_s if self.is_timed else now_s / (self._row + 1)
         pause_s = row_s / 10 if self._has_rows_left else inf
         own = self._board.own
-        if meetings.is_called(own.segment, [own, *(self._board.others or ())]):
+        if evaluations.is_called(own.segment, [own, *(self._board.others or ())]):
             pause_s = min(pause_s, (now_s - self._node.elapsed_s) / 500)
         return max(min(pause_s, 1.0), LEAST_PAUSE_S * max(self._node.peer.nodes / 8, 1))
 
@@ -218,7 +220,7 @@ class RankTraining(AsynchronousTraining):
         report = [min(kept.by_row, default=due_row + 1), kept.stride, waited_s]
         first_rows, strides, waits_s = self._gather_columns({self._number: report})
         mean_wait_s = fmean([wait_s for wait_s in waits_s if wait_s] or [0.0])
-        self._earliest_meeting_s = self.elapsed_s + mean_wait_s / meetings.MAX_WAITING_SHARE
+        self._earliest_meeting_s = self.elapsed_s + mean_wait_s / evaluations.MAX_WAITING_SHARE
         if max(strides) > 1:
             key = "evaluate_every_s" if self.is_timed else "evaluate_every"
             self._warn_once(f"some evaluations are left out, since nodes would have to wait for them; raise `{key}`")

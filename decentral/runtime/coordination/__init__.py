@@ -16,4 +16,6 @@ These drive them in a real process:
     rank        `Coordination`, whose methods wait; the script's thread calls them
     reporter    the one thread, which sends the report and counts steps
     waits       polls a meeting, and tells the user of a long wait
+
+`evaluations` chooses when the ranks of an asynchronous experiment stop to evaluate; no rank waits for that.
 """

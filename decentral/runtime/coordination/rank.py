@@ -77,6 +77,17 @@ class Coordination:
             self._open_numbers[place.name] = meeting.number
         return outcome
 
+    def meet_if_all_come(self, place: Place, value: Any = None) -> dict[int, Any] | None:
+        """Return the values of all nodes at a call that a node may also pass by; None if one is past it or gone.
+
+        Raises:
+            LostNeighborError: a node is silent, or as in `meet`.
+        """
+        outcome = self.meet(place, value)
+        if outcome.absence is Absence.SILENT:
+            self.require_all(place, outcome)
+        return outcome.values if outcome.is_complete else None
+
     @contextmanager
     def attend(self, meeting: Meeting, *, asks_at_once: bool = False) -> Iterator[Callable[[Meeting], None]]:
         """Yield a function to call while a meeting is open. It raises LostNeighborError if the job has failed.

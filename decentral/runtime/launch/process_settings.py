@@ -7,11 +7,13 @@ import ctypes
 import os
 import resource
 import signal
+import subprocess
 import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from typing import Any
 
 _SET_PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl
 _TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD of mallopt
@@ -22,6 +24,8 @@ _FILES_OF_A_LINK = 5
 _FILES_ON_MACOS = 10_240  # OPEN_MAX. macOS has a soft limit of 256, and may refuse to raise it to its infinite hard one
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
 
+STOP_S = 15.0
+"""Seconds in which an interrupted command has to end."""
 IS_COMMAND_LINE = threading.Event()
 """Set if this process is the command `decentral`, or one of its ranks, and not a program of the user."""
 
@@ -137,6 +141,19 @@ def bind_to_parent(command: Sequence[str]) -> list[str]:
     The returned command runs this file, which calls `end_with_parent` and then replaces itself by `command`.
     """
     return [sys.executable, "-I", "-S", __file__, *command]
+
+
+def interrupt_sessions(processes: "Sequence[subprocess.Popen[Any]]") -> None:
+    """Interrupt commands that lead sessions of their own as Ctrl-C does, and kill those that do not end."""
+    for process in processes:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGINT)
+    for process in processes:
+        try:
+            process.wait(STOP_S)
+        except subprocess.TimeoutExpired:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
 
 
 if __name__ == "__main__":  # started by the command that `bind_to_parent` returns

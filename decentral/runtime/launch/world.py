@@ -6,7 +6,7 @@ of the job, which are numbered by `epoch`; `driver_building.py` builds the links
 
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
@@ -19,6 +19,7 @@ from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.coordination.ending import Cause, Ending, Rules
+from decentral.runtime.coordination.evaluations import Board
 from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
 from decentral.runtime.emulation.paced_links import Pacer
@@ -258,6 +259,11 @@ class World:
     def open_announcements(self) -> Announcements:
         """Return the `Announcements` by which this rank posts and reads the lines that every host prints."""
         return Announcements(self.shared_store, self.notify if self.ranks.is_first else None)
+
+    def open_board(self, epoch: int, find_cohort: Callable[[int], Sequence[int] | None], *, is_compared: bool) -> Board:
+        """Return the board on which the nodes of an asynchronous run agree on evaluations; see `Driver.find_cohort`."""
+        store = self.run_store(epoch, "meetings")
+        return Board(store, self.rank, lambda: find_cohort(self.rank) or range(self.size), is_compared=is_compared)
 
     def open_status_board(self) -> StatusBoard:
         """Return a board that follows the reports of all nodes."""

@@ -20,7 +20,7 @@ from decentral.integrations.loop.steps.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.interface.absence import NO_LOSS
 from decentral.patches.backward_pass import is_in_backward
-from decentral.runtime.coordination.meeting import Absence, Place
+from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.drivers.rank import RankDriver
@@ -249,7 +249,4 @@ class PlainRounds(RoundProgress):
 def _have_all_skipped(driver: RankDriver, timeout_s: float, step: int) -> bool:
     """Wait until all ranks have skipped a step; return False if a rank has taken the step, or has ended."""
     place = Place(f"skip/{step}", "a skipped step", timeout_s, steps=step)
-    outcome = driver.coordination.meet(place)
-    if outcome.absence is Absence.SILENT:
-        driver.coordination.require_all(place, outcome)
-    return outcome.is_complete
+    return driver.coordination.meet_if_all_come(place) is not None

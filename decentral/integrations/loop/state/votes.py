@@ -6,7 +6,7 @@ steps cost no message.
 
 from typing import NamedTuple
 
-from decentral.runtime.coordination.meeting import SPARE_STEPS, Absence, Place
+from decentral.runtime.coordination.meeting import SPARE_STEPS, Place
 from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
 
@@ -34,10 +34,8 @@ def vote_in_step(world: World, coordination: Coordination, step: int, vote: Vote
     place = Place(
         f"start/{step}", "its first step with these weights", world.transport.timeout_s, steps=step, needs_all=True
     )
-    outcome = coordination.meet(place, vote)
-    if outcome.absence is Absence.SILENT:
-        coordination.require_all(place, outcome)
-    return [Vote(*fields) for fields in outcome.values.values()] if outcome.is_complete else None
+    votes = coordination.meet_if_all_come(place, vote)
+    return None if votes is None else [Vote(*fields) for fields in votes.values()]
 
 
 def vote_between_steps(

@@ -1,13 +1,25 @@
-"""Keep a secret that was made for one job in a file that only its owner can read, so that later commands can use it."""
+"""Make a secret for one job, and keep it in a file that only its owner can read, so that later commands can use it."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from secrets import token_hex
 from tempfile import TemporaryDirectory
+
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
 
 MADE_VARIABLE = "DECENTRAL_SECRET_MADE"
 """Variable that is not empty if a job script has made the secret, so that the user does not know it."""
+
+
+@contextmanager
+def provide_secret() -> Iterator[str | None]:
+    """Give the job a secret for the context, and yield it; yield None if the user has given one."""
+    made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
+    with use_environment({SECRET_VARIABLE: made_secret} if made_secret else {}):
+        yield made_secret
 
 
 @contextmanager

@@ -5,11 +5,10 @@ import shlex
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from secrets import token_hex
 
 from decentral.config import Transport
 from decentral.config.loading import validate_sections
@@ -18,15 +17,15 @@ from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT, LaunchedRank, advise_unset, detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
-from decentral.runtime.launch.process_settings import bind_to_parent, use_environment
+from decentral.runtime.launch.process_settings import bind_to_parent
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST
+from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.supervision.independent_ranks import Notify, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.newcomers import find_job
 from decentral.runtime.launch.supervision.places import read_starting
 from decentral.runtime.launch.supervision.supervise import Command, Joining, Program, supervise
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
 from decentral.runtime.transport.media.interfaces import check_interface
 
@@ -99,8 +98,7 @@ def supervise_script(
     launched = detect_launcher()
     if address is None:
         script = _Script(command, _count_ranks(launched, nproc, notify), restarts, transport, notify, launched)
-        needs_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
-        with use_environment({SECRET_VARIABLE: token_hex(32)} if needs_secret else {}):
+        with provide_secret() if launched is None else nullcontext():
             return supervise(script, launched).code
     if launched is not None:
         raise ConfigError(

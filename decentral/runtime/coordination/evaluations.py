@@ -6,13 +6,13 @@ other from posts in the job's store, which a thread writes and reads, so that no
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 from typing import NamedTuple
 
-from decentral.runtime.drivers.driver import Driver
-from decentral.runtime.launch.world import World
+from torch.distributed import Store  # type: ignore[attr-defined]
+
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import OPTIONAL, SilentStoreError
 
@@ -50,7 +50,8 @@ class Board:
     """The posts of the nodes that train together.
 
     Args:
-        run_index: number of the run in the job.
+        store: a part of the job's store that holds only the posts.
+        list_living: returns the nodes that train together with `node`.
         is_compared: whether the run is a part of a comparison.
 
     Attributes:
@@ -60,12 +61,13 @@ class Board:
         is_lost: whether the store is gone, so that `others` stays None.
     """
 
-    def __init__(self, world: World, run_index: int, driver: Driver, *, is_compared: bool) -> None:
+    def __init__(
+        self, store: Store, node: int, list_living: Callable[[], Collection[int]], *, is_compared: bool
+    ) -> None:
         self.every_s = COMPARED_MEETING_EVERY_S if is_compared else MEETING_EVERY_S
-        self._store = world.run_store(run_index, "meetings")
-        self._node = world.rank
-        self._all_nodes = range(world.size)
-        self._driver = driver
+        self._store = store
+        self._node = node
+        self._list_living = list_living
         self._written: Post | None = None
         self._present: set[int] = set()  # the nodes that are known to have a post
         self._is_urgent = Event()
@@ -111,7 +113,7 @@ class Board:
         if own != self._written:
             self._store.set(_name_key(self._node), json.dumps(own))
             self._written = own
-        others = set(self._driver.find_cohort(self._node) or self._all_nodes) - {self._node}
+        others = set(self._list_living()) - {self._node}
         # torch's own stores would wait for a key that is missing.
         self._present |= {node for node in others - self._present if self._store.check([_name_key(node)])}
         keys = [_name_key(node) for node in others & self._present]
