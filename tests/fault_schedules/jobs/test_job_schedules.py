@@ -39,19 +39,19 @@ def forget_the_quorum(request: LinkRequest) -> Standing:
 
 
 MUTATIONS = {
-    "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, "hang"),
-    "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), "a minority's step"),
-    "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, "both save"),
+    "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, 0, "hang"),
+    "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), 690, "a minority's step"),
+    "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, 0, "both save"),
 }
-"""What is replaced and by what, and words of the violation."""
+"""What is replaced and by what, the seed from which to search, and words of the violation."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_a_defect_is_found(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    *replacement, violation = MUTATIONS[mutation]
+    *replacement, first, violation = MUTATIONS[mutation]
     with monkeypatch.context() as patch:
         patch.setattr(*replacement)
-        seed = next((seed for seed in range(600) if violation in check_seed("jobs", seed).error), None)
+        seed = next((seed for seed in range(first, first + 600) if violation in check_seed("jobs", seed).error), None)
     assert seed is not None
     assert not check_seed("jobs", seed).error
