@@ -25,6 +25,10 @@ def test_more_schedules_hold() -> None:
     assert main(["200", "--seed", "30", "--method", "jobs"]) == 0
 
 
+def test_a_false_rumor_of_the_majority_does_not_make_a_minority_the_job() -> None:
+    assert run_schedule(2459)["partition"] == 1
+
+
 def do_nothing(*_: Any) -> None:
     return None
 

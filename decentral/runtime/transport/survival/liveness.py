@@ -139,7 +139,7 @@ class Recorder(Listener):
         self._tell_if_first(key, line)
 
     def on_rumor(self, rumor: Rumor) -> None:
-        is_certain = rumor.node == self._node and rumor.is_gone  # a false rumor of this node is denied at once
+        is_certain = rumor.node == self._node and rumor.is_gone  # a membership passes on no false rumor of its node
         self._calls.submit(lambda: self._liveness.record(rumor, is_certain=is_certain))
 
     def on_failure(self, failure: Failure) -> None:

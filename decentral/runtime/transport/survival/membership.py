@@ -352,11 +352,12 @@ class Membership(Generic[E]):
 
     def _spread(self, rumor: Rumor) -> None:
         """Pass a new rumor on to all neighbors; deny it instead if it is about this node, which takes part."""
-        if not self.note(rumor):
+        if not self._census.add(rumor):
             return
-        if rumor.node == self.node and not self.is_left_out:
+        if rumor.node == self.node and not self.is_left_out:  # the listener would take a false rumor for the node's end
             rumor = self._census.build_rumor(self.node, is_gone=False)
-            self.note(rumor)
+            self._census.add(rumor)
+        self._listener.on_rumor(rumor)
         self._partition_check_at_s = self.activity.read_clock() + self._silence_s  # by then a false rumor is denied
         for edge in self.open_edges:
             edge.send(rumor)
