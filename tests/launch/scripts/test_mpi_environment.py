@@ -35,7 +35,9 @@ def test_a_rank_on_another_host_has_the_scripts_variables_and_stays_on_its_host(
     of_host = {"HOSTNAME": "first", "DECENTRAL_ADDRESS": "first", "NVIDIA_VISIBLE_DEVICES": "", "TMPDIR": "/tmp"}
     agent = {"PRTE_MCA_plm_ssh_agent": str(tmp_path / "remote")}
     done = run(tmp_path / "job.sh", tmp_path, **of_job, **of_host, **agent, LD_LIBRARY_PATH="/driver")
-    assert (done.returncode, done.stderr) == (0, "")
+    # mpirun and its child both set the child's process group, and mpirun warns if the child has already run ssh.
+    complaints = [line for line in done.stderr.splitlines() if "plm:ssh: Warning: setpgid" not in line]
+    assert (done.returncode, complaints) == (0, [])
     found = dict(line.partition("=")[::2] for line in done.stdout.splitlines())
     expected = of_job | {"OF_SETUP": "a b;c=$d", "CUDA_VISIBLE_DEVICES": "2,3", "OMP_NUM_THREADS": "3"}
     expected |= {"HOSTNAME": "second"}
