@@ -32,12 +32,16 @@ _, optimizer = decentral.wrap(model, inner, algorithm="streaming", topology="aut
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * STEPS)
 
 checkpoint = Path("checkpoint.pt")
+start = None
 if checkpoint.exists():
     weights, local, schedule, algorithm = torch.load(checkpoint)
     model.load_state_dict(weights)
     optimizer.load_state_dict(local)
     scheduler.load_state_dict(schedule)
-    decentral.load_state_dict(optimizer, algorithm)
+    if os.environ.get("RESUMES_BY") == "start":
+        start = scheduler.last_epoch
+    else:
+        decentral.load_state_dict(optimizer, algorithm)
 
 
 def have_accident() -> None:
@@ -69,7 +73,7 @@ def log(name: str, **values: object) -> None:
 
 for epoch in range(EPOCHS):
     step = None
-    for step in optimizer.steps(STEPS, scheduler=scheduler):
+    for step in optimizer.steps(STEPS, start=start, scheduler=scheduler):
         inputs = torch.randn(32, 32)
         optimizer.zero_grad()
         cross_entropy(model(inputs), ((inputs @ teacher).argmax(1) + SHIFT) % 10).backward()  # type: ignore[no-untyped-call]

@@ -39,7 +39,8 @@ def test_the_step_never_falls_when_each_host_reboots_and_stop_saves_the_model(cr
     assert not any((hosts.get_disk(host) / ".decentral").exists() for host in range(2))
 
 
-def test_a_newer_checkpoint_wins_when_its_host_comes_late(create_hosts: CreateHosts) -> None:
+@pytest.mark.parametrize("resumes_by", ["state", "start"])
+def test_a_newer_checkpoint_wins_when_its_host_comes_late(resumes_by: str, create_hosts: CreateHosts) -> None:
     hosts = create_hosts(2)
     job = Job(hosts, EPOCHS=10, STEPS=300, STEP_S=1, MAX_NODES=3)
     hosts.write("hurry", "")
@@ -50,7 +51,7 @@ def test_a_newer_checkpoint_wins_when_its_host_comes_late(create_hosts: CreateHo
     hosts.erase(0)
     for name in ("steps.jsonl", "hurry"):
         (hosts.get_disk(1) / name).unlink()
-    job = Job(hosts, EPOCHS=10, STEPS=300, STEP_S=1, MAX_NODES=3)
+    job = Job(hosts, EPOCHS=10, STEPS=300, STEP_S=1, MAX_NODES=3, RESUMES_BY=resumes_by)
     environment = job.variables | {"DECENTRAL_PORT": str(PORT)}
     job.commands[0] = hosts.start(0, [*DECENTRAL, "supervise", "--nproc", "1", "train.py"], environment)
     job.train_on([0], 1)

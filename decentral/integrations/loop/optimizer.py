@@ -69,7 +69,12 @@ class GossipOptimizer(Optimizer):
         return None if self._rounds.replaces_optimizer else self.inner
 
     def steps(
-        self, steps: int | None = None, *, seconds: float | None = None, scheduler: LRScheduler | None = None
+        self,
+        steps: int | None = None,
+        *,
+        start: int | None = None,
+        seconds: float | None = None,
+        scheduler: LRScheduler | None = None,
     ) -> Iterator[int]:
         """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
 
@@ -84,11 +89,13 @@ class GossipOptimizer(Optimizer):
 
         Args:
             steps: number of the job's steps.
+            start: number of steps that are done, for a script that has loaded a checkpoint of its own. The first loop
+                is then like `range(start, steps)`. If ranks differ in it, all go on from the newest checkpoint.
             seconds: duration, in place of `steps`.
             scheduler: is kept at the job's step, whether the loop steps it or not.
 
         Raises:
-            ConfigError: not exactly one budget is given.
+            ConfigError: not exactly one budget is given, or `start` would skip steps after training has begun.
 
         Example:
             >>> for step in optimizer.steps(1000, scheduler=scheduler):
@@ -96,8 +103,10 @@ class GossipOptimizer(Optimizer):
             ...     compute_loss(model, next(batches)).backward()
             ...     optimizer.step()
         """
-        self.loop.check_arguments(steps, seconds, scheduler)
-        return self.loop.iterate(None if steps is None else int(steps), seconds, scheduler, [self, self.inner])
+        self.loop.check_arguments(steps, seconds, start, scheduler)
+        steps = None if steps is None else int(steps)
+        start = None if start is None else int(start)
+        return self.loop.iterate(steps, seconds, start, scheduler, [self, self.inner])
 
     @property
     def progress(self) -> float:

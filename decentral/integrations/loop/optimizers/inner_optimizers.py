@@ -36,6 +36,12 @@ def find_base_optimizer(optimizer: Optimizer) -> Optimizer:
     raise ConfigError(f"{type(optimizer).__name__} has not called Optimizer.__init__, and holds no optimizer that has")
 
 
+def has_stepped(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer or one within it has the state of a step. Adagrad's first state has a `step` of 0."""
+    states = (state for nested in list_nested_optimizers(optimizer) for state in nested.state.values())
+    return any(isinstance(state, dict) and state and state.get("step", 1) for state in states)
+
+
 class JointOptimizer(OptimizerList):
     """Presents several optimizers of separate parameters as one, with the groups and the state of all of them.
 

@@ -29,6 +29,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
+from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
@@ -112,13 +113,25 @@ class StepLoop:
     def skip_to(self, step: int) -> None:
         """Let the job begin at `step`, even without a loaded state. Earlier loops are skipped without a warning."""
         self._has_warned = True
-        if self._world.returns or step == self.job_step:
-            return
+        if not self._world.returns and step != self.job_step:
+            self._move_to(step)
+
+    def _move_to(self, step: int) -> None:
         if self._rounds.is_asynchronous:
             self.job_step = step
         else:
             self._rounds.round = step
             self._rounds.restart()
+
+    def _resume_at(self, step: int) -> None:
+        """Take the model for a checkpoint of `step`, which the script has loaded by its own means."""
+        if self._calls or self._rounds.step_count:
+            raise ConfigError(
+                f"found start={step} after training has begun, at step {self.job_step}; give `start` to the first loop "
+                "of `optimizer.steps`, which later ones follow"
+            )
+        self._move_to(step)
+        self.newest_state.see_load(step, {})
 
     def agree_on_start(self, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
         """Take the newest checkpoint that any node has loaded. All ranks call this before their first loop."""
@@ -172,8 +185,8 @@ class StepLoop:
         if self._has_left_loop:
             self._update_schedulers()
 
-    def check_arguments(self, steps: object, seconds: object, scheduler: object) -> None:
-        """Raise ConfigError unless exactly one valid budget is given, and `scheduler` is a scheduler or None."""
+    def check_arguments(self, steps: object, seconds: object, start: object, scheduler: object) -> None:
+        """Raise ConfigError unless exactly one budget is given, and all arguments of `optimizer.steps` are valid."""
         is_count = isinstance(steps, Integral) and int(steps) >= 0 and seconds is None
         is_time = steps is None and isinstance(seconds, Real) and isfinite(seconds) and float(seconds) > 0
         if not (is_count or is_time):
@@ -181,11 +194,18 @@ class StepLoop:
                 f"found optimizer.steps({steps!r}, seconds={seconds!r}); required: either a whole number of steps or "
                 "a positive number of seconds"
             )
+        if start is not None and not (isinstance(start, Integral) and int(start) >= 0):
+            raise ConfigError(f"found start={start!r}; required: the number of steps that are done, 0 or more")
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             raise ConfigError(f"found a {type(scheduler).__name__} as `scheduler`; required: a torch LRScheduler")
 
     def iterate(
-        self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
+        self,
+        steps: int | None,
+        seconds: float | None,
+        start: int | None,
+        scheduler: LRScheduler | None,
+        optimizers: list[Optimizer],
     ) -> Iterator[int]:
         """Yield the job's step whenever this node has to compute a gradient; see `GossipOptimizer.steps`."""
         rounds = self._rounds
@@ -196,7 +216,11 @@ class StepLoop:
             raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
         with suppress(ExcludedNodeError):  # the node comes back before its first step
             self.finish_left_loop()
+        if start is not None and start > self.job_step:
+            self._resume_at(start)
         self.agree_on_start(scheduler, optimizers)
+        if start is None:
+            self._warn_of_lost_step(optimizers[0])
         self._calls += 1
         if self._is_stopped or self._calls < self._budget.call:  # or the node has come back to a later loop
             return
@@ -217,6 +241,15 @@ class StepLoop:
         self._close(is_complete=True)
         if not rounds.node.is_in_segment:
             self.finish_left_loop()
+
+    def _warn_of_lost_step(self, optimizer: Optimizer) -> None:
+        """Warn if the first loop begins at step 0 with an optimizer that has trained, as after a script's resume."""
+        is_new_job = not (self._calls or self.job_step or self._world.returns)
+        if is_new_job and not self._has_warned and has_stepped(optimizer):
+            self._warn(
+                "`optimizer.steps` begins at step 0, although the optimizer has the state of earlier steps; to resume, "
+                "write optimizer.steps(n, start=saved_step); to begin anew, start=0"
+            )
 
     def _open(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
