@@ -71,22 +71,25 @@ def log(name: str, **values: object) -> None:
         file.write(json.dumps({"time_s": time.monotonic(), **values}) + "\n")
 
 
-for epoch in range(EPOCHS):
-    step = None
-    for step in optimizer.steps(STEPS, start=start, scheduler=scheduler):
-        inputs = torch.randn(32, 32)
-        optimizer.zero_grad()
-        cross_entropy(model(inputs), ((inputs @ teacher).argmax(1) + SHIFT) % 10).backward()  # type: ignore[no-untyped-call]
-        have_accident()
-        optimizer.step()
-        largest = max(parameter.abs().max().item() for parameter in model.parameters())
-        log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
-        time.sleep(0.005 if Path("hurry").exists() else STEP_S)
-    if step is not None:
-        states = [model.state_dict(), optimizer.state_dict(), scheduler.state_dict(), decentral.state_dict(optimizer)]
-        torch.save(states, "checkpoint.new")
-        Path(f"epoch-{epoch}.pt").write_bytes(Path("checkpoint.new").read_bytes())
-        Path("checkpoint.new").replace(checkpoint)
+def train(step: int) -> None:
+    inputs = torch.randn(32, 32)
+    optimizer.zero_grad()
+    cross_entropy(model(inputs), ((inputs @ teacher).argmax(1) + SHIFT) % 10).backward()  # type: ignore[no-untyped-call]
+    have_accident()
+    optimizer.step()
+    largest = max(parameter.abs().max().item() for parameter in model.parameters())
+    log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
+    time.sleep(0.005 if Path("hurry").exists() else STEP_S)
+
+
+def save(epoch: int) -> None:
+    states = [model.state_dict(), optimizer.state_dict(), scheduler.state_dict(), decentral.state_dict(optimizer)]
+    torch.save(states, "checkpoint.new")
+    Path(f"epoch-{epoch}.pt").write_bytes(Path("checkpoint.new").read_bytes())
+    Path("checkpoint.new").replace(checkpoint)
+
+
+def evaluate(epoch: int) -> None:
     with decentral.evaluate_averaged(model), torch.no_grad():
         outputs, labels = model(test), (test @ teacher).argmax(1)
         log(
@@ -99,6 +102,25 @@ for epoch in range(EPOCHS):
         )
         if decentral.should_save() and epoch == EPOCHS - 1:
             torch.save(model.state_dict(), "model.pt")
+
+
+def end_epoch(step: int) -> None:
+    save(step // STEPS - 1)
+    evaluate(step // STEPS - 1)
+
+
+if "ONE_LOOP" in os.environ:
+    for step in optimizer.steps(EPOCHS * STEPS, scheduler=scheduler, every={STEPS: end_epoch}):
+        train(step)
+else:
+    for epoch in range(EPOCHS):
+        has_trained = False
+        for step in optimizer.steps(STEPS, start=start, scheduler=scheduler):
+            train(step)
+            has_trained = True
+        if has_trained:
+            save(epoch)
+        evaluate(epoch)
 if "SAVES_LATE" in os.environ:
     decentral.unwrap(model)
     log("unwrapped.jsonl")

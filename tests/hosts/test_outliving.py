@@ -62,6 +62,21 @@ def test_a_newer_checkpoint_wins_when_its_host_comes_late(resumes_by: str, creat
     wait_until(lambda: job.read(0, "steps")[-1]["step"] >= 599)
 
 
+def test_the_living_ranks_make_each_periodic_call_once_while_a_host_reboots(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    job = Job(hosts, EPOCHS=60, STEPS=30, ONE_LOOP=1).start_all()
+    wait_until((hosts.get_disk(0) / "epoch-0.pt").exists)
+    hosts.power_off(0)
+    hosts.plug(0)
+    job.start(0, through=1)
+    job.train_on(range(3), 8)
+    hosts.write("hurry", "")
+    job.finish(range(3))
+    returned, *others = ([row["epoch"] for row in job.read(host, "epochs")] for host in range(3))
+    assert others == [[*range(-1, 60)]] * 2
+    assert returned == sorted(set(returned))
+
+
 def test_a_host_that_hangs_holds_up_nobody_and_is_started_again(create_hosts: CreateHosts) -> None:
     job = Job(create_hosts(3), EPOCHS=40, STEPS=30, TIMEOUT_S=20).start_all()
     job.harm(2, "hang")

@@ -13,6 +13,7 @@ from decentral.integrations.loop.optimizers.closures import RepeatableClosure
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.state.shared_state import check_shareable
+from decentral.integrations.loop.steps.periodic_calls import PeriodicCalls, check_calls, iterate_with_calls
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.interface.double_precision import find_widest_dtype
@@ -75,6 +76,7 @@ class GossipOptimizer(Optimizer):
         start: int | None = None,
         seconds: float | None = None,
         scheduler: LRScheduler | None = None,
+        every: PeriodicCalls | None = None,
     ) -> Iterator[int]:
         """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
 
@@ -93,12 +95,16 @@ class GossipOptimizer(Optimizer):
                 is then like `range(start, steps)`. If ranks differ in it, all go on from the newest checkpoint.
             seconds: duration, in place of `steps`.
             scheduler: is kept at the job's step, whether the loop steps it or not.
+            every: functions that evaluate, log or save, by their period in the job's steps. At step 0 and after each
+                further multiple of its period, all living ranks call a function once, with that step. They wait for
+                each other there, and may use `decentral.evaluate_averaged` and `decentral.state_dict`.
 
         Raises:
-            ConfigError: not exactly one budget is given, or `start` would skip steps after training has begun.
+            ConfigError: not exactly one budget is given, `every` comes with `seconds`, or `start` would skip steps
+                after training has begun.
 
         Example:
-            >>> for step in optimizer.steps(1000, scheduler=scheduler):
+            >>> for step in optimizer.steps(1000, scheduler=scheduler, every={100: evaluate}):
             ...     optimizer.zero_grad()
             ...     compute_loss(model, next(batches)).backward()
             ...     optimizer.step()
@@ -106,7 +112,12 @@ class GossipOptimizer(Optimizer):
         self.loop.check_arguments(steps, seconds, start, scheduler)
         steps = None if steps is None else int(steps)
         start = None if start is None else int(start)
-        return self.loop.iterate(steps, seconds, start, scheduler, [self, self.inner])
+        if every is None:
+            return self.loop.iterate(steps, seconds, start, scheduler, [self, self.inner])
+        check_calls(every)
+        if steps is None:
+            raise ConfigError("found `every` with `seconds`; give a number of steps, or evaluate between timed loops")
+        return iterate_with_calls(self.loop, every, steps, start, scheduler, [self, self.inner])
 
     @property
     def progress(self) -> float:

@@ -2,7 +2,7 @@
 
 round_progress.py      the base class of a model's rounds, which DDP shares
 rounds.py              one round of a method, from the forward pass to `optimizer.step()`
-step_loop.py           `optimizer.steps`, with `budget.py`, `loop_end.py` and `skipped_passes.py`
+step_loop.py           `optimizer.steps`, with `budget.py`, `skipped_passes.py` and `periodic_calls.py`
 joining.py             `decentral.finish_steps`
 batch_agreement.py     `decentral.agree_on_batch_size`
 first_gradient.py      warns of two common mistakes in a script

@@ -75,6 +75,7 @@ class StepLoop:
         self._is_stopped = False  # by `decentral stop`
         self._budget = Budget()
         self._calls = 0  # loops that this process has begun; `_budget.call` is larger if the job is ahead
+        self._span: range | None = None  # the steps of the script's whole call, if that is divided into several loops
         self._began = monotonic()
         self._step_count = 0  # `rounds.step_count` at the end of the last loop
         self._finished_steps = 0  # the job's step at the end of the last loop, for an asynchronous method
@@ -144,7 +145,12 @@ class StepLoop:
         if budget.seconds is not None:
             spent_s = self._spent_s if self._world.ranks.size > 1 else monotonic() - self._began
             return min(spent_s / budget.seconds, 1.0)
-        return min((self.job_step - budget.start) / max(budget.end - budget.start, 1), 1.0)
+        span = self._get_span()
+        return min((self.job_step - span.start) / max(len(span), 1), 1.0)
+
+    def _get_span(self) -> range:
+        """Return the job's steps for which the script's latest call of `optimizer.steps` stands."""
+        return self._span or range(self._budget.start, self._budget.end)
 
     @property
     def is_behind(self) -> bool:
@@ -159,7 +165,7 @@ class StepLoop:
         if self._rounds.is_in_loop and self._rounds.has_own_pace:
             raise ConfigError(
                 f"found {action} within `optimizer.steps`, whose passes differ from rank to rank with this method; "
-                "call it between two loops, such as one for each epoch; after a `break`, delete a variable that holds "
+                "call it between two loops, or in a function of `every`; after a `break`, delete a variable that holds "
                 "the loop, such as a progress bar"
             )
 
@@ -208,19 +214,55 @@ class StepLoop:
         optimizers: list[Optimizer],
     ) -> Iterator[int]:
         """Yield the job's step whenever this node has to compute a gradient; see `GossipOptimizer.steps`."""
-        rounds = self._rounds
-        if self.is_over:
-            return
-        rounds.check_can_begin()
-        if rounds.is_in_loop:
-            raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
-        with suppress(ExcludedNodeError):  # the node comes back before its first step
-            self.finish_left_loop()
+        if not self.is_over:
+            self.begin_call(start, scheduler, optimizers)
+            self._span = None
+            yield from self._run(steps, seconds, scheduler, optimizers)
+
+    def begin_call(self, start: int | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
+        """Bring the ranks to the step from which a call of `optimizer.steps` goes on."""
+        self._finish_last_loop()
         if start is not None and start > self.job_step:
             self._resume_at(start)
         self.agree_on_start(scheduler, optimizers)
         if start is None:
             self._warn_of_lost_step(optimizers[0])
+
+    def _finish_last_loop(self) -> None:
+        self._rounds.check_can_begin()
+        if self._rounds.is_in_loop:
+            raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
+        with suppress(ExcludedNodeError):  # the node comes back before its first step
+            self.finish_left_loop()
+
+    def agree_on_span(self, steps: int) -> range:
+        """Return the job's steps for which the next call stands. A node that is behind learns them from the job."""
+        first = self._find_next_start()
+        with suppress(StoreError):  # the store is gone
+            first = self._coordination.decide(f"start of loop {self._calls + 1}", first)
+        return range(first, first + steps)
+
+    def _find_next_start(self) -> int:
+        steps_between_loops = self._rounds.step_count - self._step_count
+        return self._budget.end + steps_between_loops
+
+    def iterate_part(
+        self, span: range, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]
+    ) -> Iterator[int]:
+        """Run the next loop of a call that is divided into several; `span` has the steps of the whole call."""
+        if not self.is_over:
+            self._finish_last_loop()
+            self._span = span
+            yield from self._run(steps, None, scheduler, optimizers)
+
+    def is_with_job(self) -> bool:
+        """Return whether the job goes on, and expects this node after its last loop. Its ranks call this together."""
+        return not (self.is_over or self._is_stopped or self.is_behind)
+
+    def _run(
+        self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
+    ) -> Iterator[int]:
+        rounds = self._rounds
         self._calls += 1
         if self._is_stopped or self._calls < self._budget.call:  # or the node has come back to a later loop
             return
@@ -258,15 +300,15 @@ class StepLoop:
         rounds = self._rounds
         step = self.job_step
         if self._calls > self._budget.call:
-            steps_between_loops = rounds.step_count - self._step_count
-            start = step if steps is None else self._budget.end + steps_between_loops
+            start = step if steps is None else self._find_next_start()
             end = start + (1 if steps is None else steps)
             self._budget = Budget(self._calls, start, end, first=step, seconds=seconds)
             self._began = monotonic()
-            if steps and step >= self._budget.end and not self._has_warned and not rounds.has_just_returned:
+            span = self._get_span()
+            if steps and step >= span.stop and not self._has_warned and not rounds.has_just_returned:
                 self._warn(
-                    f"optimizer.steps({steps}) stands for steps {start} to {start + steps - 1}, and the loaded state "
-                    f"has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
+                    f"optimizer.steps({len(span)}) stands for steps {span.start} to {span.stop - 1}, and the loaded "
+                    f"state has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
                 )
         self._find_schedulers(scheduler, optimizers, step)
         self._skipped_passes.begin_loop()
