@@ -95,6 +95,22 @@ def test_calls_change_neither_the_training_nor_its_progress(session: Session) ->
     assert run(every={2: lambda _: None}) == run()
 
 
+def test_a_scheduler_that_the_script_steps_follows_the_job_through_the_calls() -> None:
+    def work(session: Session) -> list[int]:
+        loop = Loop.start(session, {"algorithm": "ad-psgd"})
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(loop.optimizer, 0.9)
+        counts: list[int] = []
+
+        def end_pass() -> None:
+            scheduler.step()
+            sleep(0.05 if session.world.rank == 0 else 0.005)
+
+        train(loop, 24, end_pass, every={8: lambda _: counts.append(scheduler.last_epoch)})
+        return counts
+
+    assert all(counts[-1] == 24 for counts in in_sessions(work))
+
+
 def test_wrong_calls_get_one_line(session: Session) -> None:
     loop = Loop.start(session, {"algorithm": "dsgd"})
     for every in (100, {0: print}, {2.5: print}, {5: None}, print):

@@ -44,7 +44,7 @@ def iterate_with_calls(
     steps_done = loop.job_step
     position = span.start
     for end in _iterate_ends(span, calls.keys()):
-        yield from loop.iterate_part(span, end - position, scheduler, optimizers)
+        yield from loop.iterate_part(end - position, scheduler, optimizers)
         position = end
         if (end > steps_done or not steps_done) and loop.is_with_job():
             for period, call in calls.items():

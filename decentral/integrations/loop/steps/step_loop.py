@@ -81,6 +81,7 @@ class StepLoop:
         self._finished_steps = 0  # the job's step at the end of the last loop, for an asynchronous method
         self._total: JobStep | None = None  # counts the job's steps within a loop of an asynchronous method
         self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
+        self._has_found_schedulers = False  # in this call, whose loops share them: the search reads the whole heap
         self._has_left_loop = False  # whether the script has left the last loop early
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
         self._end: LoopEnd | None = None  # the end of the last loop, until the ranks have agreed on its step
@@ -216,12 +217,13 @@ class StepLoop:
         """Yield the job's step whenever this node has to compute a gradient; see `GossipOptimizer.steps`."""
         if not self.is_over:
             self.begin_call(start, scheduler, optimizers)
-            self._span = None
             yield from self._run(steps, seconds, scheduler, optimizers)
 
     def begin_call(self, start: int | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
         """Bring the ranks to the step from which a call of `optimizer.steps` goes on."""
         self._finish_last_loop()
+        self._span = None
+        self._has_found_schedulers = False
         if start is not None and start > self.job_step:
             self._resume_at(start)
         self.agree_on_start(scheduler, optimizers)
@@ -236,23 +238,21 @@ class StepLoop:
             self.finish_left_loop()
 
     def agree_on_span(self, steps: int) -> range:
-        """Return the job's steps for which the next call stands. A node that is behind learns them from the job."""
+        """Return the job's steps for which this call stands. A node that is behind learns them from the job."""
         first = self._find_next_start()
         with suppress(StoreError):  # the store is gone
             first = self._coordination.decide(f"start of loop {self._calls + 1}", first)
-        return range(first, first + steps)
+        self._span = range(first, first + steps)
+        return self._span
 
     def _find_next_start(self) -> int:
         steps_between_loops = self._rounds.step_count - self._step_count
         return self._budget.end + steps_between_loops
 
-    def iterate_part(
-        self, span: range, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]
-    ) -> Iterator[int]:
-        """Run the next loop of a call that is divided into several; `span` has the steps of the whole call."""
+    def iterate_part(self, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
+        """Run the next loop of a call that is divided into several, after `begin_call` and `agree_on_span`."""
         if not self.is_over:
             self._finish_last_loop()
-            self._span = span
             yield from self._run(steps, None, scheduler, optimizers)
 
     def is_with_job(self) -> bool:
@@ -310,7 +310,8 @@ class StepLoop:
                     f"optimizer.steps({len(span)}) stands for steps {span.start} to {span.stop - 1}, and the loaded "
                     f"state has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
                 )
-        self._find_schedulers(scheduler, optimizers, step)
+        if not self._has_found_schedulers:
+            self._find_schedulers(scheduler, optimizers, step)
         self._skipped_passes.begin_loop()
         began = self._began  # the kept states include this loop's own, whose load would set the clock back
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
@@ -323,6 +324,7 @@ class StepLoop:
     def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
         may_jump = self._rounds.has_own_pace or self._world.transport.survive
         self._schedulers = LoopSchedulers(named, optimizers, step, may_jump=may_jump)
+        self._has_found_schedulers = True
         if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
             self._warn(
                 "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
