@@ -53,7 +53,7 @@ def train(session: Session, name: str, dtype: torch.dtype, mover: str) -> Tensor
     return loop.weights
 
 
-@pytest.mark.long_except("dsgd-float32", "streaming-float32", "gt-hsgd-bfloat16")
+@pytest.mark.long_except("dsgd-float32", "streaming-float32", "gt-hsgd-bfloat16", "sa-srrw-bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["float32", "bfloat16"])
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_a_wrapped_loop_takes_moved_parameters_back(name: str, dtype: torch.dtype) -> None:

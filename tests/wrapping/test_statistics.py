@@ -37,7 +37,7 @@ TYPES |= {"neighbors": int, "living_neighbors": int, "neighbor_distance": float,
 TYPES_OF_STREAMS = {"pass_steps": float} | {f"limited_by_{each}": int for each in ("link", "latency", "processor")}
 NAMES = [*(name for name in METHODS if name != "ddp"), "none"]
 """Threads have no default process group, which DDP needs."""
-QUICK = ("dsgd", "gradient-tracking", "sgp", "ad-psgd", "swift", "fedavg", "none")
+QUICK = ("dsgd", "gradient-tracking", "sgp", "ad-psgd", "swift", "fedavg", "sa-srrw", "none")
 
 WITHOUT_DISTANCE = {
     "relay-sgd": "a message is the sum over a branch of the tree",

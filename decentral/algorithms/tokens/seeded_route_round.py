@@ -87,7 +87,8 @@ class SeededRouteRound(TokenRound):
             hop.receiver: tokens.pop(hop.token).to_payload(self.state.rounding) for hop in hops if hop.sender == own
         }
         sources = {hop.sender: hop.token for hop in hops if hop.receiver == own}
-        like = self.kinds[TOKEN] if leaving or sources else ()
+        # With the node's own x in `like`, hooks would take tokens for neighbors' models, to round and to measure.
+        like = tuple(tensor.detach() for tensor in self.kinds[TOKEN]) if leaving or sources else ()
         received = await Exchange(ExchangeMessages(leaving, tuple(sorted(sources)), like))
         for sender, number in sources.items():
             tokens[number] = self.read_token(Message(sender, TOKEN, received[sender]))
