@@ -164,7 +164,9 @@ class _LoopTimer:
             with parallel.no_sync() if accumulates else nullcontext():
                 self._take_step(parallel, None if accumulates else optimizer)
 
-        return self._time_steps(step, communication.every)
+        step_s = self._time_steps(step, communication.every)
+        communication.wait_for_callbacks()
+        return step_s
 
     def time_decent_dp(self, model: SleepingLayers) -> float:
         with ddp_group(self._world, next(self._epochs)):

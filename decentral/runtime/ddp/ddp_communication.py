@@ -1,7 +1,9 @@
 """How the DDP baseline averages gradients: with torch's options and hooks for communication."""
 
 import os
+import sys
 from math import prod
+from time import monotonic, sleep
 from typing import Any
 
 import torch
@@ -26,6 +28,8 @@ _NORM_EPSILON = 1e-20
 """Keeps PowerSGD from dividing by zero for a parameter without gradient; too small to change any other norm."""
 _FACTOR_NOISE = 1e-15
 """Scale of the noise that is added to PowerSGD's factors; too small to change any factor but a zero."""
+_CALLBACKS_S = 5.0
+"""Most seconds to wait for gloo's threads to drop PowerSGD's callbacks."""
 _MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
 _NEEDS_TORCH_GROUP = ("low-rank",)
 _SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -63,6 +67,7 @@ class DDPCommunication:
         if options.compression == "low-rank":
             self._step_bytes = sum(self._count_low_rank(block.shape) for block in layout) * dtype.itemsize
         self._low_rank_state: PowerSGDState | None = None
+        self._state_owners = 0  # references to that state while no callback has one
         self.straggler: Straggler | None = None
         self.averager: GradientAverager | None = None
         self.transport: str | None = None
@@ -85,13 +90,29 @@ class DDPCommunication:
         is_paced = self.averager is not None and self.averager.is_paced
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
         self.transport = describe_torch_backend(device) if averager is None else averager.name
+        self._register_hook(model, averager)
+        self._state_owners = sys.getrefcount(self._low_rank_state)
+        return model
+
+    def _register_hook(self, model: DistributedDataParallel, averager: GradientAverager | None) -> None:
         hook, state = self._choose_hook(averager)
         if self.straggler is not None:
             hook = _delay(hook or allreduce_hook, state, self.straggler)
             state = None
         if hook is not None:
             model.register_comm_hook(state, hook)
-        return model
+
+    def wait_for_callbacks(self) -> None:
+        """Wait until gloo's threads have dropped PowerSGD's callbacks. Call this while DDP still exists.
+
+        The callbacks outlive their step for a moment, and refer to PowerSGD's state and to the process group. If they
+        were the group's last owner, its thread would join itself, which aborts the process.
+        """
+        if self._low_rank_state is None:
+            return
+        deadline = monotonic() + _CALLBACKS_S
+        while sys.getrefcount(self._low_rank_state) > self._state_owners and monotonic() < deadline:
+            sleep(1e-3)
 
     def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
         """Return DDP's communication hook and the hook's state; the hook is None for DDP's default."""
