@@ -10,6 +10,7 @@ from torch import Tensor
 
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
+from decentral.interface.huge_pages import create_zeros, gains_from_huge_pages
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
 from decentral.interface.peer import Payload, Peer
 from decentral.interface.processor import PassConditions, PassPrediction
@@ -276,5 +277,7 @@ def buffer(x: Tensor) -> Tensor:
         >>> buffer(torch.ones(2, dtype=torch.bfloat16))
         tensor([0., 0.])
     """
-    # Not zeros_like, which imports sympy for vectors of the meta device.
-    return torch.zeros(x.shape, dtype=torch.promote_types(x.dtype, torch.float32), device=x.device)
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    if x.dim() == 1 and gains_from_huge_pages(x.nbytes, x.device):
+        return create_zeros(len(x), dtype)
+    return torch.zeros(x.shape, dtype=dtype, device=x.device)  # zeros_like would import sympy on the meta device

@@ -11,6 +11,7 @@ from math import prod
 import torch
 from torch import Tensor
 
+from decentral.interface.huge_pages import create_zeros, gains_from_huge_pages
 from decentral.interface.peer import Layout
 
 ALIGNMENT = 16
@@ -24,6 +25,8 @@ def needs_alignment(device: torch.device) -> bool:
 
 def allocate_vector(size: int, blocks: Layout, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return an uninitialized vector `(size,)`, placed so that the most numbers of `blocks` lie in aligned blocks."""
+    if gains_from_huge_pages(size * dtype.itemsize, device):
+        return create_zeros(size, dtype)
     period = ALIGNMENT // dtype.itemsize if needs_alignment(device) else 1
     aligned_numbers = [0] * period  # by the vector's offset in its memory
     for block in blocks:

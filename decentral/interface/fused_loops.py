@@ -13,8 +13,9 @@ CHUNK = 1 << 10
 """Numbers processed at a time: a chunk fits into the core's own cache."""
 STREAMED_BYTES = 1 << 24
 """A result of this size does not stay in the cache, so it is written past it, which saves reading its old content."""
-_STREAMED_CHUNK = 1 << 7  # short, so that reading and writing overlap
 _LINE_BYTES = 64
+_AHEAD_BYTES = 1 << 11
+"""How far ahead a vector is fetched into the cache; the processor itself stops fetching at the end of each page."""
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -31,17 +32,47 @@ def _pointer_at(_typing: Any, _address: Any, like: Any, _start: Any) -> Any:
     return types.CPointer(like.dtype)(types.uintp, like, types.intp), generate
 
 
+def _load_line(builder: Any, address: Any, line: Any) -> Any:
+    """Generate code that loads a line of numbers from an address, and fetches a later line into the cache."""
+    flag = ir.IntType(32)
+    ahead = builder.inttoptr(builder.add(address, address.type(_AHEAD_BYTES)), ir.IntType(8).as_pointer())
+    signature = ir.FunctionType(ir.VoidType(), [ahead.type, flag, flag, flag])
+    prefetch = builder.module.declare_intrinsic("llvm.prefetch", [ahead.type], signature)
+    builder.call(prefetch, [ahead, flag(0), flag(3), flag(1)])  # for reading, into all caches, as data
+    return builder.load(builder.inttoptr(address, line.as_pointer()), align=1)
+
+
+def _fill_line(builder: Any, number: Any, line: Any) -> Any:
+    """Generate code for a line that has the same number in each place."""
+    first = builder.insert_element(line(None), number, ir.IntType(32)(0))
+    return builder.shuffle_vector(first, first, ir.VectorType(ir.IntType(32), line.count)(None))
+
+
 @intrinsic  # type: ignore[untyped-decorator]
-def _stream_line(typing_context: Any, to: Any, source: Any) -> Any:  # noqa: ARG001  numba's signature
-    """Copy a cache line to an aligned address by non-temporal stores, which `_fence` must follow."""
+def _sum_line(_typing: Any, _target: Any, sources: Any, weights: Any, _offset: Any, _is_streamed: Any) -> Any:
+    """Compute `s a - (v (a - b) + w (a - c))` for the cache line at an offset in bytes; the target may be a source.
 
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:  # noqa: ARG001
-        line = ir.VectorType(ir.IntType(32), _LINE_BYTES // 4).as_pointer()
-        target, origin = (builder.inttoptr(address, line) for address in arguments)
-        store = builder.store(builder.load(origin, align=4), target, align=_LINE_BYTES)
-        store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
+    The target and the three sources are addresses. Streamed stores pass the cache; they need an aligned target, and
+    `_fence` must follow them.
+    """
 
-    return types.void(types.uintp, types.uintp), generate
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
+        target, addresses, numbers, offset, is_streamed = arguments
+        line = ir.VectorType(context.get_value_type(weights.dtype), 8 * _LINE_BYTES // weights.dtype.bitwidth)
+        starts = [builder.add(builder.extract_value(addresses, k), offset) for k in range(3)]
+        a, b, c = (_load_line(builder, start, line) for start in starts)
+        s, v, w = (_fill_line(builder, builder.extract_value(numbers, k), line) for k in range(3))
+        differences = builder.fadd(builder.fmul(v, builder.fsub(a, b)), builder.fmul(w, builder.fsub(a, c)))
+        result = builder.fsub(builder.fmul(s, a), differences)
+        pointer = builder.inttoptr(builder.add(target, offset), line.as_pointer())
+        with builder.if_else(is_streamed) as (streamed, cached):
+            with streamed:
+                store = builder.store(result, pointer, align=_LINE_BYTES)
+                store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
+            with cached:
+                builder.store(result, pointer, align=1)
+
+    return types.void(types.uintp, sources, weights, types.intp, types.boolean), generate
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -55,24 +86,21 @@ def _fence(typing_context: Any) -> Any:  # noqa: ARG001  numba's signature
 
 
 @subroutine
-def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
-    """Do the work of `sum_into` for two or three vectors, past the cache; return how many numbers are done."""
-    staged = np.empty(_STREAMED_CHUNK, out.dtype)
-    done = out.size - out.size % _STREAMED_CHUNK
-    last = addresses.size - 1
-    s = weights[0]
-    v = weights[1]
-    w = weights[2] if last == 2 else out.dtype.type(0)
-    for start in range(0, done, _STREAMED_CHUNK):
-        a = _pointer_at(addresses[0], out, start)
-        b = _pointer_at(addresses[1], out, start)
-        c = _pointer_at(addresses[2 if last == 2 else 0], out, start)
-        for i in range(staged.size):
-            staged[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
-        for line in range(0, staged.nbytes, _LINE_BYTES):
-            _stream_line(out.ctypes.data + np.uintp(start * out.itemsize + line), staged.ctypes.data + np.uintp(line))
-    _fence()
-    return done
+def _sum_lines(out: Any, weights: Any, addresses: Any) -> Any:
+    """Do the work of `sum_into` for two or three vectors, in whole cache lines; return how many numbers are done."""
+    target = np.uintp(out.ctypes.data)
+    has_third = addresses.size == 3
+    sources = addresses[0], addresses[1], addresses[2 if has_third else 0]
+    factors = weights[0], weights[1], weights[2] if has_third else out.dtype.type(0)
+    done_bytes = out.nbytes - out.nbytes % _LINE_BYTES
+    if out.nbytes >= STREAMED_BYTES and target % _LINE_BYTES == 0 and target not in addresses:
+        for offset in range(0, done_bytes, _LINE_BYTES):
+            _sum_line(target, sources, factors, offset, True)
+        _fence()
+    else:
+        for offset in range(0, done_bytes, _LINE_BYTES):
+            _sum_line(target, sources, factors, offset, False)
+    return done_bytes // out.itemsize
 
 
 @jit
@@ -83,8 +111,7 @@ def sum_into(out: Any, weights: Any, addresses: Any) -> None:
     is_in_place = out.ctypes.data in addresses
     s = weights[0]
     zero = out.dtype.type(0)
-    is_large = out.nbytes >= STREAMED_BYTES and out.ctypes.data % _LINE_BYTES == 0
-    done = _stream_sum(out, weights, addresses) if is_large and 2 <= count <= 3 and not is_in_place else 0
+    done = _sum_lines(out, weights, addresses) if 2 <= count <= 3 else 0
     for start in range(done, out.size, CHUNK):
         final = out[start : start + CHUNK]
         # A loop that writes what it reads through another pointer is not vectorized.

@@ -14,7 +14,7 @@ GPU_PIECE_BYTES = 1 << 26
 """Size of the pieces on a GPU, where Python takes longer to begin the work on a small piece than the GPU to do it."""
 PIECES_IN_FLIGHT = 3
 """Number of pieces of a vector that may be under way at one time."""
-_MOST_JOINED = 4
+_MOST_JOINED = 8
 _FEWEST_MIXED = 32
 
 

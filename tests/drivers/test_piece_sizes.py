@@ -51,6 +51,6 @@ def test_the_sums_of_a_merge_grow_with_the_model_only_on_a_gpu() -> None:
 
 
 def test_only_a_very_large_vector_in_main_memory_is_mixed_in_longer_pieces() -> None:
-    for size, device_type, count in ((25_000_000, "cpu", 48), (124_000_000, "cpu", 60), (124_000_000, "cuda", 8)):
+    for size, device_type, count in ((25_000_000, "cpu", 48), (124_000_000, "cpu", 34), (124_000_000, "cuda", 8)):
         x = torch.empty(size, device="meta")
         assert len(pieces.split_large(x, device_type, pieces.count_joined(x.nbytes, device_type))) == count

@@ -11,9 +11,11 @@ from torch import Tensor
 
 from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.errors import DecentralError
+from decentral.interface.huge_pages import create_zeros, gains_from_huge_pages
 from decentral.interface.peer import Message, Payload
 
-_LARGE_BYTES, _SUMMED_WORDS = 1 << 22, 512
+_LARGE_BYTES = 1 << 22
+_SUMMED_WORDS = 512
 
 
 @dataclass(slots=True)
@@ -95,10 +97,9 @@ class Route:
 
 
 def _copy(tensor: Tensor) -> Tensor:
-    if not tensor.is_cpu or tensor.nbytes < _LARGE_BYTES:
+    if not gains_from_huge_pages(tensor.nbytes, tensor.device):
         return tensor.clone()
-    memory = np.empty(tensor.nbytes, np.uint8)  # numpy asks for huge pages; small ones take longer than the copy
-    return torch.frombuffer(memory, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+    return create_zeros(tensor.numel(), tensor.dtype).view(tensor.shape).copy_(tensor)
 
 
 def compute_digest(tensors: Iterable[Tensor]) -> int:

@@ -8,30 +8,18 @@ from collections import defaultdict
 from typing import Any
 from weakref import finalize
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.interface.huge_pages import allocate_bytes, create_zeros
+
 LEAST_BYTES = 1 << 15
 """Bytes from which a pool reuses a vector; `torch.empty` is faster for smaller ones. A pinned pool reuses all sizes."""
-_CACHE_LINE = 64
-
-
-def create_zeros(size: int, dtype: torch.dtype) -> Tensor:
-    """Return zeros `(size,)` that begin at a cache line, and take memory only where they are written to."""
-    return torch.frombuffer(_allocate_bytes(size * dtype.itemsize), dtype=dtype)
 
 
 def copy_to_host(x: Tensor) -> Tensor:
     """Return a copy of `x: (d,)` in main memory, in float32 at least."""
     return create_zeros(len(x), torch.promote_types(x.dtype, torch.float32)).copy_(x)
-
-
-def _allocate_bytes(size: int) -> Any:
-    """Return a numpy array of `size` zero bytes that begins at a cache line."""
-    memory = np.zeros(size + _CACHE_LINE, np.uint8)  # numpy asks for huge pages, and torch does not
-    first = -memory.ctypes.data % _CACHE_LINE
-    return memory[first : first + size]
 
 
 class VectorPool:
@@ -58,7 +46,7 @@ class VectorPool:
         elif self._is_pinned:
             memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
         else:
-            memory = _allocate_bytes(nbytes)
+            memory = allocate_bytes(nbytes)
         # The tensor and its views keep `lent` alive. When the last of them is gone, `memory` returns to the free list.
         lent = memory[:]
         finalize(lent, free.append, memory).atexit = False

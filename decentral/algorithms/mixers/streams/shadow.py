@@ -17,13 +17,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
+from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.device_copies import CopyEvent, DirectCopies, GPUCopies, Move
 from decentral.algorithms.mixers.streams.due_fragments import DueFragments
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.compression.gpu_dispatch import is_on_gpu
 from decentral.compression.stream_code_table import CODES
 from decentral.interface.algorithm import Transient
+from decentral.interface.huge_pages import create_zeros
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.adaptation import Adaptation
-from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
+from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Head, Numbers, Packet, bundle_packets
@@ -25,6 +25,7 @@ from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.fusion.fused_pass import FusedPass, Vector
 from decentral.compression.stream_code_table import CODES, FULL_BITS
 from decentral.interface.effects import FRAME_ROOM, Outgoing, lend_frame
+from decentral.interface.huge_pages import create_zeros
 from decentral.interface.peer import Peer
 
 ARRIVAL_LOOK_S = 0.003
