@@ -57,8 +57,23 @@ class CoordinateSample:
         """Return a copy `(k,)` of the sample of `vector: (d,)`."""
         return vector.clone() if self._indices is None else vector.index_select(0, self._indices)
 
-    def take_part(self, vector: Tensor, part: slice) -> Tensor:
-        """Return a copy of those numbers of the sample of `vector: (d,)` that lie in a part of it."""
+    def take_as_written(self, vector: Tensor, work: PieceWork, receive: Callable[[Tensor], None]) -> PieceWork:
+        """Return work that also takes the sample of `vector: (d,)`, of each piece as soon as `work` has written it.
+
+        Args:
+            receive: is called with the sample `(k,)` after the last piece is written.
+        """
+        taken = []
+
+        def write(part: slice) -> None:
+            work.write(part)
+            taken.append(self._take_part(vector, part))
+            if part.stop >= self.length:
+                receive(torch.cat(taken))
+
+        return work._replace(write=write)
+
+    def _take_part(self, vector: Tensor, part: slice) -> Tensor:
         if self._indices is None:
             return vector[part].clone()
         first, stop = self._host_indices.searchsorted((part.start, part.stop)).tolist()
@@ -125,17 +140,11 @@ class DistanceMeter:
     @contextmanager
     def follow_pieces(self, x: Tensor, share: float, work: PieceWork) -> Iterator[PieceWork]:
         """Do as `follow` for a mixing that writes x piece by piece; yield the work to use in place of `work`."""
-        assert self._x is not None
         sample = self._get_sample(x)
-        sent = []
-
-        def write(part: slice) -> None:
-            work.write(part)
-            sent.append(sample.take_part(x, part))
-
-        yield work._replace(write=write)
+        sent: list[Tensor] = []
+        yield sample.take_as_written(x, work, sent.append)
         if share > 0:
-            self._keep(sample, partial(_add_up, [(1 / share, sample.take(self._x)), (-1 / share, torch.cat(sent))]))
+            self._keep(sample, partial(_add_up, [(1 / share, sample.take(x)), (-1 / share, sent[0])]))
 
     def record_sums(self, own: tuple[Tensor, ...], others: Sequence[tuple[float, tuple[Tensor, ...]]]) -> None:
         """Record push-sum's pairs of a sum `(d,)` and its weight `()`: the node's, and its neighbors' with factors."""

@@ -165,9 +165,9 @@ class PieceWork(NamedTuple):
     """What is done to each piece of a vector as it is mixed, while the piece is in the processor's cache.
 
     Attributes:
-        write: fills a piece of the vector, just before it is sent.
+        write: changes a piece of the model, just before it is sent. The pieces come in ascending order.
         combine: is called in place of the weighted sum, with the weights and the pieces by node. It must leave that sum
-            in the same piece of the model.
+            in the piece.
     """
 
     write: Callable[[slice], None]
@@ -183,7 +183,7 @@ class Mix(Effect[None]):
 
     x: Tensor  # (d,)
     row: Row
-    work: PieceWork | None = None  # only where `Peer.mixes_in_pieces`, and if x is as large as the model
+    work: PieceWork | None = None  # only where `Peer.mixes_in_pieces`, and if x is the model
 
     @property
     def messages(self) -> ExchangeMessages:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -12,6 +12,14 @@ from decentral.errors import ConfigError
 from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
 from decentral.patches.lazy_dynamo import take_step
+
+
+class GradientPart(NamedTuple):
+    """The gradient of consecutive coordinates of the flat vector."""
+
+    start: int  # the first coordinate
+    values: Tensor  # (n,), contiguous; not to be written to
+    weight_decay: float  # the factor of the model that has yet to be added to the values
 
 
 @runtime_checkable
@@ -38,7 +46,13 @@ class NodeOptimizer(Protocol):
         """Set the learning rate of a round, if there is a schedule."""
 
     def decay_(self, gradient: Tensor) -> Tensor:
-        """Add weight decay to a gradient in place, `gradient + weight_decay x`; for methods that make the step."""
+        """Return `gradient + weight_decay x`, which may be overwritten; for methods that make the step.
+
+        The sum is computed in place, unless the method says that it does not read the gradient (`reads_gradient`).
+        """
+
+    def split_gradient(self, gradient: Tensor) -> list[GradientPart]:
+        """Return what `decay_` does in ascending parts, and spare a copy if the gradient lies in several tensors."""
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
         """Take one step in place with the flat gradient `(d,)`, which may be overwritten: clone it to keep.
@@ -142,6 +156,9 @@ class FlatOptimizer:
             for block in without_gradient:
                 block.of(gradient).zero_()
         return gradient
+
+    def split_gradient(self, gradient: Tensor) -> list[GradientPart]:
+        return [GradientPart(0, self.decay_(gradient).contiguous(), 0.0)]
 
     def _list_without_gradient(self, gradient: Tensor) -> list[Block]:
         """Return the parameters whose `grad` would be None in a PyTorch loop, where no optimizer touches them."""

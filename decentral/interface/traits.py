@@ -124,7 +124,7 @@ class Traits:
 
     @property
     def reads_gradient(self) -> bool:
-        """Whether a step does more with its gradient than pass it to `state.local.step`; if not, `wrap` copies none."""
+        """Whether a step does more with its gradient than pass it to `state.local`; if not, `wrap` copies none."""
         return True
 
     @property

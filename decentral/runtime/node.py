@@ -26,7 +26,7 @@ from torch import Tensor
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Computation, Effect, LossAndGradient, Peer
+from decentral.interface.peer import Computation, Effect, LossAndGradient, Mix, Peer
 from decentral.interface.resets import NEVER, ResetLog, ResetPhase
 from decentral.runtime import pieces
 from decentral.runtime.coordination.reports import Activity
@@ -246,6 +246,8 @@ class Node:
         return None
 
     def _communicate(self, effect: Effect[Any]) -> object:
+        if isinstance(effect, Mix) and effect.work is not None:
+            effect = Mix(effect.x, effect.row, self.guard.follow_pieces(effect.work))
         self.guard.pause()
         self.effect_count += 1
         self._reporting.record_effects(self.effect_count)

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.errors import DivergedError
 from decentral.integrations.loop.session import Session
+from decentral.runtime import pieces
 from decentral.runtime.coordination.reports import Jump, Report, Reports
 from decentral.runtime.health.change_meter import ChangeMeter
 from decentral.runtime.health.corroboration import Corroboration
@@ -157,6 +158,15 @@ def test_without_survive_the_job_names_the_node(name: str, event_log: EventLog) 
     train_with_a_bad_step(name, "gradient", survive=False)
     (line,) = list_lines(event_log, "spike")
     assert line.startswith(f"node {VICTIM} has had a spike")
+
+
+def test_a_bad_step_is_seen_where_pieces_are_stepped_as_they_are_sent(
+    event_log: EventLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pieces, "LARGE_BYTES", 8)
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 8)
+    train_with_a_bad_step("qg-dsgdm", "gradient", survive=False)
+    assert f"node {VICTIM}" in list_lines(event_log, "spike")[0]
 
 
 @pytest.mark.parametrize(("their_jump", "is_accepted"), [(None, True), (Jump(5.0, 2), False)])

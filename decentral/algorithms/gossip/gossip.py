@@ -203,8 +203,8 @@ class Gossip(Algorithm):
             await mixer.mix_(state.mixer, x, peer, turn)
         loss, gradient = await self.compute_gradient(x, peer)
         is_piecewise = mixes_last and peer.mixes_in_pieces and type(mixer) is Exact
-        if is_piecewise and gradient.is_contiguous() and (work := rule.split_update(state, gradient)):
-            await Mix(gradient, peer.row(turn), work)
+        if is_piecewise and (work := rule.split_update(state, gradient)):
+            await Mix(x, peer.row(turn), work)
             return loss
         if overlaps:
             pending = await mixer.wait(state.mixer, x, pending, peer, turn)

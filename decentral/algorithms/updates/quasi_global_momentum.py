@@ -1,7 +1,13 @@
-"""The update rule of `qg-dsgdm`, whose file has the equations."""
+"""The update rule of `qg-dsgdm`, whose file has the equations.
 
-from collections.abc import Mapping
+The model's change in a round is the step plus the change by mixing. The momentum takes in each of the two as it
+happens, so that a piece of the model can be stepped and mixed in place.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -12,13 +18,14 @@ from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.interface.algorithm import buffer
 from decentral.interface.effects import PieceWork
+from decentral.interface.optimizer import GradientPart
 from decentral.interface.peer import Peer, order_terms
 
 
 @dataclass(slots=True)
 class MomentumBuffers:
     momentum: Tensor  # (d,) mhat
-    start: Tensor  # (d,) scratch: x before the round; may be empty between rounds
+    start: Tensor  # (d,) scratch: x before it is mixed; may be empty between rounds
     lr: float = 0.0  # eta of the last round; 0 before the first
 
 
@@ -36,6 +43,7 @@ class MomentumRule(Rescaling, UpdateRule):
 
     replaces_optimizer: ClassVar[bool] = True
     observes_mixing: ClassVar[bool] = True
+    reads_gradient: ClassVar[bool] = False
 
     momentum: float
     mu: float
@@ -48,9 +56,13 @@ class MomentumRule(Rescaling, UpdateRule):
         state.rule.momentum.zero_()
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
-        gradient = self._begin_round(state, gradient)
-        self._step_(state.x, state.rule.momentum, gradient, self._read_factors(state), out=state.x)
-        state.rule.start = gradient
+        own = state.rule
+        self.follow_rate_(own, state.local.lr, own.momentum)
+        own.start = state.local.decay_(gradient).contiguous()
+        fused = begin_pass(state.x, torch.get_num_threads())
+        self._step_(fused, state, GradientPart(0, own.start, 0.0), self._read_factors(state))
+        fused.scale(own.start, state.x)
+        fused.run()
 
     def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own = state.rule
@@ -60,13 +72,16 @@ class MomentumRule(Rescaling, UpdateRule):
         own.start = state.x.new_empty(0)  # the gradient's memory is only lent for a round
 
     def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork:
-        gradient = self._begin_round(state, gradient)
-        factors = self._read_factors(state)
         own = state.rule
+        self.follow_rate_(own, state.local.lr, own.momentum)
+        gradients = state.local.split_gradient(gradient)
+        factors = self._read_factors(state)
 
         def step(part: slice) -> None:
-            piece = gradient[part]
-            self._step_(state.x[part], own.momentum[part], piece, factors, out=piece)
+            for piece in _cut_parts(gradients, part):
+                fused = begin_pass(piece.values, torch.get_num_threads())
+                self._step_(fused, state, piece, factors)
+                fused.run()
 
         def mix_and_observe(part: slice, weights: Mapping[int, float], pieces: Mapping[int, Tensor]) -> None:
             x = state.x[part]
@@ -79,32 +94,40 @@ class MomentumRule(Rescaling, UpdateRule):
 
         return PieceWork(step, mix_and_observe)
 
-    def _begin_round(self, state: GossipState, gradient: Tensor) -> Tensor:
-        """Follow the learning rate, and return the gradient with weight decay."""
-        self.follow_rate_(state.rule, state.local.lr, state.rule.momentum)
-        return state.local.decay_(gradient).contiguous()
-
     def _read_factors(self, state: GossipState) -> _StepFactors:
         beta, is_nesterov = read_sgd_options(state.local.settings).values() or (self.momentum, self.nesterov)
         if is_nesterov:  # g + beta (beta mhat + g)
             return _StepFactors(1 + beta, beta * beta, state.local.lr)
         return _StepFactors(1.0, beta, state.local.lr)
 
-    def _step_(self, x: Tensor, momentum: Tensor, gradient: Tensor, factors: _StepFactors, out: Tensor) -> None:
-        """Overwrite the gradient with `x: (n,)`, and then take the step in `out`, which is one of the two."""
-        fused = begin_pass(x, torch.get_num_threads())
+    def _step_(self, fused: FusedPass, state: GossipState, gradient: GradientPart, factors: _StepFactors) -> None:
+        """Step the coordinates for which `gradient` has values, and average the step into their momentum."""
+        part = slice(gradient.start, gradient.start + len(gradient.values))
+        x = state.x[part]
+        momentum = state.rule.momentum[part]
         direction = fused.create_temporary()
-        fused.scale(direction, gradient, factors.gradient)
+        fused.scale(direction, gradient.values, factors.gradient)
+        if gradient.weight_decay:
+            fused.add_(direction, x, factors.gradient * gradient.weight_decay)
         fused.add_(direction, momentum, factors.momentum)
-        fused.scale(gradient, x)
-        fused.add_(out, direction, -factors.lr)
-        fused.run()
+        fused.add_(x, direction, -factors.lr)
+        fused.scale(momentum, momentum, self.mu)
+        fused.add_(momentum, direction, (1 - self.mu) * factors.lr / state.rule.lr)
 
     def _observe_(self, fused: FusedPass, x: Tensor, momentum: Tensor, start: Vector, lr: float) -> None:
-        """Average the way from `start: (n,)`, which is overwritten, to x into the momentum."""
+        """Add the way from `start: (n,)`, which is overwritten, to x to the momentum."""
         fused.add_(start, x, -1.0)
-        fused.scale(momentum, momentum, self.mu)
         fused.add_(momentum, start, (1 - self.mu) / lr)
+
+
+def _cut_parts(parts: list[GradientPart], piece: slice) -> Iterator[GradientPart]:
+    """Yield what lies within a piece of the vector, of ascending parts that cover the vector."""
+    first = bisect_right(parts, piece.start, key=attrgetter("start")) - 1
+    for start, values, weight_decay in parts[first:]:
+        if start >= piece.stop:
+            return
+        skipped = max(piece.start - start, 0)
+        yield GradientPart(start + skipped, values[skipped : piece.stop - start], weight_decay)
 
 
 def _take_mean(fused: FusedPass, weights: Mapping[int, float], vectors: Mapping[int, Tensor], out: Tensor) -> None:

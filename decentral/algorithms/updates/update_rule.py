@@ -53,7 +53,7 @@ class UpdateRule:
     def split_update(self, state: GossipState, gradient: Tensor) -> PieceWork | None:  # noqa: ARG002
         """Return what replaces `update_` and `observe` in a round that mixes piece by piece; None to call those.
 
-        The work writes the stepped model over the contiguous `gradient: (d,)`, which is sent in the model's place.
+        The work steps each piece of `state.x` with `gradient: (d,)` just before it is sent.
         """
         return None
 

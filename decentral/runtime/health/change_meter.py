@@ -3,13 +3,14 @@
 The vector is reduced to a sketch: a much shorter vector that changes when the whole one does.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 
 import torch
 from torch import Tensor
 
 from decentral.interface.distance_meter import WHOLE_SIZE, CoordinateSample
+from decentral.interface.effects import PieceWork
 
 ROW = 1021
 """How many numbers a thorough sketch adds up into one. It is prime, so as not to line up with a matrix's rows."""
@@ -32,6 +33,11 @@ class ChangeMeter:
         """Return the sketch of `x: (d,)`, in float32 at least."""
         sketch = self._add_rows(x) if self._sample is None else self._sample.take(x)
         return sketch if sketch.element_size() >= 4 else sketch.float()
+
+    def sketch_as_written(self, x: Tensor, work: PieceWork, receive: Callable[[Tensor], None]) -> PieceWork:
+        """Return work that also passes `receive` the sketch of `x: (d,)`, of each piece as `work` has written it."""
+        assert self._sample is not None  # under `survive`, no piece is sent before the whole step is checked
+        return self._sample.take_as_written(x, work, receive)
 
     def _add_rows(self, x: Tensor) -> Tensor:
         """Return the sums, with random signs, of each `ROW` numbers of `x`, followed by the numbers left over."""

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from decentral.errors import DivergedError
 from decentral.interface.distance_meter import start_copy_to_host
+from decentral.interface.effects import PieceWork
 from decentral.interface.peer import Layout
 from decentral.interface.traits import Traits
 from decentral.runtime.coordination.reports import Activity, Jump
@@ -110,6 +111,10 @@ class NoGuard:
     def pause(self) -> None:
         """Call `check`, and count no change until the next `watch`, since the node is about to communicate."""
 
+    def follow_pieces(self, work: PieceWork) -> PieceWork:
+        """Return work that also checks the step that `work` takes within a mixing. Call it before `pause`."""
+        return work
+
     def check_gradient(self, gradient: Tensor) -> None:
         """Check a gradient `(d,)` before the method gets it. A spike has the same consequences as in `check`."""
 
@@ -166,6 +171,14 @@ class SpikeGuard(NoGuard):
         if self._sketch is not None and self._reads_gradient:
             self._paused_at = self._sketch
         self._sketch = None
+
+    def follow_pieces(self, work: PieceWork) -> PieceWork:
+        self.check()
+        if (before := self._sketch) is None:
+            return work
+        return self._meter.sketch_as_written(
+            self._x, work, lambda after: self._take_size(MODEL, torch.dist(after, before))
+        )
 
     def check_gradient(self, gradient: Tensor) -> None:
         if not self._reads_gradient:

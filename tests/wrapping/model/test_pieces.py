@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.algorithms.updates.quasi_global_momentum import MomentumRule
 from decentral.errors import Notice
+from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.session import Session
 from decentral.interface import distance_meter
 from decentral.runtime import pieces
@@ -49,7 +50,6 @@ def test_pieces_change_no_bit(case: str, wire: str, monkeypatch: pytest.MonkeyPa
 def test_quasi_global_momentum_steps_each_piece_as_it_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     def work(session: Session) -> tuple[list[Any], float]:
         loop = Loop.start(session, {"algorithm": "qg-dsgdm"})
-        loop.optimizer.param_groups[0]["weight_decay"] = 0.1
         return loop.train(range(3)).tolist(), loop.wrapped.read_statistics()["neighbor_distance"]
 
     monkeypatch.setattr(distance_meter, "WHOLE_SIZE", 0)
@@ -58,6 +58,40 @@ def test_quasi_global_momentum_steps_each_piece_as_it_is_sent(monkeypatch: pytes
     make_small(monkeypatch)
     monkeypatch.setattr(MomentumRule, "observe", None)
     assert in_sessions(work) == whole
+
+
+def test_quasi_global_momentum_reads_each_gradient_where_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = [3, 13, 0, 2, 1, 7]  # pieces have 5 numbers
+    decays = [0.0, 0.1, 0.1, 0.3, 0.0, 0.3]
+    unused = 3
+    lr = 0.1
+    gradients = torch.randn(4, 2, sum(sizes), dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+
+    def work(session: Session) -> Tensor:
+        model = nn.ParameterList(torch.ones(size, dtype=torch.float64) for size in sizes)
+        groups = [{"params": [weight], "weight_decay": decay} for weight, decay in zip(model, decays, strict=True)]
+        _, optimizer = session.wrap(model, torch.optim.SGD(groups, lr), algorithm="qg-dsgdm")
+        for gradient in gradients[:, session.world.rank]:
+            for weight, values in zip(model, gradient.split(sizes), strict=True):
+                weight.grad = values.clone()
+            model[unused].grad = None
+            optimizer.step()
+            assert torch.equal(model[1].grad, gradient.split(sizes)[1])
+        return torch.cat([*model]).detach()
+
+    x = torch.ones(sum(sizes), dtype=torch.float64)  # of both nodes, whose mean is exact
+    momentum = torch.zeros_like(x)
+    is_used = (torch.arange(len(sizes)) != unused).repeat_interleave(torch.tensor(sizes))
+    decay = torch.tensor(decays, dtype=torch.float64).repeat_interleave(torch.tensor(sizes))
+    for gradient in gradients.mean(1):
+        decayed = (gradient + decay * x) * is_used
+        mixed = x - lr * (decayed + 0.9 * (0.9 * momentum + decayed))
+        momentum = 0.9 * momentum + 0.1 * (x - mixed) / lr
+        x = mixed
+    make_small(monkeypatch)
+    monkeypatch.setattr(FlatModel, "write_gradient", None)
+    for weights in in_sessions(work, 2):
+        torch.testing.assert_close(weights, x, rtol=0, atol=1e-12)
 
 
 def test_only_few_frames_are_held_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

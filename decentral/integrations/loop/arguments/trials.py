@@ -17,7 +17,7 @@ from decentral.integrations.loop.arguments.needed_samples import refuse_samples
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.interface.optimizer import GradientPart, TorchOptimizerFactory
 from decentral.interface.peer import Block, Layout, RepeatedGradient
 from decentral.runtime.planning.method_loading import is_user_algorithm
 from decentral.runtime.planning.method_trial import MAX_NUMBERS
@@ -114,6 +114,9 @@ class _RecordingOptimizer:
 
     def decay_(self, gradient: Tensor) -> Tensor:
         return gradient
+
+    def split_gradient(self, gradient: Tensor) -> list[GradientPart]:
+        return [GradientPart(0, gradient, 0.0)]
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
         if alike or not self._recorder.is_own(gradient):

@@ -194,10 +194,14 @@ class FlatModel:
             gradient = get_shard(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
             yield (gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1)
 
+    def iterate_block_gradients(self) -> Iterator[Tensor]:
+        """Yield the gradient of each block of the vector. It differs from `iterate_gradients` only in `ModelShare`."""
+        return self.iterate_gradients()
+
     @torch.no_grad()
     def write_gradient(self, out: Tensor) -> None:
         """Write the parameters' gradients to `out: (d,)`."""
-        torch.cat([*self.iterate_gradients()], out=out)
+        torch.cat([*self.iterate_block_gradients()], out=out)
 
     def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
         """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.

@@ -108,10 +108,8 @@ class ModelShare(FlatModel):
         with torch.no_grad():
             self.x.copy_(self._whole.x[self.share.part])
 
-    @torch.no_grad()
-    def write_gradient(self, out: Tensor) -> None:
-        pairs = zip(self.iterate_gradients(), self.share.pieces, strict=True)
-        torch.cat([gradient[piece] for gradient, piece in pairs], out=out)
+    def iterate_block_gradients(self) -> Iterator[Tensor]:
+        return (gradient[piece] for gradient, piece in zip(self.iterate_gradients(), self.share.pieces, strict=True))
 
     def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
         self._whole.step_with(self.share.assemble(gradient), may_lack)

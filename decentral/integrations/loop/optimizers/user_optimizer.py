@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.interface.optimizer import describe_beyond_sgd
+from decentral.interface.optimizer import GradientPart, describe_beyond_sgd
 from decentral.interface.peer import Layout
 from decentral.optim.lookahead import unwrap_lookahead
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -35,6 +35,10 @@ class GradientAnswer:
     has_overflowed: bool  # GradScaler found inf or NaN, so this gradient is not to be used
     loss: Tensor | None  # what the closure returned, if the user gave a closure
     closure: Closure | None
+
+    def is_stand_in(self, gradient: Tensor) -> bool:
+        """Return whether `gradient: (d,)` has no numbers of its own, and stands for the parameters' `grad`."""
+        return gradient is self.gradient and gradient.stride() == (0,)
 
 
 class UserOptimizer:
@@ -69,6 +73,7 @@ class UserOptimizer:
         self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
         self.ranks = NodeRanks()
         self._never_used: list[bool] | None = None
+        self._joined: Tensor | None = None  # (d,), memory for the gradient that a stand-in stands for
 
     def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
         """Return this object as the node's optimizer; `x` and `layout` must be those of `model`."""
@@ -119,17 +124,38 @@ class UserOptimizer:
         return describe_beyond_sgd(self._optimizer)
 
     def decay_(self, gradient: Tensor) -> Tensor:
-        """Add each group's weight decay to `gradient: (d,)` in place; as torch does, skip parameters without `grad`."""
-        is_foreign = self.answer is None  # a hub steps with the gradients of others
-        blocks = {
-            id(parameter): block for parameter, block in zip(self.model.parameters, self.model.layout, strict=True)
-        }
-        for group in self._optimizer.param_groups:
-            for parameter in group["params"]:
-                block = blocks.get(id(parameter))
-                if group["weight_decay"] and block is not None and (is_foreign or parameter.grad is not None):
-                    block.of(gradient).add_(block.of(self.model.x), alpha=group["weight_decay"])
+        """Return `gradient: (d,)` plus each group's weight decay; as torch does, skip parameters without `grad`."""
+        model = self.model
+        if self.answer is not None and self.answer.is_stand_in(gradient):
+            gradient = self._joined = torch.empty_like(model.x) if self._joined is None else self._joined
+            if self.answer.has_overflowed:
+                gradient.zero_()
+            else:
+                model.write_gradient(gradient)
+        for block, decay in zip(model.layout, self._list_decays(), strict=True):
+            if decay:
+                block.of(gradient).add_(block.of(model.x), alpha=decay)
         return gradient
+
+    def split_gradient(self, gradient: Tensor) -> list[GradientPart]:
+        model = self.model
+        answer = self.answer
+        # On a GPU, one copy takes less time than a kernel for each parameter.
+        if answer is None or not answer.is_stand_in(gradient) or answer.has_overflowed or not model.x.is_cpu:
+            return [GradientPart(0, self.decay_(gradient).contiguous(), 0.0)]
+        parts = zip(model.layout, model.iterate_block_gradients(), self._list_decays(), strict=True)
+        return [
+            GradientPart(block.start, values.to(model.x.dtype).contiguous(), decay) for block, values, decay in parts
+        ]
+
+    def _list_decays(self) -> list[float]:
+        """Return the weight decay of each block of the vector; 0 for a parameter without `grad`."""
+        is_foreign = self.answer is None  # a hub steps with the gradients of others
+        decays = {id(parameter): group["weight_decay"] for group in self.groups for parameter in group["params"]}
+        return [
+            float(decays.get(id(parameter), 0)) if is_foreign or parameter.grad is not None else 0.0
+            for parameter in self.model.parameters
+        ]
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
         """Take one step in place on the model's vector with the flat gradient `(d,)`.

@@ -37,7 +37,7 @@ class RoundedMessages:
     def answer(self, perform: Perform, effect: Effect[Any]) -> object:
         """Perform an effect by `perform` and return its answer; round the model if the effect sends it."""
         match effect:
-            case Mix() if effect.x is self._x:
+            case Mix(work=None) if effect.x is self._x:
                 self._mix(perform, effect)
                 return None
             case Exchange(messages=messages) if self._broadcasts_model(messages):

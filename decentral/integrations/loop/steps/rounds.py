@@ -85,7 +85,7 @@ class RoundRunner(RoundProgress):
         self._gradients: list[Tensor] = []  # a reused buffer for each `Gradient` request of a round
         self._answer_count = 0  # gradients given in the round under way
         self._reads_gradient = algorithm.reads_gradient
-        self.sends_gradients = algorithm.reads_gradient
+        self.sends_gradients = algorithm.reads_gradient or self.replaces_optimizer
         self._state_at_begin: list[object] = []  # what `observe_state` returned when the round began
         # Whether a rank of the node has changed or sent anything before this round's gradient. It stays None unless the
         # method is asynchronous and the node has several ranks, because only then can the ranks differ in this.
