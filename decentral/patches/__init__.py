@@ -9,6 +9,7 @@ exists, delete the module. Patches hold no logic of training: they import only `
     backward_pass          whether a backward pass runs or will run    frames, and autograd's engine
     checkpoint_callers     why torch asks an optimizer for its state   frames of torch.distributed.checkpoint
     checkpoint_planners    distributed checkpoints with every node     replacing methods of torch's planners
+    collective_count       the collectives that a script has begun     a private method of a group; frames
     ddp_internals          the DDP that is running; its new buckets    private attributes of DDP
     distributed_calls      a script's collectives under a guard        replacing methods and functions of torch
     error_texts            the cause of a RuntimeError                 searching the error's text
@@ -17,6 +18,7 @@ exists, delete the module. Patches hold no logic of training: they import only `
     gradient_watch         a call before a gradient's first use        changing the gradient's class
     lazy_dynamo            optimizers without importing dynamo         bypassing decorators of torch.optim
     module_hooks           hooks that copies of a module do not have   setting the module's `__reduce_ex__`
+    replaced_print         numba in a script that has its own `print`  replacing `print` while numba loads
     schedulers             the schedulers of an optimizer              the garbage collector's references
     spawned_process        whether a worker imports the main script    a private flag of multiprocessing
     stream_writes          all text that a process prints              replacing a stream's `write`

@@ -5,19 +5,21 @@ lead to the open connections of a job. So this module takes them out of the priv
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from decentral.patches.ddp_internals import find_running_ddp
 from decentral.patches.foreign_changes import require_attribute
 
 _COPY_METHODS = ("__reduce_ex__", "__deepcopy__")
 _HOOK_DICTS = ("_forward_pre_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks")
+_WITH_KEYWORDS = "_forward_pre_hooks_with_kwargs"
 
 
 class _Hook:
@@ -31,6 +33,23 @@ class _Hook:
             self._callback()
         elif find_running_ddp() is not None:  # the callback refuses that, so it may break the compiled graph
             torch.compiler.disable(self._callback)()  # type: ignore[no-untyped-call]
+
+
+class _InputHook(_Hook):
+    """Calls back with the arguments of a forward pass, unless that is compiled."""
+
+    def __init__(self, callback: Callable[[Iterable[object]], None]) -> None:
+        self._see_inputs = callback
+
+    def __call__(self, *given: Any) -> None:
+        if not torch.compiler.is_compiling():
+            _, positional, named = given
+            self._see_inputs((*positional, *named.values()))
+
+
+def watch_inputs(module: nn.Module, callback: Callable[[Iterable[object]], None]) -> RemovableHandle:
+    """Call back with the arguments of each forward pass. The module's `ModuleHooks` must outlast this hook."""
+    return module.register_forward_pre_hook(_InputHook(callback), with_kwargs=True)
 
 
 class ModuleHooks:
@@ -48,7 +67,7 @@ class ModuleHooks:
         on_save: Callable[[], None],
         on_load: Callable[[nn.Module], None],
     ) -> None:
-        for name in _HOOK_DICTS:
+        for name in (*_HOOK_DICTS, _WITH_KEYWORDS):
             require_attribute(module, name, "keep its hooks out of a model's copies")
         self._module = module
         register_save: Any = module.register_state_dict_pre_hook
@@ -123,6 +142,7 @@ def _leave_out_hooks(attributes: dict[str, Any]) -> dict[str, Any]:
     kept = {name: value for name, value in attributes.items() if not _is_added(name, value)}
     for kind in _HOOK_DICTS:
         kept[kind] = OrderedDict((number, hook) for number, hook in kept[kind].items() if not _is_hook(hook))
+    kept[_WITH_KEYWORDS] = OrderedDict(item for item in kept[_WITH_KEYWORDS].items() if item[0] in kept[_HOOK_DICTS[0]])
     return kept
 
 

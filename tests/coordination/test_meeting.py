@@ -81,3 +81,21 @@ def test_a_rank_that_has_stood_still_itself_blames_nobody() -> None:
     job = Job()
     meeting = job.come(0)
     assert meeting.advance(100 * PATIENCE_S) is None
+
+
+def test_a_rank_that_comes_to_a_repeated_place_again_does_not_get_the_earlier_outcome() -> None:
+    job = Job()
+    place = Place("save", "a save", PATIENCE_S, is_repeated=True)
+    first = [job.come(node, place) for node in range(3)]
+    assert all(meeting.advance(job.now_s) == Outcome({0: "of 0", 1: "of 1", 2: "of 2"}) for meeting in first)
+    assert job.wait(job.come(0, place), PATIENCE_S + 1) == Outcome({0: "of 0"}, Absence.SILENT, 1)
+
+
+@pytest.mark.parametrize("report", [Report("host", collectives=4), Report("host", waited_s=2.0)])
+def test_a_rank_that_waits_in_a_collective_or_elsewhere_is_past(report: Report) -> None:
+    job = Job()
+    meeting = job.come(0, Place("save", "a save", PATIENCE_S, collectives=3, waiting_s=2.0))
+    job.reports.write(1, Report("host", collectives=3, waited_s=1.0))
+    assert job.wait(meeting, 1) is None
+    job.reports.write(1, report)
+    assert job.wait(meeting, 1) == Outcome({0: "of 0"}, Absence.PAST, 1)

@@ -4,18 +4,20 @@ There are three means. Each rank alone writes its *report*. Ranks *meet* at a ca
 must be chosen once is a *decision*, a key that can be written only once. These parts are state machines, without
 threads or a clock, so real ranks and the simulation of faults share them:
 
-    reports     what a rank tells of itself, and where it is in its script
-    meeting     who has come to a call, and why another rank will not
-    quorum      which part of a divided job is the job
-    job_step    the job's step in an asynchronous run
-    loop_end    how the ranks end a loop of `optimizer.steps`
-    ending      why the job ends, and how each rank has ended
+    reports         what a rank tells of itself, and where it is in its script
+    meeting         who has come to a call, and why another rank will not
+    quorum          which part of a divided job is the job
+    job_step        the job's step in an asynchronous run
+    loop_end        how the ranks end a loop of `optimizer.steps`
+    data_position   how far each node is in an epoch, and which batches it takes
+    ending          why the job ends, and how each rank has ended
 
 These drive them in a real process:
 
-    rank        `Coordination`, whose methods wait; the script's thread calls them
-    reporter    the one thread, which sends the report and counts steps
-    waits       polls a meeting, and tells the user of a long wait
+    rank            `Coordination`, whose methods wait; the script's thread calls them
+    reporter        the one thread, which sends the report and counts steps
+    waits           polls a meeting, and tells the user of a long wait
+    end_request     lets any node ask all to end their loop soon
 
 `evaluations` chooses when the ranks of an asynchronous experiment stop to evaluate; no rank waits for that.
 """

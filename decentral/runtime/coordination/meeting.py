@@ -55,6 +55,8 @@ class Place:
         spare_steps: steps that a rank may take during the meeting before it counts as past by `steps`.
         is_repeated: whether ranks meet here any number of times. A rank then joins the first meeting that is open.
         needs_all: whether a lost rank makes the meeting incomplete.
+        collectives: a rank whose script has begun more collectives is past this place.
+        waiting_s: a rank that has waited elsewhere for so long is past this place.
     """
 
     name: str
@@ -66,6 +68,8 @@ class Place:
     spare_steps: int = 0
     is_repeated: bool = False
     needs_all: bool = False
+    collectives: float = inf
+    waiting_s: float = inf
 
 
 class Members(NamedTuple):
@@ -178,8 +182,9 @@ class Meeting:
         living = self._members.list_living()
         if self.node not in living:
             return Outcome({self.node: self._value}, Absence.LOST, self.node)
-        while (outcome := self._read_outcome() or self._try_to_close(living, looks)) is not None:
-            if self.node in outcome.values:
+        while (outcome := self.read_outcome() or self._try_to_close(living, looks)) is not None:
+            is_earlier = self.place.is_repeated and self._incarnation is None  # its values are from another visit
+            if self.node in outcome.values and not is_earlier:
                 return outcome
             if not self.place.is_repeated:
                 return outcome if outcome.absence else outcome._replace(absence=Absence.LOST, absent=self.node)
@@ -187,7 +192,8 @@ class Meeting:
             self._open()
         return None
 
-    def _read_outcome(self) -> Outcome | None:
+    def read_outcome(self) -> Outcome | None:
+        """Return the outcome if it is decided, without coming to the meeting."""
         (text,) = read_values(self._store, [self._name_key("outcome")])
         return _parse_outcome(text)
 
@@ -249,6 +255,8 @@ class Meeting:
                 return Absence.PAST
             has_stepped_on = report.begun_steps - (watch.first_steps or 0) >= place.spare_steps
             if place.steps is not None and report.begun_steps > place.steps and has_stepped_on:
+                return Absence.PAST
+            if report.collectives > place.collectives or report.waited_s >= place.waiting_s:
                 return Absence.PAST
         return Absence.SILENT if self.waited_s - watch.progressed_s >= place.patience_s else None
 

@@ -9,19 +9,21 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.coordination import meeting as meetings
+from decentral.runtime.coordination.data_position import DataPosition
 from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd
 from decentral.runtime.coordination.meeting import Absence, Meeting, Members, Outcome, Place
 from decentral.runtime.coordination.quorum import Quorum
 from decentral.runtime.coordination.reporter import Reporter
-from decentral.runtime.coordination.waits import attend
+from decentral.runtime.coordination.waits import attend, poll
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import add_prefix, decide
 
 T = TypeVar("T")
 
 SAME_NUMBER = "take the same number on every rank, or call decentral.finish_steps(model) after the last one"
+_LEARNING_S = 15.0  # for which a node that is left out waits for the outcome of the others' meeting
 
 
 class Coordination:
@@ -87,6 +89,24 @@ class Coordination:
         if outcome.absence is Absence.SILENT:
             self.require_all(place, outcome)
         return outcome.values if outcome.is_complete else None
+
+    def meet_or_learn(self, place: Place, value: Any = None) -> dict[int, Any]:
+        """Return the values of the living nodes at a place, also to a node that is left out or comes later.
+
+        A node that hears nothing of the others gets its own value alone.
+
+        Raises:
+            LostNeighborError: a node has ended or is silent, or as in `meet`.
+        """
+        with suppress(StoreError):  # the store is gone
+            outcome = self.meet(place, value)
+            if outcome.absence is not Absence.LOST:
+                self.require_all(place, outcome)
+                return outcome.values
+            meeting = self.open_meeting(place)
+            poll(lambda: meeting.read_outcome() is not None, _LEARNING_S)
+            return (meeting.read_outcome() or outcome).values
+        return {self._node: value}
 
     @contextmanager
     def attend(self, meeting: Meeting, *, asks_at_once: bool = False) -> Iterator[Callable[[Meeting], None]]:
@@ -163,6 +183,11 @@ class Coordination:
     def open_loop_end(self, loop: int, step: int) -> LoopEnd:
         """Return the agreement on the end of a loop, which this rank ends at the job's step `step`."""
         return LoopEnd(self._open_part(f"loop ends/{loop}"), step)
+
+    def open_data_position(self, *, shares_work: bool) -> DataPosition:
+        """Return this node's position in its data; see `DataPosition`."""
+        store = self._open_part(f"data/{self.reports.index}")
+        return DataPosition(store, self._node, self.reports.nodes, shares_work=shares_work)
 
     def count_job_steps(self, loop: int, known: int) -> JobStep:
         """Begin to count the job's steps in a loop, from the `known` step on. The reporter's thread updates it."""

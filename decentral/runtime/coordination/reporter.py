@@ -14,6 +14,7 @@ from threading import Event, Lock, Thread
 from time import monotonic, monotonic_ns
 from typing import NamedTuple
 
+from decentral.patches.collective_count import count_collectives
 from decentral.runtime.coordination import meeting as meetings
 from decentral.runtime.coordination import waits
 from decentral.runtime.coordination.job_step import JobStep
@@ -63,6 +64,7 @@ class Reporter:
     Attributes:
         report: the node's present state, which the training thread keeps up to date.
         periodic_tasks: functions that the reporter's thread calls before each periodic report; they may use the store.
+        prompt_task: is called by that thread after each step of an asynchronous loop, and at least every `LOOK_S`.
         wants_statistics: whether the training thread should call `take_statistics`; set again for each report.
         read_progress: returns the progress of a user's loop, if there is one. It must not keep a model alive.
         is_awaited: whether some rank has waited in a meeting at the last look.
@@ -74,6 +76,7 @@ class Reporter:
         self.node = node
         self.report = Report(gethostname())
         self.periodic_tasks: list[Callable[[], None]] = []
+        self.prompt_task: Callable[[], None] = lambda: None
         self.wants_statistics = True
         self.read_progress: Callable[[], Progress | None] = lambda: None
         self.is_awaited = False
@@ -182,6 +185,7 @@ class Reporter:
             if progress is not None:
                 report.position, report.begun_steps, report.begun_rounds, _ = progress
             snapshot = replace(report, usual=report.usual.copy(), jumps=report.jumps.copy())
+            snapshot.collectives = count_collectives()
             snapshot.number = monotonic_ns()
             snapshot.activity_s = round(monotonic() - self._active_since_s, 1)
             snapshot.waited_s = round(self._measure_wait_s(progress), 1)
@@ -241,6 +245,7 @@ class Reporter:
                 self._update_job_step()
             is_closed = self._is_closed.is_set()
             with suppress(SilentStoreError):  # its host may answer again
+                self.prompt_task()
                 if is_closed or monotonic() >= reported_at + REPORT_EVERY_S:
                     reported_at = monotonic()
                     self._report()

@@ -59,6 +59,9 @@ class Report:
     waited_s: float = 0.0  # for which the rank has been waiting for others now
     has_finished: bool = False  # whether the rank has ended its training normally
     first_gradient: str = ""  # a fingerprint of the rank's first gradient
+    step_inputs: int = 0  # the numbers in the model's first argument, in a mean one of the first steps
+    collectives: int = 0  # grows with each collective of the script
+    collective: str = ""  # the one in which a pass of `optimizer.steps` waits
     effects: int = 0  # communications that the step under way has begun; with `steps`, it tells how far the node is
     job_step: int | None = None  # the mean steps of a node; set only by a user's loop with an asynchronous method
     steps_per_s: float = 0.0

@@ -183,6 +183,10 @@ class RankDriver(Driver):
         finally:
             self._receiver.after_wait = previous
 
+    def wake(self) -> None:
+        """Make an asynchronous node that waits call the hook of `call_after_waits`; any thread may call this."""
+        self._receiver.wake()
+
     def report_activity(self, activity: Activity, call: str = "") -> AbstractContextManager[None]:
         """Return a context within which the node's report shows an activity; see `Reporter.during`."""
         return nullcontext() if self.health is None else self.health.reporter.during(activity, call)

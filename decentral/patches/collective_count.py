@@ -1,0 +1,33 @@
+"""Counts the collectives that this rank has begun in torch's default process group, and names one under way.
+
+torch has no hook before a collective, and keeps the count by which it matches them between ranks private.
+"""
+
+import sys
+import traceback
+from pathlib import Path
+
+import torch.distributed as dist
+
+
+def count_collectives() -> int:
+    """Return a number that grows with each collective; always 0 without a default group, or one that does not count.
+
+    Any thread may call this.
+    """
+    try:
+        return int(dist.group.WORLD._get_sequence_number_for_group())  # type: ignore[union-attr]
+    except (AttributeError, RuntimeError):
+        return 0
+
+
+def name_collective(thread: int) -> str:
+    """Return the call of torch.distributed in which a thread is, and its place; on a GPU the thread may be further."""
+    stack = traceback.extract_stack(sys._current_frames().get(thread))
+    folder = Path(dist.__file__).parent
+    depth = next((depth for depth, frame in enumerate(stack) if Path(frame.filename).is_relative_to(folder)), 0)
+    if not depth:
+        return "a collective of torch.distributed"
+    name = next((frame.name for frame in stack[depth:] if frame.name != "wrapper"), stack[depth].name)
+    caller = stack[depth - 1]
+    return f"`torch.distributed.{name}` ({Path(caller.filename).name}, line {caller.lineno})"

@@ -1,0 +1,64 @@
+"""Lets any node ask all nodes to end their loop soon, as when a callback of one node wants a checkpoint.
+
+Nodes that take the same steps must end before the same step. A node that learns of the request tells the first step
+that it has not begun, and the largest of these is the end. The reporter's thread tells it in the script's place,
+because the script may be within a step that waits for a node which has stopped already.
+"""
+
+from contextlib import suppress
+from threading import Lock
+
+from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.transport.store.errors import StoreError
+
+
+class EndRequest:
+    """One rank's part in the request to end one loop. The reporter's thread follows it from now on, until the next.
+
+    Args:
+        name: the same at all ranks, and different for each loop of a run.
+        patience_s: how long a node that does not answer is waited for.
+
+    Attributes:
+        is_posted: whether this rank knows of a request.
+    """
+
+    def __init__(self, coordination: Coordination, name: str, patience_s: float) -> None:
+        self._coordination = coordination
+        self._place = Place(f"end of {name}", "the end of its steps", patience_s)
+        self._key = coordination.reports.name_key(f"requested end of {name}")
+        self._lock = Lock()
+        self._free_step: int | None = None  # the first that this rank has not begun; None unless it calls `is_due`
+        self._end: int | None = None
+        self._has_answered = False
+        self.is_posted = False
+        coordination.reporter.prompt_task = self._look
+
+    def post(self) -> None:
+        """Ask all nodes to end the loop."""
+        if not self.is_posted:
+            self.is_posted = True
+            with suppress(StoreError):  # the store is gone
+                self._coordination.reports.store.set(self._key, "1")
+
+    def _look(self) -> None:
+        if self._has_answered or not (self.is_posted or self._coordination.reports.store.check([self._key])):
+            return
+        self._has_answered = True
+        with self._lock:
+            self.is_posted = True
+            step = self._free_step
+        incarnation = self._coordination.members.list_living().get(self._coordination.reporter.node)
+        if step is not None and incarnation is not None:
+            self._coordination.open_meeting(self._place, step).arrive(incarnation)
+
+    def is_due(self, step: int) -> bool:
+        """Return whether the loop ends before a step. Nodes that take the same steps call it before each of them."""
+        with self._lock:
+            if not self.is_posted:
+                self._free_step = step + 1
+                return False
+        if self._end is None:
+            self._end = max(self._coordination.meet_or_learn(self._place, step).values())
+        return step >= self._end
