@@ -25,6 +25,7 @@ _MODULES = {
         "PreemptedError",
     ),
     "decentral.experiment.results.recorded_encoding": ("load_encoding",),
+    "decentral.integrations.loop.data.sampler": ("EpochSampler",),
     "decentral.integrations.loop.neighbors": ("Neighbors",),
     "decentral.integrations.programs": ("neighbors", "run_program"),
     "decentral.runtime.programs.peer": ("ProgramPeer",),

@@ -23,6 +23,7 @@ from decentral.integrations.loop.api import state_dict as state_dict
 from decentral.integrations.loop.api import stats as stats
 from decentral.integrations.loop.api import unwrap as unwrap
 from decentral.integrations.loop.api import wrap as wrap
+from decentral.integrations.loop.data.sampler import EpochSampler as EpochSampler
 from decentral.integrations.loop.job import init as init
 from decentral.integrations.loop.job import local_rank as local_rank
 from decentral.integrations.loop.job import node_mesh as node_mesh

@@ -11,6 +11,7 @@ The algorithm is a coroutine that awaits a gradient. The user's forward and back
     model/              the module as one vector, and the average of all nodes' models
     optimizers/         the user's optimizer and schedulers
     steps/              rounds, and the loop of `optimizer.steps`
+    data/               the batches of an epoch, and the node's position in them
     ddp/                the same loop under torch's DDP
     state/              saving and loading
     measurement/        what `decentral compare` records

@@ -8,8 +8,10 @@ import logging
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from time import sleep
 from types import TracebackType
+from typing import Any
 
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
 from decentral.integrations.loop.steps.progress import ScriptProgress
@@ -26,12 +28,14 @@ from decentral.runtime.transport.media.gloo import describe_connection_error
 
 LINGER_S = 5.0
 """Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""
+NO_MODULE = "decentral.wrap returns the model itself, without DDP around it; write `model` in place of `model.module`"
 
 
 class CrashReport:
     """Prints the errors that nobody catches, in place of Python, until it is closed."""
 
-    def __init__(self, world: World, progress: ScriptProgress) -> None:
+    def __init__(self, world: World, progress: ScriptProgress, is_wrapped: Callable[[Any], bool]) -> None:
+        self._is_wrapped = is_wrapped
         self._world = world
         self._progress = progress
         self._name = name_rank(world.job.rank, world.ranks.size)
@@ -44,6 +48,8 @@ class CrashReport:
         sys.excepthook = self._hook
 
     def _report(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, AttributeError) and error.name == "module" and self._is_wrapped(error.obj):
+            error.add_note(NO_MODULE)
         if isinstance(error, RuntimeError):  # as torch's groups raise it, if another rank of this node has died
             self._world.ranks.before_failure()
         if isinstance(error, RuntimeError) and (how := describe_connection_error(error)) is not None:

@@ -98,7 +98,7 @@ def init(
     _session = Session(world, _RUN_NUMBERS, _log)
     _default_group = DefaultGroup(world)
     if job.size > 1:
-        _crash_report = CrashReport(world, _session.progress)
+        _crash_report = CrashReport(world, _session.progress, _session.is_wrapped)
     atexit.register(shutdown)
 
 

@@ -1,6 +1,7 @@
 """The optimizer that a wrapped training loop steps: a torch optimizer whose `step` runs a round of the algorithm."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from numbers import Integral
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.optimizers.closures import RepeatableClosure
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
@@ -32,11 +34,14 @@ class GossipOptimizer(Optimizer):
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
     _step_supports_amp_scaling = True
 
-    def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop) -> None:
+    def __init__(
+        self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop, epochs: EpochLoop
+    ) -> None:
         self.inner = inner
         self._rounds = rounds
         self._local = local
         self.loop = loop
+        self.epochs = epochs
         # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
         hooks = {name: value for name, value in vars(find_base_optimizer(inner)).items() if "state_dict" in name}
         self.__setstate__({"defaults": inner.defaults, **hooks})
@@ -118,6 +123,53 @@ class GossipOptimizer(Optimizer):
         if steps is None:
             raise ConfigError("found `every` with `seconds`; give a number of steps, or evaluate between timed loops")
         return iterate_with_calls(self.loop, every, steps, start, scheduler, [self, self.inner])
+
+    def epoch(self, loader: Iterable[Any], epoch: int, *, scheduler: LRScheduler | None = None) -> Iterator[Any]:
+        """Yield this rank's batches of an epoch, until all nodes have used theirs; in place of a loop of `steps`.
+
+        With a `decentral.EpochSampler`, fast nodes take more batches, and the living take those of the dead. Any other
+        loader has this node's own data, and is read once. Call `step()` after each batch, or after several.
+
+        The position in the data is part of `decentral.state_dict`, and a script that comes back finds it too. Batches
+        and epochs that are done are skipped, so that a script can always run from its top.
+
+        Args:
+            loader: a `DataLoader`, or another iterable. `set_epoch` of it, its sampler or its data set is called.
+            epoch: the number of the epoch, from 0.
+            scheduler: is kept at the job's step. With fewer nodes, an epoch has more steps.
+
+        Raises:
+            ConfigError: the loader can be read only once, or the number is no whole one.
+
+        Example:
+            >>> for epoch in range(2):
+            ...     for batch in optimizer.epoch(inputs.chunk(4), epoch):
+            ...         model(batch).sum().backward()
+            ...         optimizer.step()
+        """
+        self.loop.check_arguments(0, None, None, scheduler)
+        if not isinstance(epoch, Integral) or int(epoch) < 0:
+            raise ConfigError(f"found epoch={epoch!r}; required: the number of the epoch, 0 or more")
+        self.epochs.feed.attach(loader)
+        return self.epochs.iterate(int(epoch), scheduler, [self, self.inner])
+
+    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Return an endless iterator over this rank's batches, epoch after epoch, for a loop of `steps`.
+
+        The batches and the position are those of `epoch`. But no node waits at the end of an epoch, so with data of
+        their own, fast nodes go through more epochs than slow ones.
+
+        Raises:
+            ConfigError: the loader can be read only once.
+
+        Example:
+            >>> batches = optimizer.batches(inputs.chunk(4))
+            >>> for step in optimizer.steps(10):
+            ...     model(next(batches)).sum().backward()
+            ...     optimizer.step()
+        """
+        self.epochs.feed.attach(loader)
+        return self.epochs.feed.iterate_endlessly()
 
     @property
     def progress(self) -> float:

@@ -31,10 +31,13 @@ from decentral.integrations.loop.arguments.rank_agreement import (
     gather_sample_counts,
 )
 from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.data.epochs import EpochLoop
+from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
 from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.joint_model import list_members
 from decentral.integrations.loop.model.model_average import Buffers
 from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import check_shards
@@ -57,6 +60,7 @@ from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up
 from decentral.nn.weight_matching import WeightMatching
+from decentral.patches.replaced_print import load_numba_despite_print
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED
@@ -122,6 +126,7 @@ class Session:
         The method checks and plans on this rank, compares the plan with the other ranks, connects to the neighbors,
         copies the initial model, and builds the rounds and the optimizer that the script steps.
         """
+        load_numba_despite_print()
         self._close_abandoned()
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
@@ -166,6 +171,7 @@ class Session:
                 group = self.node_groups.ensure_group(world.node_ranks)
                 local.ranks = world.ranks
                 rounds.gradients = NodeGradients(rounds, flat, world, group, run_number, always=local.needs_closure)
+            local.warns_of_collectives = world.speaks_for_job and world.size > 1 and not rounds.is_plain
             rounds.log = self._log
             self._log = None
             if rounds.log is not None:
@@ -174,7 +180,9 @@ class Session:
             links = None if graph is None else graph.graph
             newest = NewestState(world, driver, flat, optimizer, rounds, links)
             loop = StepLoop(world, driver, rounds, self._list_rounds, newest, partial(take_last_model, world, flat))
-            gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop)
+            feed = Feed(world, driver.coordination, has_own_pace=rounds.has_own_pace)
+            epochs = EpochLoop(world, driver.coordination, rounds, loop, feed)
+            gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop, epochs)
             if world.transport.survive:
                 optimizer_part = divide_optimizer(optimizer, flat)
                 check_shareable(OPTIMIZER, optimizer_part, flat.x)
@@ -349,12 +357,13 @@ class Session:
 
     def _search_wrapped(self, wanted: object) -> list[WrappedModel]:
         """Return the wrapped models whose module or optimizer is `wanted`, or is held by `wanted`."""
-        inner = getattr(wanted, "_orig_mod", None), getattr(wanted, "_module", None)  # of torch.compile, and of Opacus
+        # The modules within those of torch.compile, of Opacus and of Lightning's Fabric.
+        inner = [getattr(wanted, name, None) for name in ("_orig_mod", "_module", "_original_module")]
         ids = {*map(id, (wanted, *inner, *list_nested_optimizers(wanted)))}
         return [
             wrapped
             for wrapped in self._list_wrapped()
-            if id(wrapped.model.module) in ids or id(wrapped.optimizer) in ids
+            if not ids.isdisjoint(map(id, (wrapped.optimizer, *list_members(wrapped.model.module))))
         ]
 
     def join(self, models: Sequence[nn.Module]) -> Joined:

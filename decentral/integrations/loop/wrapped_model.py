@@ -34,7 +34,8 @@ from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
 from decentral.integrations.loop.state.saved_state import StateSaver
-from decentral.integrations.loop.state.votes import vote_between_steps
+from decentral.integrations.loop.state.votes import SaveVotes, vote_between_steps
+from decentral.integrations.loop.steps.batch_sizes import BatchSizeCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.nn.weight_matching import WeightMatching
@@ -72,11 +73,12 @@ class WrappedModel:
     run_number: int
     lone: LoneParameters
     matching: WeightMatching | None = None  # as given to `wrap`
-    _handles: list[ModuleHooks | FirstBackward | RemovableHandle] = field(default_factory=list)
+    _handles: list[BatchSizeCheck | ModuleHooks | FirstBackward | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     _has_left: bool = False  # whether the node ends before the job
     _was_optimizer_read: bool = False
     _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
+    _has_told_of_lone_save: bool = False
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:
@@ -100,6 +102,7 @@ class WrappedModel:
             rounds.observer = LoadWithinRound(self.model, rounds)
             self._loads = rounds.observer.loads
         self.saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
+        self._save_votes = SaveVotes(self.world, self.driver.coordination, rounds)
         self._first_backward = FirstBackward(self.model.parameters)
         self._handles = [
             self._first_backward,
@@ -110,6 +113,8 @@ class WrappedModel:
             inner.register_load_state_dict_pre_hook(partial(load_algorithm_state, self)),
             inner.register_load_state_dict_post_hook(self._on_optimizer_loaded),
         ]
+        if self.world.size > 1 and not rounds.is_plain:
+            self._handles.insert(0, BatchSizeCheck(self.model.module, rounds, self.driver.coordination))
         CHECKPOINTED.add(self)
         if is_checkpoint_package_imported():
             extend_planners()
@@ -150,6 +155,8 @@ class WrappedModel:
     def _on_step(self, *_: Any) -> None:
         if not self.optimizer.state and is_creating_optimizer_state():  # which is no step of the training
             return
+        if self.average.is_held:  # with a closure, the step comes before the forward pass
+            self.keep_average()
         self._check_script()  # no forward pass begins the rounds of `optimizer.steps`, or those of compiled code
         self.lone.see_wrapped_step()
 
@@ -240,7 +247,9 @@ class WrappedModel:
             self._drain("decentral.state_dict")
             self.optimizer.loop.finish_left_loop()
         job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
-        return self.saver.save() | job_step | self.optimizer.loop.newest_state.name_job()
+        position = self.optimizer.epochs.feed.state_dict()
+        data = {} if position is None else {"data": position}
+        return self.saver.save() | job_step | data | self.optimizer.loop.newest_state.name_job()
 
     def _saves_alone(self) -> bool:
         """Return whether to save while an asynchronous run goes on, since the other ranks do not join in this save."""
@@ -253,6 +262,21 @@ class WrappedModel:
         votes = vote_between_steps(self.world, coordination, "decentral.state_dict", steps, is_patient=is_patient)
         self._has_saved_alone = votes is None
         return self._has_saved_alone
+
+    def is_called_by_all(self, call: str) -> bool:
+        """Return whether all living ranks make a call that saves; if not, tell the user once."""
+        if self.rounds.is_in_loop and self.rounds.has_own_pace:
+            is_by_all = False
+        elif self.optimizer.loop.is_behind:
+            return True  # the average will tell that this node is alone
+        else:
+            is_by_all = self._save_votes.do_all_come(call, self.average.position)
+        if not is_by_all and not self._has_told_of_lone_save:
+            self._has_told_of_lone_save = True
+            line = f"node {self.world.rank} calls {call} without the others, so it saves its own model and optimizer; "
+            line += "call it on all ranks to save the merged model, and to resume exactly"
+            log_event(logging.WARNING, "saved_alone", line, node=self.world.rank)
+        return is_by_all
 
     def _drain(self, action: str) -> None:
         """Finish the communication that is under way, within the script's call `action`."""
@@ -270,6 +294,7 @@ class WrappedModel:
         self.saver.load(saved)
         self.optimizer.loop.job_step = saved.get("job_step", self.rounds.round)
         self.optimizer.loop.newest_state.see_load(self.optimizer.loop.job_step, saved)
+        self.optimizer.epochs.load_position(saved.get("data"))
         self._loaded.add("algorithm")
 
     def leave(self, reason: str) -> None:

@@ -5,6 +5,7 @@ An algorithm steps a flat vector with a flat gradient, through the protocols `Op
 """
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,11 +16,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.config.signatures import read_signature
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.interface.optimizer import GradientPart, describe_beyond_sgd
 from decentral.interface.peer import Layout
 from decentral.optim.lookahead import unwrap_lookahead
+from decentral.patches.collective_count import count_collectives
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 Closure = Callable[[], Tensor]
@@ -56,6 +58,7 @@ class UserOptimizer:
         needs_closure: whether the optimizer's `step` requires a closure, as that of LBFGS does.
         answer: the latest gradient of the user's loop, until the algorithm has finished its round.
         is_stepping: True while the user's optimizer steps for the algorithm.
+        warns_of_collectives: whether a step that uses torch's default process group gets a warning.
         gather: takes this node's numbers, and returns the numbers of each node. All nodes call it together.
         ranks: the ranks that must take the same steps. A closure returns the mean of their losses to each of them.
     """
@@ -70,6 +73,7 @@ class UserOptimizer:
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
         self.is_stepping = False
+        self.warns_of_collectives = False
         self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
         self.ranks = NodeRanks()
         self._never_used: list[bool] | None = None
@@ -187,12 +191,20 @@ class UserOptimizer:
         for group in groups:
             group["lr"] = group["lr"] * self._rate_factor
         self.is_stepping = True
+        collectives = count_collectives() if self.warns_of_collectives else 0
         try:
             yield
         finally:
             self.is_stepping = False
             for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
+        if self.warns_of_collectives and count_collectives() > collectives:
+            self.warns_of_collectives = False
+            warnings.warn(
+                f"{type(self._optimizer).__name__} communicates by torch.distributed in its step, so all ranks still "
+                "wait for each other and send as much as before; give decentral.wrap its form for a single process",
+                stacklevel=find_stack_level(),
+            )
 
     def _step(self, gradient: Tensor, alike: bool) -> None:
         answer = self.answer

@@ -12,6 +12,7 @@ The saved dict has these keys:
                        model and the local optimizer, which have state dicts of their own
     rank, ranks        only for a node of several ranks: the index of this rank, and how many ranks the node has
     job_step           only for asynchronous methods: the mean number of steps of a node
+    data               only after `optimizer.epoch` or `batches`: the node's position in its data (`data/feed.py`)
     job                only with `survive`: a random name of the job
     plan               only for a planned topology: the text of the plan's file
     resets             only if the loop has reset parameters: the time of each parameter's last reset (`ResetLog`)

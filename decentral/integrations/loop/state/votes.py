@@ -4,10 +4,15 @@ Each vote is a meeting (`coordination/meeting.py`), to which a rank comes only w
 steps cost no message.
 """
 
+from collections import Counter
+from dataclasses import replace
 from typing import NamedTuple
 
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.patches.collective_count import count_collectives
 from decentral.runtime.coordination.meeting import SPARE_STEPS, Place
 from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.coordination.reports import Position
 from decentral.runtime.launch.world import World
 
 
@@ -58,3 +63,30 @@ def vote_between_steps(
     if world.ranks.any("a save or a load", not outcome.is_complete):
         return None
     return sum(map(bool, outcome.values.values()))
+
+
+class SaveVotes:
+    """Finds out whether all ranks make a call that saves, or only the main process, as a script for DDP may."""
+
+    def __init__(self, world: World, coordination: Coordination, rounds: RoundProgress) -> None:
+        self._world = world
+        self._coordination = coordination
+        self._rounds = rounds
+        self._counts = Counter[int]()  # of this rank's calls, by the round
+
+    def do_all_come(self, call: str, position: Position) -> bool:
+        """Wait until all living nodes have come to the same call, and return True; or False if one has gone past it.
+
+        Args:
+            position: where this rank is in its script.
+        """
+        rounds = self._rounds
+        transport = self._world.transport
+        place = Place("save", call, transport.timeout_s, position, rounds.step_count, collectives=count_collectives())
+        if rounds.is_asynchronous:  # in whose steps a rank hardly waits
+            place = replace(place, spare_steps=SPARE_STEPS, is_repeated=True, waiting_s=transport.patience_s)
+        else:
+            self._counts[rounds.round] += 1
+            place = replace(place, name=f"save/{rounds.round}/{self._counts[rounds.round]}")
+        outcome = self._coordination.meet(place, call)
+        return outcome.is_complete and {*outcome.values.values()} == {call}

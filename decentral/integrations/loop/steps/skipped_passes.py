@@ -19,6 +19,9 @@ class SkippedPasses:
     Args:
         rounds: the rounds of this optimizer.
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
+
+    Attributes:
+        is_expected: whether the pass under way is skipped by decentral itself, for lack of a batch.
     """
 
     def __init__(
@@ -29,6 +32,7 @@ class SkippedPasses:
         self._list_rounds = list_rounds
         self._answers_before: dict[int, int] = {}  # each model's `answer_total` before this loop, by its number
         self._has_warned = False
+        self.is_expected = False
 
     def begin_loop(self) -> None:
         """Note how often each wrapped optimizer has been stepped so far. Call this when a loop begins."""
@@ -48,7 +52,9 @@ class SkippedPasses:
                     "found a pass of `optimizer.steps` without optimizer.step() in a loop that steps a second wrapped "
                     "optimizer, for whose step other ranks would wait; draw another minibatch within the pass"
                 )
-        if not self._has_warned:
+        is_expected = self.is_expected
+        self.is_expected = False
+        if not (self._has_warned or is_expected):
             self._has_warned = True
             warnings.warn(
                 f"node {self._world.rank} has ended a pass of `optimizer.steps` without optimizer.step(), so it takes "

@@ -16,7 +16,7 @@ The ranks of a node must have the same passes. So they all use the largest of th
 import logging
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import asdict
 from functools import partial
@@ -34,7 +34,9 @@ from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
 from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.script_collectives import CollectiveWatch
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
+from decentral.runtime.coordination.end_request import EndRequest
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd, Reason
 from decentral.runtime.drivers.rank import RankDriver
@@ -53,6 +55,7 @@ class StepLoop:
 
     Attributes:
         is_over: whether the job has ended all loops without this node, and the node has taken the job's last model.
+        convert_step: returns the step that schedulers are to be at, for the job's step.
     """
 
     def __init__(
@@ -67,6 +70,9 @@ class StepLoop:
         self.newest_state = newest_state
         self._take_last_model = take_last_model
         self.is_over = False
+        self.convert_step: Callable[[int], int] = int
+        self._collectives = CollectiveWatch(driver) if rounds.has_own_pace and world.size > 1 else None
+        self._request: EndRequest | None = None  # in a loop that any node may end
         self._skipped_passes = SkippedPasses(world, rounds, list_rounds)
         self._world = world
         self._driver = driver
@@ -178,7 +184,7 @@ class StepLoop:
         """
         if self._end is None:
             return
-        self._rounds.drain()
+        self._drain()
         step = int(self._max_in_node(self._end.read_common_step()))
         self._end = None
         self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
@@ -186,6 +192,10 @@ class StepLoop:
         self._step_count = self._rounds.step_count  # the pass that was left does not count as a step of the job
         if moves_schedulers:
             self._update_schedulers()
+
+    def _drain(self) -> None:
+        with self._collectives.watch_end() if self._collectives else nullcontext():
+            self._rounds.drain()
 
     def follow_others(self) -> None:
         """If this rank has left its last loop early, bring the schedulers to the job's step; for `finish_steps`."""
@@ -255,9 +265,44 @@ class StepLoop:
             self._finish_last_loop()
             yield from self._run(steps, None, scheduler, optimizers)
 
+    def iterate_open_part(
+        self, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]
+    ) -> Iterator[int]:
+        """Yield the passes of at most so many further steps, which any node may end sooner by `request_end`."""
+        self._finish_last_loop()
+        loaded_steps = max(self.job_step - self._find_next_start(), 0)
+        name = f"loop {self._calls + 1}"
+        self._request = EndRequest(self._coordination, name, self._world.transport.timeout_s)
+        try:
+            yield from self._run(loaded_steps + steps, None, scheduler, optimizers)
+        finally:
+            self._request = None
+
+    def request_end(self) -> None:
+        """Ask all nodes to end the loop of `iterate_open_part` soon. The node's ranks call this together."""
+        if self._request is not None:
+            self._request.post()
+
+    def any_rank(self, holds: bool) -> bool:
+        """Return whether something holds at any rank of this node; they call this together."""
+        return bool(self._max_in_node(holds))
+
+    def follow_step(self) -> None:
+        """Bring the schedulers to the job's step, after `convert_step` has changed."""
+        self._update_schedulers()
+
+    def expect_skipped_pass(self) -> None:
+        """Do not warn that the pass under way ends without a step."""
+        self._skipped_passes.is_expected = True
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether all further loops are empty, since the job is over or was stopped."""
+        return self.is_over or self._is_stopped
+
     def is_with_job(self) -> bool:
         """Return whether the job goes on, and expects this node after its last loop. Its ranks call this together."""
-        return not (self.is_over or self._is_stopped or self.is_behind)
+        return not (self.has_ended or self.is_behind)
 
     def _run(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
@@ -323,7 +368,7 @@ class StepLoop:
 
     def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
         may_jump = self._rounds.has_own_pace or self._world.transport.survive
-        self._schedulers = LoopSchedulers(named, optimizers, step, may_jump=may_jump)
+        self._schedulers = LoopSchedulers(named, optimizers, self.convert_step(step), may_jump=may_jump)
         self._has_found_schedulers = True
         if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
             self._warn(
@@ -378,6 +423,9 @@ class StepLoop:
         round = self._rounds.round
         if self._agree_on_stop(round):
             return False
+        if (request := self._request) is not None:
+            is_due = self._world.ranks.is_first and request.is_due(round)
+            budget.end = min(budget.end, round) if self._max_in_node(is_due) else budget.end
         if budget.seconds is None:
             return round < budget.end
         clocks = [[self._agree_on_spent_s()]]
@@ -422,6 +470,8 @@ class StepLoop:
             has_budget_left = self.job_step < budget.end
         else:
             has_budget_left = self._agree_on_spent_s() < budget.seconds
+        if self._request is not None and self._max_in_node(self._request.is_posted):
+            has_budget_left = False
         is_stopping = self._world.transport.survive and self._max_in_node(self._coordination.is_stop_requested)
         if has_budget_left and not is_stopping:
             return True
@@ -429,7 +479,7 @@ class StepLoop:
         self._stop_counting()
         self._agree_on_total(total)
         if self._announce_end(Reason.STOPPED if is_stopping else Reason.SPENT) or self._rounds.works_on_request:
-            self._rounds.drain()  # always with a hub, whose other nodes cannot end while they await a job
+            self._drain()  # always with a hub, whose other nodes cannot end while they await a job
         return False
 
     def _announce_end(self, own_reason: Reason) -> bool:
@@ -459,10 +509,13 @@ class StepLoop:
         rounds = self._rounds
         answers_before = rounds.answer_total
         round_before = rounds.round
-        yield self._update_schedulers(is_pass=True)
+        step = self._update_schedulers(is_pass=True)
+        with self._collectives.watch_pass() if self._collectives else nullcontext():
+            yield step
         if rounds.answer_total == answers_before:
             self._skipped_passes.take_step()
         else:
+            self._skipped_passes.is_expected = False
             self._schedulers.see_pass()
         if rounds.round > round_before:
             self._count_step()
@@ -479,7 +532,7 @@ class StepLoop:
         step = self.job_step
         if is_pass and self._budget.seconds is None:  # others may have spent the budget since this step began
             step = min(step, self._budget.end - 1)
-        self._schedulers.follow(step)
+        self._schedulers.follow(self.convert_step(step))
         if self._rounds.is_asynchronous and self._driver.health is not None:
             self._driver.health.reporter.report.job_step = step
         return step

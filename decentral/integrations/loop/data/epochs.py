@@ -1,0 +1,149 @@
+"""Implements `optimizer.epoch`: steps that last until all nodes have used their batches.
+
+How many steps that takes depends on the nodes that die and come meanwhile. So an epoch consists of *parts*, each a loop
+of `StepLoop`. After each part the nodes meet, and tell what they have left. The outcome stays in the job's store, where
+a script that was started again finds it, and so goes through the same parts.
+
+A node without a batch waits at the end of the part, if no other node needs its steps. Otherwise it asks all to end the
+part, and takes part in later steps without a gradient.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from decentral.errors import ExcludedNodeError
+from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH, Feed
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.runtime.coordination.meeting import Place
+from decentral.runtime.coordination.rank import Coordination
+from decentral.runtime.launch.world import World
+
+_CALL = "the end of its batches"
+
+
+class Standing(NamedTuple):
+    """Where the job is in its data, as all nodes know it after a meeting."""
+
+    epoch: int
+    used: int  # batches that the nodes have used in this epoch
+    left: int  # the most batches that any node may yet use; 0 at the end of the epoch
+    nodes: int  # how many have come to the meeting
+
+
+class EpochLoop:
+    """Runs the epochs of one wrapped optimizer. All ranks make the same calls.
+
+    Attributes:
+        standing: as of the last meeting; None before the first.
+    """
+
+    def __init__(
+        self, world: World, coordination: Coordination, rounds: RoundProgress, loop: StepLoop, feed: Feed
+    ) -> None:
+        self._world = world
+        self._coordination = coordination
+        self._rounds = rounds
+        self._loop = loop
+        self.feed = feed
+        self.standing: Standing | None = None
+        self._rollbacks = 0  # loads of a checkpoint after the first meeting, which then meet anew
+
+    def load_position(self, position: Mapping[str, Any] | None) -> None:
+        """Go on from what the feed's `state_dict` has returned. After the first epoch has begun, all ranks load."""
+        if position is not None:
+            self.feed.load_state_dict(position, is_rollback=self.standing is not None)
+            self._rollbacks += self.standing is not None
+            self.standing = None
+
+    def iterate(self, epoch: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[Any]:
+        """Yield this node's batches of an epoch; see `GossipOptimizer.epoch`."""
+        loop = self._loop
+        if loop.has_ended:
+            return
+        loop.begin_call(0, scheduler, optimizers)
+        standing = self.standing or self.meet()
+        if standing.epoch < epoch:
+            standing = self.begin_epoch(epoch)
+        while standing.epoch == epoch and standing.left and not loop.has_ended:
+            # Nodes at their own pace count the mean of their steps, and end by leaving.
+            steps = UNKNOWN_LENGTH if self._rounds.has_own_pace else standing.left
+            with closing(self.iterate_passes(steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
+                for _ in passes:
+                    yield from self._iterate_step()
+            standing = self.meet()
+
+    def _iterate_step(self) -> Iterator[Any]:
+        """Yield batches until the script has stepped the optimizer."""
+        answers = self._rounds.answer_total
+        while self._rounds.answer_total == answers:
+            if not (batches := self.feed.take()):
+                self._loop.expect_skipped_pass()
+                return
+            yield batches[0]
+
+    def begin_epoch(self, epoch: int) -> Standing:
+        """Go on to a later epoch, and return the standing at its start."""
+        assert self.standing is not None
+        if self.feed.epoch < epoch:  # it may be further, in a script that was started again
+            self.feed.move_to(epoch)
+        self.standing = self.standing._replace(epoch=epoch, used=0, left=UNKNOWN_LENGTH)
+        return self.standing
+
+    def iterate_passes(self, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
+        """Run a part of at most so many steps. Yield the job's step for each pass for which the node has a batch."""
+        assert self.standing is not None
+        loop = self._loop
+        rounds = self._rounds
+        may_leave = rounds.is_asynchronous and rounds.node.algorithm.never_waits and not rounds.works_on_request
+        has_run_out = self.standing.left < UNKNOWN_LENGTH and not rounds.works_on_request and not self._has_batch()
+        with closing(loop.iterate_open_part(steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
+            for step in passes:
+                if self._has_batch():
+                    yield step
+                elif may_leave:
+                    break
+                else:
+                    loop.expect_skipped_pass()
+                if not (may_leave or has_run_out or self._has_batch()):
+                    has_run_out = True
+                    loop.request_end()
+        with suppress(ExcludedNodeError):  # the node comes back before its next step
+            loop.finish_left_loop()
+
+    def _has_batch(self) -> bool:
+        return self.standing is not None and self.feed.epoch == self.standing.epoch and self.feed.has_more()
+
+    def meet(self) -> Standing:
+        """Meet the other nodes before the first part or after a part, and return the new standing."""
+        feed = self.feed
+        rounds = self._rounds
+        is_idle = rounds.works_on_request and not rounds.answer_total  # as a hub, which never uses a batch
+        rows = self.gather("standing", [feed.epoch, feed.count_used(), feed.count_left(), is_idle])
+        epoch = max(row[0] for row in rows)
+        if feed.epoch < epoch:  # its checkpoint is older, or it has missed the end of an epoch
+            feed.move_to(epoch)
+        current = [row for row in rows if row[0] == epoch]
+        working = [row for row in current if not row[3]] or current
+        used = max(row[1] for row in current)
+        self.standing = Standing(epoch, used, max(row[2] for row in working), len(rows))
+        return self.standing
+
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """Return a value, fit for JSON, of each node that is with the job here; once for each name after a part.
+
+        A node that is behind gets the values that the others have had.
+        """
+        world = self._world
+        text = ""
+        if world.ranks.is_first:
+            place = Place(f"{name}/{self._loop.calls}/{self._rollbacks}", _CALL, world.transport.timeout_s)
+            values = {world.rank: value} if self._loop.is_over else self._coordination.meet_or_learn(place, value)
+            text = json.dumps([*values.values()])
+        rows: list[Any] = json.loads(world.ranks.broadcast_bytes(_CALL, text.encode()))
+        return rows

@@ -1,0 +1,104 @@
+"""`EpochSampler`: the batches of a data set that all nodes can read."""
+
+from collections.abc import Callable, Iterator, Sized
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import IterableDataset, Sampler
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop import job
+
+
+class EpochSampler(Sampler[list[int]]):
+    """A batch sampler with which an epoch gives each sample to one rank, however fast the nodes are and how many.
+
+    All nodes make the same shuffle. Each works through its own part of it, and then helps slow and absent nodes with
+    theirs. After a node's death, the few batches that it had in hand are missing, or are used twice if it returns.
+
+    Give it to a `DataLoader` as `batch_sampler`, and iterate by `optimizer.epoch` or `optimizer.batches`. Its length is
+    the number of steps in an epoch of the nodes that have started the job.
+
+    Args:
+        data: the data set, the same on all ranks; or a sampler whose order is the same on all ranks in each epoch.
+        batch_size: samples in a batch of one rank, the same on all ranks.
+        shuffle: whether to shuffle a data set anew in each epoch.
+        seed: of the shuffles, the same on all ranks.
+        drop_last: whether to leave out the last batch if it is short.
+
+    Raises:
+        ConfigError: `decentral.init` was not called, the data have no index or no batch, or the size is not positive.
+
+    Example:
+        >>> loader = torch.utils.data.DataLoader(inputs, batch_sampler=decentral.EpochSampler(inputs, 4))
+        >>> for batch in optimizer.epoch(loader, 0):
+        ...     model(batch).sum().backward()
+        ...     optimizer.step()
+    """
+
+    def __init__(
+        self, data: Any, batch_size: int, *, shuffle: bool = True, seed: int = 0, drop_last: bool = False
+    ) -> None:
+        if isinstance(data, IterableDataset) or not isinstance(data, Sized):
+            raise ConfigError(
+                f"found a {type(data).__name__} for EpochSampler; required: data with a length and an index; give "
+                "other data to a DataLoader without a sampler, each node its own"
+            )
+        if not _is_positive(batch_size):
+            raise ConfigError(f"found batch_size={batch_size!r}; required: a positive number of samples")
+        self._data: Sized = data
+        self._shuffle = shuffle
+        self._seed = seed
+        world = job.get_session().world
+        self._rank = world.ranks.index
+        self._ranks = world.ranks.size
+        self._nodes = len(world.starting_nodes)
+        self._drop_last = drop_last
+        self._node_size = self._ranks * batch_size
+        self.batch_count = self._divide(len(data), self._node_size)
+        """The number of batches in an epoch, of all nodes together. The ranks of a node divide each of them."""
+        if not self.batch_count:
+            raise ConfigError(f"found {len(data)} samples for a node's batch of {self._node_size}; required: one batch")
+        self.claim: Callable[[], int | None] | None = None
+        """Returns the number of this node's next batch, or None at the end of the epoch; set by the loop."""
+        self._epoch = 0
+
+    def _divide(self, count: int, size: int) -> int:
+        return count // size if self._drop_last else -(-count // size)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Choose the shuffle; `optimizer.epoch` and `optimizer.batches` call this."""
+        self._epoch = epoch
+
+    def __len__(self) -> int:
+        return max(self._divide(self.batch_count, self._nodes), 1)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        if self.claim is None:
+            raise ConfigError(
+                "found a loop over a loader with an EpochSampler, whose batches depend on the other nodes; write "
+                "`for batch in optimizer.epoch(loader, epoch)`, or take batches from optimizer.batches(loader)"
+            )
+        order = self._order_samples()
+        for number in iter(self.claim, None):
+            of_node = order[number * self._node_size :][: self._node_size]
+            own = of_node[self._rank :: self._ranks]
+            yield (own if len(own) else of_node[:1]).tolist()  # each rank of a node needs a sample
+
+    def _order_samples(self) -> torch.Tensor:
+        """Return the indices `(n,)` of the samples in this epoch's order."""
+        data = self._data
+        if isinstance(data, Sampler):
+            if hasattr(data, "set_epoch"):
+                data.set_epoch(self._epoch)
+            return torch.from_numpy(np.fromiter(data, np.int64))
+        if not self._shuffle:
+            return torch.arange(len(data), device="cpu")
+        generator = torch.Generator().manual_seed(self._seed + self._epoch)
+        return torch.randperm(len(data), generator=generator, device="cpu")
+
+
+def _is_positive(count: object) -> bool:
+    return isinstance(count, Integral) and int(count) > 0
