@@ -13,10 +13,16 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop import api, job
+from decentral.integrations.loop.model.joint_model import find_owners, join_models
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
-from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, use_merged
-from decentral.integrations.trainers.node_state import load_node_state, read_node_state, write_node_state
+from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, saves_alone, use_merged
+from decentral.integrations.trainers.node_state import (
+    load_node_state,
+    read_node_state,
+    remove_node_states,
+    write_node_state,
+)
 from decentral.integrations.trainers.prepared_models import guard_prepared_models
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import read_own_batches, share_generator
@@ -29,9 +35,9 @@ from decentral.runtime.launch.nodes.counting import RanksPerNode
 def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
     """Make `accelerator.prepare` use `decentral.wrap` in place of DDP; call this before it, on every rank.
 
-    `save_model`, `get_state_dict` and `save_state` then have the merged model, and need all ranks. `save_state` and
-    `load_state` also have each node's own state, and `log` adds `decentral.stats`. Ranks agree on a loader's shuffles
-    when they prepare it, and not at the start of each epoch.
+    `save_model`, `get_state_dict` and `save_state` then have the merged model; on the main process alone, that
+    node's own. `save_state` and `load_state` also have each node's own state, and `log` adds `decentral.stats`. Ranks
+    agree on a loader's shuffles when they prepare it, and not at the start of each epoch.
 
     Args:
         accelerator: before it has prepared a model.
@@ -74,6 +80,7 @@ class _Gossip:
         self._arguments = arguments
         self._folder = Path()
         self._saving = ExitStack()  # the contexts of a `save_state`
+        self._is_saving_alone = False
         wrap_method(accelerator, "prepare", self._prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
         guard_prepared_models(accelerator, "give accelerator.prepare its optimizer too, and step the one it returns")
@@ -81,7 +88,7 @@ class _Gossip:
         wrap_method(accelerator, "prepare_data_loader", self._prepare_loader)
         for loader in list_prepared_loaders(accelerator):
             share_generator(loader)
-        accelerator.get_state_dict = lambda model, unwrap=True: copy_merged_state(model)  # noqa: ARG005
+        accelerator.get_state_dict = self._copy_state
         wrap_method(accelerator, "log", self._log)
         accelerator.register_save_state_pre_hook(self._write_nodes)
         accelerator.register_load_state_pre_hook(self._see_load)
@@ -99,20 +106,24 @@ class _Gossip:
         """Wrap an optimizer that the script gives `accelerator.prepare_optimizer` itself."""
         if not any(isinstance(nested, GossipOptimizer) for nested in list_nested_optimizers(optimizer)):
             optimizer = self._wrap(optimizer, list_prepared_models(self._accelerator))
-        return prepare(optimizer, *positional, **named)
+        prepared = prepare(optimizer, *positional, **named)
+        wrapped = next(nested for nested in list_nested_optimizers(optimizer) if isinstance(nested, GossipOptimizer))
+        vars(prepared).update(steps=wrapped.steps, epoch=wrapped.epoch, batches=wrapped.batches)
+        return prepared
 
     def _prepare_loader(self, prepare: Any, *positional: Any, **named: Any) -> Any:
         return share_generator(prepare(*positional, **named))
 
     def _wrap(self, optimizer: Optimizer, models: list[nn.Module]) -> Optimizer:
-        """Wrap an optimizer together with the model that has its parameters; return the wrapped optimizer."""
-        first = optimizer.param_groups[0]["params"][0]
-        model = next((candidate for candidate in models if first in {*candidate.parameters()}), None)
-        if model is None:
+        """Wrap an optimizer together with the models that have its parameters; return the wrapped optimizer."""
+        owners = find_owners(optimizer, models)
+        if not owners:
             raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
-        shard_within_node(self._accelerator, model, optimizer)
-        if self._accelerator.device_placement and not has_shards(model):
-            model.to(self._accelerator.device)
+        for owner in owners:
+            shard_within_node(self._accelerator, owner, optimizer)
+            if self._accelerator.device_placement and not has_shards(owner):
+                owner.to(self._accelerator.device)
+        model = join_models(owners)
         wrapped_optimizer = api.wrap(model, optimizer, **self._arguments)[1]
         shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
         if shared_kinds and any(wrapped.rounds.has_own_pace for wrapped in api.list_wrapped(model)):
@@ -126,8 +137,15 @@ class _Gossip:
 
     def _list_models(self) -> list[tuple[nn.Module, str]]:
         """Return the wrapped models, and the folders of their nodes' files within a checkpoint."""
-        models = [model for model in list_prepared_models(self._accelerator) if api.list_wrapped(model)]
+        wraps = (wrapped for model in list_prepared_models(self._accelerator) for wrapped in api.list_wrapped(model))
+        models = [*dict.fromkeys(wrapped.model.module for wrapped in wraps)]
         return [(model, f"decentral_{number}" if number else "") for number, model in enumerate(models)]
+
+    def _copy_state(self, model: nn.Module, unwrap: bool = True) -> dict[str, Any]:  # noqa: ARG002
+        """Stand in for `get_state_dict`, by which `save_model` and `save_state` read a model."""
+        if self._is_saving_alone or saves_alone(model, "accelerator.get_state_dict or save_model"):
+            return model.state_dict()
+        return copy_merged_state(model)
 
     def _log(self, log: Any, values: Mapping[str, Any], *positional: Any, **named: Any) -> None:
         models = self._list_models()
@@ -135,13 +153,20 @@ class _Gossip:
 
     @contextmanager
     def _merge(self, *_: Any, **__: Any) -> Iterator[None]:
-        """Context of `save_state`, in which the models hold the average of all nodes."""
+        """Context of `save_state`, in which the models hold the average of all nodes, if all ranks save."""
+        models = self._list_models()
         with self._saving:
-            for model, _name in self._list_models():
+            self._is_saving_alone = bool(models) and saves_alone(models[0][0], "accelerator.save_state")
+            self._saving.callback(setattr, self, "_is_saving_alone", False)
+            for model, _name in [] if self._is_saving_alone else models:
                 self._saving.enter_context(use_merged(model))
             yield
 
     def _write_nodes(self, _models: Any, _weights: Any, folder: str) -> None:
+        if self._is_saving_alone:  # the files of an earlier checkpoint would be loaded in place of this one
+            for _model, name in self._list_models():
+                remove_node_states(Path(folder, name))
+            return
         for model, name in self._list_models():
             write_node_state(model, self._accelerator.step, Path(folder, name))
             for wrapped in api.list_wrapped(model):

@@ -7,29 +7,29 @@ nodes' models. A checkpoint holds the merged model, and each rank saves its own 
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch.optim import Optimizer
 
 try:
+    from lightning.pytorch.callbacks import BaseFinetuning
     from lightning.pytorch.strategies import DDPStrategy
 except ModuleNotFoundError:
+    from pytorch_lightning.callbacks import BaseFinetuning
     from pytorch_lightning.strategies import DDPStrategy
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api, job
+from decentral.integrations.loop import api
 from decentral.integrations.trainers.merged_model import copy_merged_state, hold_merged, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import (
     NodeState,
     dump_node_state,
     keep_saved_plan,
     load_node_state,
-    name_rank_suffix,
 )
+from decentral.integrations.trainers.strategies import allow_unscaling, join_job, name_node_file
 from decentral.runtime.launch.nodes.counting import RanksPerNode
-from decentral.runtime.launch.process_settings import use_environment
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]
@@ -60,32 +60,26 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     def setup_environment(self) -> None:
         self.set_world_ranks()
-        # Without another launcher, Lightning starts the ranks itself, and leaves out these variables.
-        local_size = os.environ.get("LOCAL_WORLD_SIZE", str(self.num_processes))
-        variables = {"RANK": str(self.global_rank), "LOCAL_WORLD_SIZE": local_size}
-        with use_environment(variables if "MASTER_ADDR" in os.environ else {}):
-            job.ensure_init(self._ranks_per_node)
-        if job.survives():
-            raise ConfigError(
-                "Lightning cannot be combined with `survive`: its loops and callbacks wait for every rank; use "
-                "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
-            )
+        join_job(self, self._ranks_per_node)
         super().setup_environment()
 
     def configure_ddp(self) -> None:
         """Leave the model as it is: `setup_optimizers` wraps it."""
 
     def setup_optimizers(self, trainer: Any) -> None:
+        for callback in trainer.callbacks:
+            if isinstance(callback, BaseFinetuning):
+                raise ConfigError(
+                    f"found {type(callback).__name__}, which unfreezes layers during the training, while nodes "
+                    "exchange a fixed set of parameters; unfreeze them between two calls of `fit`"
+                )
         super().setup_optimizers(trainer)
         with keep_saved_plan(self._arguments, self._saved) as arguments:
             self.optimizers: list[Optimizer] = [
                 api.wrap(self.model, optimizer, **arguments)[1] for optimizer in self.optimizers
             ]
-        for optimizer in self.optimizers:  # or Lightning would neither unscale nor clip the gradients
-            vars(optimizer)["_step_supports_amp_scaling"] = False
-        scaler = getattr(self.precision_plugin, "scaler", None)
-        if scaler is not None:
-            scaler.step = partial(_step_after_overflow_too, scaler)
+        for optimizer in self.optimizers:
+            allow_unscaling(optimizer, self.precision_plugin)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
         trainer = self.lightning_module.trainer
@@ -108,19 +102,24 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def on_train_end(self) -> None:
         hold_merged(self.model)
 
+    def teardown(self) -> None:
+        """Keep WORLD_SIZE, which Lightning removes, if the user has set the launcher's variables."""
+        kept = {name: os.environ[name] for name in ("RANK", "WORLD_SIZE") if name in os.environ}
+        super().teardown()
+        if "RANK" in kept:
+            os.environ.update(kept)
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         return copy_merged_state(self.lightning_module)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         if "optimizer_states" in checkpoint:
             node_state = dump_node_state(self.lightning_module, checkpoint["global_step"])
-            self.checkpoint_io.save_checkpoint(
-                node_state, self._name_node_file(filepath), storage_options=storage_options
-            )
+            self.checkpoint_io.save_checkpoint(node_state, name_node_file(filepath), storage_options=storage_options)
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        self.checkpoint_io.remove_checkpoint(self._name_node_file(filepath))
+        self.checkpoint_io.remove_checkpoint(name_node_file(filepath))
         super().remove_checkpoint(filepath)
 
     def load_checkpoint(self, checkpoint_path: Any, *positional: Any, **named: Any) -> dict[str, Any]:
@@ -130,7 +129,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         if self.lightning_module.trainer.state.fn == "fit":
             link = Path(checkpoint_path)  # may be a symbolic link, such as last.ckpt
             with suppress(FileNotFoundError):
-                file = self._name_node_file(link.resolve() if link.is_symlink() else checkpoint_path)
+                file = name_node_file(link.resolve() if link.is_symlink() else checkpoint_path)
                 node_state = self.checkpoint_io.load_checkpoint(file)
                 self._saved = node_state if node_state["step"] == checkpoint.get("global_step") else None
         return checkpoint
@@ -140,19 +139,3 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         saved = self._saved
         self._saved = None
         load_node_state(self.model, saved, self._loaded_path)
-
-    def _name_node_file(self, checkpoint: Any) -> str:
-        """Return the path of this rank's own file beside the checkpoint at the path `checkpoint`."""
-        return f"{checkpoint}.node{job.rank()}{name_rank_suffix()}"
-
-
-def _step_after_overflow_too(scaler: Any, optimizer: Optimizer, **options: Any) -> Any:
-    """Replace `GradScaler.step`, so that the optimizer's `step` is called even after an overflow.
-
-    GradScaler would skip that call, and the neighbors would wait for this node's round.
-    """
-    vars(optimizer)["_step_supports_amp_scaling"] = True
-    try:
-        return type(scaler).step(scaler, optimizer, **options)
-    finally:
-        vars(optimizer)["_step_supports_amp_scaling"] = False

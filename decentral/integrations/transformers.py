@@ -9,16 +9,15 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from pathlib import Path
 from typing import Any
 
-import torch
 from accelerate import DistributedType
 from torch.optim import Optimizer
-from transformers import DefaultFlowCallback, TrainerCallback
+from transformers import TrainerCallback
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api, job
 from decentral.integrations.loop.wrapped_model import WrappedModel
-from decentral.integrations.trainers.job_steps import JobSteps
-from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, use_merged
+from decentral.integrations.trainers.job_events import SignalCheckpoint
+from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, saves_alone, use_merged
 from decentral.integrations.trainers.node_state import (
     NodeState,
     check_same_step,
@@ -27,17 +26,15 @@ from decentral.integrations.trainers.node_state import (
     read_node_state,
     write_node_state,
 )
+from decentral.integrations.trainers.own_pace import OwnPace
 from decentral.integrations.trainers.prepared_models import guard_prepared_models
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
-from decentral.integrations.trainers.shuffles import read_own_batches, seed_sampler
+from decentral.integrations.trainers.shuffles import read_own_batches
 from decentral.integrations.trainers.trl_trainers import check_independent_steps
 from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
 from decentral.patches.accelerate_state import use_state
 from decentral.patches.trainer_methods import get_method, run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
-
-_MOST_PASSES = 10**6
-"""Factor on the Trainer's number of epochs, so that a fast rank does not run out of epochs before the job ends."""
 
 
 def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
@@ -88,11 +85,9 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._distributed_type = trainer.accelerator.distributed_type
         self._survives = job.survives()
         self._has_wrapped = False
-        self._epoch_steps = 1
         self._saved: NodeState | None = None
         self._has_loaded_node_state = False
         self._is_checkpointing = False
-        self._job_steps: JobSteps | None = None
         contexts: dict[str, Callable[..., AbstractContextManager[None]]] = {
             "_load_from_checkpoint": self._read_checkpoint,
             "create_optimizer": self._wrap_optimizer,
@@ -111,9 +106,11 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         for name, context in contexts.items():
             run_within(trainer, name, context)
         wrap_method(trainer, "train", self._train)
-        wrap_method(trainer, "_get_train_sampler", self._build_sampler)
-        wrap_method(trainer, "training_step", self._compute_gradients)
-        wrap_method(trainer, "set_initial_training_values", self._count_epochs)
+        self._pace = OwnPace(trainer)
+        callbacks = trainer.callback_handler.callbacks
+        for place, callback in enumerate(callbacks):
+            if getattr(callback, "jit_manager", None) is not None:
+                callbacks[place] = SignalCheckpoint(callback, lambda: self._wrapped)
 
     @property
     def _wrapped(self) -> WrappedModel | None:
@@ -125,7 +122,6 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def _train(self, train: Any, *positional: Any, **named: Any) -> Any:
         trainer = self._trainer
-        callbacks = self._trainer.callback_handler.callbacks
         if self._has_wrapped and (wrapped := self._wrapped) is not None:
             api.unwrap(trainer.model)
             trainer.optimizer = None if trainer.optimizer is None else wrapped.optimizer.inner
@@ -134,30 +130,14 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
                 output = train(*positional, **named)
             return output._replace(training_loss=output.metrics["train_loss"])  # as `_add_metrics` has corrected it
         finally:
-            if self._job_steps is not None:
-                self._job_steps.close()
-                callbacks[callbacks.index(self._job_steps)] = DefaultFlowCallback()
-                self._job_steps = None
-
-    def _build_sampler(self, build: Any, *positional: Any, **named: Any) -> Any:
-        sampler = build(*positional, **named)
-        settings = self._trainer.args
-        seed_sampler(sampler, settings.seed if settings.data_seed is None else settings.data_seed)
-        return sampler
-
-    def _compute_gradients(self, compute: Any, *positional: Any, **named: Any) -> Any:
-        if self._job_steps is None or not self._job_steps.is_idle:
-            return compute(*positional, **named)
-        return torch.zeros((), device=self._trainer.args.device)
+            self._pace.end()
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
-        if self._job_steps is not None and self._job_steps.is_idle:
+        if self._pace.is_idle:
             self._trainer.accelerator.sync_gradients = False  # so the optimizer takes no step
 
-    def _count_epochs(self, count: Any, *positional: Any, **named: Any) -> tuple[Any, ...]:
-        """Allow for a rank that has many passes in a step of the job; the Trainer still stops at the last step."""
-        epochs, self._epoch_steps, *others = count(*positional, **named)
-        return epochs * _MOST_PASSES, self._epoch_steps, *others
+    def on_optimizer_step(self, *_: Any, **__: Any) -> None:
+        self._trainer.accelerator.sync_gradients = True  # all accelerators of the process share it
 
     def _read_checkpoint(self, resume_from_checkpoint: str, *_: Any, **__: Any) -> AbstractContextManager[None]:
         self._saved = read_node_state(Path(resume_from_checkpoint))
@@ -188,6 +168,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     def _load_node_state(self, checkpoint: str | None) -> None:
         """Load this node's own state, if all nodes can. All ranks call it once a training, even with no checkpoint."""
         is_loaded = load_node_state(self._trainer.model, self._saved, checkpoint)
+        if not is_loaded and self._saved is not None and self._saved["rounds"] and (wrapped := self._wrapped):
+            wrapped.optimizer.epochs.load_position(self._saved["rounds"][0]["algorithm"].get("data"))
         world = job.get_session().world
         if not is_loaded and checkpoint is not None and not world.is_first and not world.returns:
             # `wrap` has given the model node 0's weights, which may be older than those of this node's checkpoint.
@@ -197,21 +179,17 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         wrapped = self._wrapped
-        callbacks = self._trainer.callback_handler.callbacks
-        state.num_train_epochs //= _MOST_PASSES
         if not self._has_loaded_node_state:  # later releases of transformers load nothing without a checkpoint
             self._load_node_state(None)
         self._has_loaded_node_state = False
-        if wrapped is not None and (wrapped.rounds.has_own_pace or self._survives):
-            place = next(place for place, callback in enumerate(callbacks) if isinstance(callback, DefaultFlowCallback))
-            callbacks[place] = self._job_steps = JobSteps(wrapped, self._epoch_steps)
-        elif wrapped is not None:
+        self._pace.begin(wrapped, state)
+        if wrapped is not None and self._pace.steps is None:
             check_same_step(wrapped, state.global_step)
 
     def _add_metrics(self, logs: dict[str, float], *_: Any, **__: Any) -> AbstractContextManager[None]:
         if "loss" in logs or "train_loss" in logs:
-            if self._job_steps is not None:
-                self._job_steps.correct_losses(logs)
+            if self._pace.steps is not None:
+                self._pace.steps.correct_losses(logs)
             logs.update(read_metrics(self._trainer.model))
         return nullcontext()
 
@@ -221,6 +199,9 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return self._merge() if control.should_evaluate or control.should_save else nullcontext()
 
     def _merge(self) -> AbstractContextManager[None]:
+        """Return a context with the merged model; with the node's own, if the other ranks cannot join."""
+        if self._pace.is_apart:
+            return nullcontext()
         self._leave_training_mode()
         return use_merged(self._trainer.model)
 
@@ -231,20 +212,26 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     @contextmanager
     def _evaluate(self, *_: Any, **__: Any) -> Iterator[None]:
-        """Context that evaluates the merged model. Ranks divide the samples; under `survive` each rank takes all."""
+        """Context that evaluates the merged model. Ranks divide the samples, unless they may die or are apart."""
         shard_within_node(self._trainer.accelerator, self._trainer.model)
         with (
             self._merge(),
-            use_state(distributed_type=DistributedType.NO if self._survives else self._distributed_type),
+            use_state(distributed_type=DistributedType.NO if self._evaluates_alone else self._distributed_type),
         ):
             yield
 
     def _load_for_evaluation(self, *_: Any, **__: Any) -> AbstractContextManager[None]:
-        return use_state(num_processes=1, process_index=0) if self._survives else nullcontext()
+        return use_state(num_processes=1, process_index=0) if self._evaluates_alone else nullcontext()
+
+    @property
+    def _evaluates_alone(self) -> bool:
+        return self._survives or self._pace.is_apart
 
     @contextmanager
     def _save(self) -> Iterator[None]:
-        with self._merge(), ExitStack() as stack:
+        with ExitStack() as stack:
+            if self._is_checkpointing or self._pace.is_apart or not saves_alone(self._trainer.model, "save_model"):
+                stack.enter_context(self._merge())
             if self._survives and (wrapped := self._wrapped) is not None:  # the first living node writes for all
                 index = 0 if self._is_writer(wrapped) else max(wrapped.world.job.rank, 1)
                 stack.enter_context(use_state(distributed_type=DistributedType.NO, process_index=index))
@@ -291,7 +278,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return accept_whole_state(self._trainer.model)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        if self._job_steps is not None:
-            self._job_steps.close()
+        if self._pace.steps is not None:
+            self._pace.steps.close()
         self._leave_training_mode()
         hold_merged(self._trainer.model)

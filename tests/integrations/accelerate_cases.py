@@ -158,6 +158,63 @@ def warns_of_generators_that_ranks_share() -> None:
     decentral.unwrap(model)
 
 
+def saves_on_the_main_process_alone() -> None:
+    """The other rank trains on after the first save, and waits in a barrier during the second."""
+    for number, wrapping in enumerate(METHODS_WITH_MEMORY):
+        loop = Loop(**wrapping)
+        folder = Path(f"alone{number}")
+        loop.train_epoch()
+        loop.accelerator.save_state(folder)
+        for _ in range(2):
+            loop.train_epoch()
+            if loop.accelerator.is_main_process:
+                loop.accelerator.save_state(folder)
+                loop.accelerator.save_model(loop.model, folder / "model")
+        loop.accelerator.wait_for_everyone()
+        saved = load_file(folder / "model.safetensors")["weight"]
+        assert torch.equal(load_file(folder / "model/model.safetensors")["weight"], saved)
+        assert not [*folder.glob("decentral_node*")]
+        loop.train_epoch()
+        loop.accelerator.load_state(folder)
+        torch.testing.assert_close(decentral.unwrap(loop.model).weight, saved, rtol=0, atol=1e-4)
+
+
+def trains_two_models_with_one_optimizer() -> None:
+    def build() -> tuple[Any, ...]:
+        torch.manual_seed(0)
+        accelerator = Accelerator(cpu=True)
+        wrap_accelerator(accelerator, algorithm={"name": "diloco", "every": 4})
+        models = nn.Linear(8, 4), nn.Linear(4, 2)
+        optimizer = torch.optim.AdamW(chain(*(model.parameters() for model in models)), lr=0.05)
+        return accelerator, *accelerator.prepare(*models, optimizer)
+
+    def train(accelerator: Any, first: nn.Module, second: nn.Module, optimizer: Any) -> None:
+        for _ in range(3):
+            optimizer.zero_grad()
+            accelerator.backward((second(first(INPUTS)) - decentral.rank()).square().mean())
+            optimizer.step()
+
+    straight, resumed = build(), build()
+    train(*straight)
+    straight[0].save_state("both")
+    resumed[0].load_state("both")
+    for parts in (straight, resumed):
+        train(*parts)
+    for model, other in zip(straight[1:3], resumed[1:3], strict=True):
+        assert torch.equal(flatten(model), flatten(other))
+        assert not is_same_on_ranks(flatten(model))
+        with decentral.evaluate_averaged(model):
+            assert is_same_on_ranks(flatten(model))
+
+
+def has_the_loops_of_a_wrapped_optimizer() -> None:
+    loop = Loop("streaming")
+    for x in loop.optimizer.epoch(loop.loader, 0):
+        loop.accelerator.backward(loop.model(x).square().mean())
+        loop.optimizer.optimizer.step()
+    assert decentral.stats(loop.optimizer)["steps"] == len(loop.loader)
+
+
 if __name__ == "__main__":
     run_cases(
         (
@@ -166,6 +223,9 @@ if __name__ == "__main__":
             stops_early_on_the_word_of_one_rank,
             takes_a_model_that_it_has_not_prepared,
             shuffles_without_meeting,
+            saves_on_the_main_process_alone,
+            trains_two_models_with_one_optimizer,
+            has_the_loops_of_a_wrapped_optimizer,
             warns_of_generators_that_ranks_share,
         )
     )

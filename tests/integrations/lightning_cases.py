@@ -1,7 +1,10 @@
 """The Trainer of Lightning on two ranks; `test_trainers` starts them."""
 
 import logging
-from contextlib import ExitStack
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -9,11 +12,11 @@ from typing import Any
 import lightning
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import decentral
 from decentral.integrations.lightning import GossipStrategy
@@ -22,12 +25,15 @@ from tests.integrations.ranks import (
     check_shares,
     flatten,
     forbid_collectives,
+    is_older,
     is_same_on_ranks,
     run_cases,
 )
 
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+HAS_RESCUE = not is_older("lightning", "2.6")
+"""Whether ModelCheckpoint can save at an exception."""
 
 
 class Regression(lightning.LightningModule):
@@ -190,6 +196,76 @@ def names_what_no_configured_optimizer_trains() -> None:
         fit(Thawing(), "dsgd", limit_val_batches=0)  # which would assert equal models
 
 
+def finds_a_learning_rate() -> None:
+    for algorithm in ("dsgd", {"name": "streaming", "schedule": "auto"}, "streaming"):
+        model = Regression()
+        first = flatten(model)
+        trainer = fit(model, algorithm, 4, callbacks=[LearningRateFinder(1e-4, 0.1, num_training_steps=20)])
+        assert trainer.global_step == 24
+        assert model.lr != 0.01
+        assert trainer.optimizers[0].param_groups[0]["lr"] == model.lr
+        assert is_same_on_ranks(flatten(model))
+        assert not torch.equal(flatten(model), first)
+
+
+class Recording(Regression):
+    """Notes the samples of its steps, and sends itself SIGTERM in one of them."""
+
+    def __init__(self, last_step: int = -1) -> None:
+        super().__init__()
+        self.seen: list[list[float]] = []
+        self.last_step = last_step
+
+    def training_step(self, x: Tensor, number: int) -> Tensor:
+        if self.training:
+            self.seen.append(x[:, 0].tolist())
+        if self.training and self.global_step == self.last_step:
+            os.kill(os.getpid(), signal.SIGTERM)
+        return super().training_step(x, number)
+
+    def validation_step(self, x: Tensor, number: int) -> None:
+        self.log("loss", -float(self.global_step))
+
+
+class Stream(IterableDataset[Tensor]):
+    def __iter__(self) -> Iterator[Tensor]:
+        return iter(INPUTS[decentral.rank() :: 2])
+
+
+def saves_and_resumes_as_under_ddp() -> None:
+    def train(algorithm: Any, data: Any, saving: dict[str, Any], folder: str, resume: Any = None) -> list[list[float]]:
+        saving = dict(saving)
+        model = Recording(saving.pop("last_step", -1))
+        strategy = "ddp" if algorithm is None else GossipStrategy(algorithm=algorithm, buffers="average")
+        options = QUIET | {"enable_checkpointing": True, "callbacks": [ModelCheckpoint(folder, **saving)]}
+        trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=2, **options)
+        with suppress(SystemExit):
+            trainer.fit(model, DataLoader(data, batch_size=4), DataLoader(INPUTS, batch_size=12), ckpt_path=resume)
+        torch.distributed.barrier()
+        return model.seen
+
+    all_kept = {"save_top_k": -1}
+    at_sigterm = all_kept | {"save_on_exception": True, "last_step": 8}
+    savings = [all_kept, all_kept | {"every_n_train_steps": 5}, {"monitor": "loss", "save_top_k": 2}]
+    for number, (data, saving) in enumerate(product((INPUTS, Stream()), [*savings, at_sigterm][: 3 + HAS_RESCUE])):
+        results = []
+        for kind, algorithm in enumerate((None, "streaming", {"name": "streaming", "schedule": "auto"})):
+            folder = f"kept{number}-{kind}"
+            seen = train(algorithm, data, saving, folder)
+            files = sorted(Path(folder).glob("*.ckpt"))
+            resumed = [train(algorithm, data, {"save_top_k": 0}, "none", file) for file in files]
+            results.append(([file.name for file in files], seen, resumed))
+        assert results[0][0], saving
+        assert results[1:] == results[:1] * 2, (saving, [names for names, *_ in results])
+
+
+def refuses_to_unfreeze_layers_at_the_start() -> None:
+    model = Regression()
+    model.backbone = model.layers[0]
+    with pytest.raises(decentral.ConfigError, match="found BackboneFinetuning, which unfreezes"):
+        fit(model, "dsgd", callbacks=[BackboneFinetuning(10)])
+
+
 if __name__ == "__main__":
     logging.getLogger("lightning").setLevel(logging.ERROR)
     run_cases(
@@ -198,6 +274,9 @@ if __name__ == "__main__":
             saves_the_merged_model_and_logs,
             keeps_the_best_model,
             stops_early,
+            finds_a_learning_rate,
+            saves_and_resumes_as_under_ddp,
+            refuses_to_unfreeze_layers_at_the_start,
             clips_under_mixed_precision,
             takes_two_optimizers,
             shuffles_without_meeting,

@@ -3,12 +3,12 @@
 import warnings
 
 from decentral.errors import Notice
-from tests.integrations import lone_training
+from tests.integrations import habit_cases, lone_training
 from tests.integrations.node_cases import trainer_resumes_exactly_with_copies_or_shards
 from tests.integrations.ranks import run_cases
 from tests.integrations.transformers_cases import QUICK
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore", Notice)
-    run_cases((*QUICK, *lone_training.CASES))
+    run_cases((*QUICK, *habit_cases.QUICK, *lone_training.CASES))
     run_cases([trainer_resumes_exactly_with_copies_or_shards], ranks_per_node=2)

@@ -1,6 +1,7 @@
 """Gossip in the loops of transformers, trl, Lightning and accelerate, on real processes."""
 
 import json
+import socket
 import sys
 from pathlib import Path
 
@@ -29,10 +30,17 @@ def test_the_trainers_of_transformers_and_trl_in_more_cases(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("package", ["lightning", "accelerate"])
+@pytest.mark.timeout(800)
+@pytest.mark.usefixtures("imported_trainers")
+def test_the_trainer_saves_and_resumes_as_under_ddp(tmp_path: Path) -> None:
+    start("habit_cases", tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("package", ["lightning", "fabric", "accelerate"])
 @pytest.mark.usefixtures("imported_trainers")
 def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
-    pytest.importorskip(package)
+    pytest.importorskip("lightning" if package == "fabric" else package)
     start(f"{package}_cases", tmp_path)
 
 
@@ -155,6 +163,31 @@ def test_a_trainer_without_a_checkpoint_starts_from_that_of_another_node(
     saved, begun = load_file(tmp_path / "out/checkpoint-20/model.safetensors"), torch.load(tmp_path / "second-0.pt")
     assert all(torch.equal(begun[name], tensor) for name, tensor in saved.items())
     assert rates[0] == [20, pytest.approx(first_rates[20], rel=0.1)]
+
+
+FITTING_TWICE = """
+import sys
+sys.path.insert(0, {root!r})
+import lightning, torch
+from decentral.integrations.lightning import GossipStrategy
+from tests.integrations.lightning_cases import INPUTS, QUIET, Regression
+
+for _ in range(2):
+    strategy = GossipStrategy(algorithm="streaming", topology="auto", buffers="average", ranks_per_node=1)
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, **QUIET)
+    trainer.fit(Regression(), torch.utils.data.DataLoader(INPUTS, batch_size=4))
+"""
+
+
+@pytest.mark.long
+def test_lightning_fits_twice_with_variables_that_are_set_by_hand(tmp_path: Path) -> None:
+    pytest.importorskip("lightning")
+    (tmp_path / "train.py").write_text(FITTING_TWICE.format(root=str(Path(__file__).parents[2])))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        shared = f"WORLD_SIZE=2 MASTER_ADDR=127.0.0.1 MASTER_PORT={server.getsockname()[1]}"
+    first, second = (f"{shared} RANK={rank} LOCAL_RANK={rank} {sys.executable} train.py" for rank in (0, 1))
+    code, log = run(tmp_path, "sh", "-c", f"{second} & {first} && wait $!")
+    assert code == 0, log
 
 
 REFUSED = {

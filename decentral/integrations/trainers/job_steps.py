@@ -1,86 +1,206 @@
-"""Runs the Trainer of transformers in loops of `optimizer.steps`, for ranks that have their own pace or may die.
+"""Runs the Trainer of transformers in the parts of `EpochLoop`, for ranks that have their own pace or may die.
 
-The Trainer's `global_step` is then the job's step, and each of the Trainer's own steps is a pass of such a loop. A loop
-ends wherever all ranks meet: to evaluate, to save, and at the end.
+The Trainer's `global_step` is then a step of the job. It stands for as many batches as under DDP, whichever nodes have
+used them; with a hub or tokens, it is the method's own step. A part ends wherever all ranks *meet*: to evaluate, to
+save, at the end of an epoch, and when a callback of any rank has asked for one of these. The Trainer's own loader and
+epochs only keep its loop running. `job_events.py` gives the callbacks the job's events in their place.
 """
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from math import ceil
 from typing import Any, cast
 
 from transformers import DefaultFlowCallback
 
+from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH
 from decentral.integrations.loop.wrapped_model import WrappedModel
+
+MOST_LAG = 3
+"""Steps by which a rank's `global_step` may trail the job's. So a fast rank leaves out none, and a slow one jumps."""
 
 
 class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     """Takes the place of the callback that decides when to log, evaluate, save and stop.
 
     Args:
-        epoch_steps: the number of the job's steps in an epoch.
+        loader: has the rank's batches.
+        epoch_steps: the number of the Trainer's steps in an epoch; None if the data have no length.
+
+    Attributes:
+        is_at_meeting: whether the last step has ended a part.
+        has_ended_epoch: whether it has also ended an epoch.
     """
 
-    def __init__(self, wrapped: WrappedModel, epoch_steps: int) -> None:
+    def __init__(self, wrapped: WrappedModel, loader: Any, epoch_steps: int | None) -> None:
         self._wrapped = wrapped
+        self._loop = wrapped.optimizer.loop
+        self._epochs = wrapped.optimizer.epochs
+        self._feed = self._epochs.feed
+        self._loader = loader
         self._epoch_steps = epoch_steps
-        self._loop: Generator[int, None, None] | None = None
-        self._end = 0  # the job's step at which the present loop ends
-        self._step = 0  # the job's step
-        self._logged_step = 0  # the job's step when the loss was last logged
-        self._first_step = 0  # the job's step when this training began
+        self._counts_batches = not wrapped.rounds.works_on_request
+        self._endless_batches = self._feed.iterate_endlessly()
+        self._part: Generator[int, None, None] | None = None
+        self._nodes = len(wrapped.world.starting_nodes)  # as many as make one step of the Trainer
+        self._step_batches = self._nodes
+        self._scheduler: Any = None
+        self._step = 0  # the Trainer's step, as this rank knows it
+        self._met_step = 0  # the step of the last meeting
+        self._met_job_step = 0  # the method's step at that time
+        self._end = 0  # the step of the next planned meeting
+        self._epoch = 0
+        self._epoch_start = 0  # the step at which this epoch began
+        self._logged_step = 0  # the step when the loss was last logged
+        self._first_step = 0  # the step when this training began
         self._own_steps = 0  # the steps that this node has taken
         self._logged_own_steps = 0  # their number when the loss was last logged
+        self.is_at_meeting = False
+        self.has_ended_epoch = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
-        optimizer = self._wrapped.optimizer
-        optimizer.loop.skip_to(state.global_step)
-        optimizer.loop.agree_on_start(_select_followed(lr_scheduler), [optimizer])
-        if not self._wrapped.world.returns:  # another node's checkpoint may be newer
-            state.global_step = optimizer.loop.job_step
-        self._step = self._logged_step = self._first_step = state.global_step
+        """Agree with the other nodes on the step and the position in the data; a checkpoint of one may be newer."""
+        feed = self._feed
+        self._scheduler = None if hasattr(lr_scheduler, "patience") else lr_scheduler  # which follows evaluations
+        self._loop.skip_to(self._loop.job_step or state.global_step)
+        self._loop.begin_call(0, self._scheduler, [self._wrapped.optimizer])
+        feed.rereads = not args.ignore_data_skip
+        feed.attach(self._loader)
+        own = [state.global_step, self._loop.job_step, feed.has_loaded, feed.first_step, self._nodes]
+        rows = self._epochs.gather("start", own)
+        step, self._met_job_step, has_position, saved_start, self._nodes = map(max, zip(*rows, strict=True))
+        self._step_batches = self._nodes * args.gradient_accumulation_steps
+        if step and not (feed.position.is_restored or (has_position if feed.is_common else feed.has_loaded)):
+            self._guess_position(step, args.gradient_accumulation_steps)
+        standing = self._epochs.meet()
+        if self._counts_batches:
+            start = max(step - standing.used // self._step_batches, 0)
+            # Nodes use a few batches more than a step stands for. With another number of nodes, steps count anew.
+            self._begin_epoch(standing.epoch, saved_start if 0 <= saved_start - start <= MOST_LAG else start)
+        else:
+            epoch, steps = divmod(step, self._epoch_steps or UNKNOWN_LENGTH)
+            self._begin_epoch(epoch, step - steps)
+        self._step = self._met_step = self._logged_step = self._first_step = state.global_step = step
+        self._loop.convert_step = self._estimate_step
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
-        """Begin the next loop that has a pass for this node; a resumed run also goes through the earlier loops."""
-        while self._loop is None and self._end < state.max_steps:
-            start = self._end
-            self._end = self._find_end(args, state)
-            loop = self._wrapped.optimizer.steps(self._end - start, scheduler=_select_followed(lr_scheduler))
-            if next(loop, None) is not None:
-                self._loop = cast("Generator[int, None, None]", loop)
-            elif self._end > self._step and not self._wrapped.optimizer.loop.is_behind:
-                return
+    def _guess_position(self, step: int, accumulation: int) -> None:
+        """Go to where DDP is in its data at a step, for a checkpoint that has no position."""
+        epoch, steps = divmod(step, self._epoch_steps or UNKNOWN_LENGTH)
+        used = [(0, steps * self._step_batches)] if self._feed.is_common else []
+        self._feed.move_to(epoch, steps * accumulation, used)
+
+    def take_batches(self, args: Any, state: Any, count: int) -> list[Any]:
+        """Return up to `count` batches for the next step; none if the others have made all steps up to a meeting."""
+        if self._part is None and not self._loop.has_ended:
+            self._part = cast("Generator[int, None, None]", self._begin_part(args, state))
+            self._advance()
+        if self._part is None:
+            return []
+        if not self._counts_batches:
+            return [next(self._endless_batches) for _ in range(count)]
+        if not (batches := self._feed.take(count)):  # another node was quicker to take the last one
+            self._loop.expect_skipped_pass()
+        self._own_steps += bool(batches)
+        return batches
+
+    def _begin_part(self, args: Any, state: Any) -> Iterator[int]:
+        """Return the passes up to the next step at which the Trainer evaluates, saves, ends an epoch or stops."""
+        strategies = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+        periods = [steps for kind, steps in strategies if kind == "steps" and steps > 0]
+        planned = [(self._met_step // period + 1) * period for period in periods]
+        self._end = int(min(state.max_steps, self._epoch_end, *planned))
+        optimizers: list[Any] = [self._wrapped.optimizer]
+        if not self._counts_batches:
+            return self._loop.iterate_open_part(self._end - self._met_step, self._scheduler, optimizers)
+        standing = self._epochs.standing
+        assert standing is not None
+        batches = (self._end - self._epoch_start) * self._step_batches - standing.used
+        steps = max(ceil(batches / (standing.nodes * args.gradient_accumulation_steps)), 1)
+        if self._end == self._epoch_end and self._wrapped.rounds.is_asynchronous:
+            steps = UNKNOWN_LENGTH  # until the batches are used up
+        return self._epochs.iterate_passes(steps, self._scheduler, optimizers)
 
     @property
-    def is_idle(self) -> bool:
-        """True in a pass without a gradient, since the other nodes have made all steps up to the next meeting."""
-        return self._loop is None
+    def _epoch_end(self) -> int:
+        return self._epoch_start + (self._epoch_steps or UNKNOWN_LENGTH)
 
-    def _find_end(self, args: Any, state: Any) -> int:
-        """Return the job's next step at which the Trainer evaluates, saves or stops."""
-        strategies = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
-        periods = [
-            steps if kind == "steps" else self._epoch_steps for kind, steps in strategies if kind in ("steps", "epoch")
-        ]
-        meetings = [(self._end // period + 1) * period for period in periods if period > 0]
-        return int(min([state.max_steps, *meetings]))
+    def _advance(self) -> None:
+        """Go on to this node's next pass, or to the end of the part."""
+        if self._part is not None and next(self._part, None) is None:
+            self._part = None
+
+    @property
+    def is_in_part(self) -> bool:
+        """True from a meeting's first pass to the next meeting, while the ranks are not together."""
+        return self._part is not None
+
+    def _estimate_step(self, job_step: int) -> int:
+        """Return the Trainer's step for a step of the method. Only a meeting can tell that it has reached the end."""
+        standing = self._epochs.standing
+        pace = standing.nodes / self._nodes if standing is not None and self._counts_batches else 1
+        step = self._met_step + int(max(job_step - self._met_job_step, 0) * pace)
+        return max(min(step, self._end - 1), self._met_step)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if not self.is_idle:
-            self._own_steps += 1
-        step = None if self._loop is None else next(self._loop, None)
+        if not self._counts_batches:
+            self._own_steps += self.is_in_part
+        self._advance()
         before = self._step
-        self._step = state.global_step = max(self._end if step is None else step, before)
-        state.epoch = self._step / self._epoch_steps
-        if step is None:
-            self._loop = None
-            super().on_step_end(args, state, control)
-            if self._step % self._epoch_steps == 0 or self._step >= state.max_steps:
-                super().on_epoch_end(args, state, control)
-        period = {"steps": state.logging_steps, "epoch": self._epoch_steps}.get(args.logging_strategy.value)
+        self.is_at_meeting = not self.is_in_part
+        self.has_ended_epoch = False
+        if self.is_in_part:
+            step = self._estimate_step(self._loop.job_step)
+            self._step = step if step > before + MOST_LAG else max(min(step, before + 1), before)
+            state.global_step = self._step
+        else:
+            self._meet(args, state, control)
+        state.epoch = self._epoch + (self._step - self._epoch_start) / (self._epoch_steps or state.max_steps)
+        period = state.logging_steps if args.logging_strategy == "steps" else 0
         control.should_log |= bool(period and self._step // period > before // period)
         control.should_log |= args.logging_first_step and before == 0
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Do nothing: the end of this node's own data is no event of the job."""
+    def _meet(self, args: Any, state: Any, control: Any) -> None:
+        """Agree on the step after a part, and decide as the Trainer does what is due there."""
+        rows = self._epochs.gather("steps", [self._step, self._loop.job_step])
+        shown_step, job_step = map(max, zip(*rows, strict=True))
+        if self._counts_batches:
+            standing = self._epochs.meet()
+            self.has_ended_epoch = not standing.left
+            step = self._count_step(standing.used)
+        else:
+            step = min(self._met_step + job_step - self._met_job_step, self._end)
+            self.has_ended_epoch = step == self._epoch_end
+        is_new = max(step, shown_step) > self._met_step
+        self._step = self._met_step = state.global_step = max(step, shown_step)
+        self._met_job_step = job_step
+        if is_new:
+            super().on_step_end(args, state, control)
+        self._loop.follow_step()
+        if self.has_ended_epoch and self._step == self._epoch_start:  # the data have no batch at all
+            control.should_training_stop = True
+        if self.has_ended_epoch:
+            self.begin_next_epoch()
+        if self._loop.has_ended:  # as by `decentral stop`
+            control.should_training_stop = True
+            control.should_save |= is_new and args.save_strategy == "steps"
+
+    def _count_step(self, used: int) -> int:
+        """Return the step at a meeting at which the nodes have used so many batches of the epoch."""
+        if not self.has_ended_epoch:
+            return min(self._epoch_start + used // self._step_batches, self._end, self._epoch_end - 1)
+        step = self._epoch_end if self._epoch_steps else self._epoch_start + ceil(used / self._step_batches)
+        if step > self._end:  # a planned meeting comes first, in a part without batches
+            self.has_ended_epoch = False
+        return min(step, self._end)
+
+    def begin_next_epoch(self) -> None:
+        """Go on to the next epoch, at a meeting. A checkpoint of this step then resumes there."""
+        self._begin_epoch(self._epoch + 1, self._step)
+        if self._counts_batches:
+            self._epochs.begin_epoch(self._epoch)
+
+    def _begin_epoch(self, epoch: int, start: int) -> None:
+        self._epoch = epoch
+        self._epoch_start = self._feed.first_step = start
 
     def correct_losses(self, logs: dict[str, float]) -> None:
         """Average the logged losses over this node's steps; the Trainer has divided their sums by the job's steps."""
@@ -95,11 +215,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
             logs["train_loss"] *= (self._step - self._first_step) / max(self._own_steps, 1)
 
     def close(self) -> None:
-        """End a loop that a callback or an error has left."""
-        if self._loop is not None:
-            self._loop.close()
-
-
-def _select_followed(scheduler: Any) -> Any:
-    """Return a scheduler if it is to be kept at the job's step; None for one that follows evaluations."""
-    return None if hasattr(scheduler, "patience") else scheduler
+        """End a part that an error has left."""
+        if self._part is not None:
+            self._part.close()
+            self._part = None
+        self._loop.convert_step = int

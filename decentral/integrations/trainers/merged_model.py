@@ -17,6 +17,17 @@ def use_merged(model: nn.Module) -> Iterator[None]:
         yield
 
 
+def saves_alone(model: nn.Module, call: str) -> bool:
+    """Return whether the other ranks do not make this call that saves, so that this one must save its own model.
+
+    A script for DDP may save on the main process alone. A line tells of that once.
+    """
+    wrapped = next(iter(api.list_wrapped(model)), None)
+    if wrapped is None or wrapped.rounds.is_suspended or wrapped.world.size == 1:
+        return False
+    return not wrapped.is_called_by_all(call)
+
+
 def hold_merged(model: nn.Module) -> None:
     """Make the module the average until it is trained again; all ranks call it together, and none waits after that."""
     for wrapped in api.list_wrapped(model):

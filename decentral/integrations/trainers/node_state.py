@@ -70,6 +70,12 @@ def write_node_state(model: nn.Module, step: int, folder: Path) -> None:
     unfinished.replace(folder / name_node_file())
 
 
+def remove_node_states(folder: Path) -> None:
+    """Remove all nodes' files from a checkpoint's folder."""
+    for file in folder.glob("decentral_node_*.state"):
+        file.unlink(missing_ok=True)
+
+
 def read_node_state(folder: Path) -> NodeState | None:
     """Return what `write_node_state` has written on this node; None if it is missing, or damaged."""
     try:

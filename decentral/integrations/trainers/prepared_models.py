@@ -1,4 +1,4 @@
-"""Guards the models that an accelerator has prepared without DDP, which ranks train alone unless they are wrapped.
+"""Guards the models that accelerate or Fabric has prepared without DDP, which ranks train alone unless wrapped.
 
 Under DDP a script need not prepare its optimizer, or even have one. Gossip happens in the steps of a wrapped optimizer,
 and a script cannot be handed one that it has not asked for. A wrapped model has the guards of `decentral.wrap`.
@@ -7,7 +7,7 @@ and a script cannot be handed one that it has not asked for. A wrapped model has
 import warnings
 from functools import partial
 from typing import Any
-from weakref import WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -22,7 +22,12 @@ from decentral.patches.trainer_methods import wrap_method
 
 
 def guard_prepared_models(accelerator: Any, remedy: str) -> None:
-    """Keep ranks from training alone, without a word, a model that the accelerator prepares from now on.
+    """Guard the models that an accelerator prepares from now on; `remedy` is as for `PreparedModels`."""
+    wrap_method(accelerator, "prepare_model", PreparedModels(remedy).prepare)
+
+
+class PreparedModels:
+    """Keeps ranks from training a prepared model alone, without a word. The caller keeps this object alive.
 
     A step of an optimizer on such a model raises ConfigError. Gradients alone get a warning, since the model may only
     pass them on. So does a step after `decentral.unwrap`, with which a script may adapt the model to each node.
@@ -30,29 +35,30 @@ def guard_prepared_models(accelerator: Any, remedy: str) -> None:
     Args:
         remedy: what the messages tell the user to do.
     """
-    if job.get_session().world.job.size > 1:
-        guard = _Guard(remedy)
-        wrap_method(accelerator, "prepare_model", guard.prepare)
-        STEP_CHECKS.add(guard.check_step)
-
-
-class _Guard:
-    """The prepared models of one accelerator, which keeps this object alive."""
 
     def __init__(self, remedy: str) -> None:
         self._remedy = remedy
-        self._models = WeakSet[nn.Module]()
+        self._models = WeakKeyDictionary[nn.Module, None]()  # an ordered set
         self._once_wrapped = WeakSet[nn.Module]()
 
     def prepare(self, prepare_model: Any, model: nn.Module, *positional: Any, **named: Any) -> Any:
         """Call the accelerator's `prepare_model`, and guard the model unless that has put it into DDP."""
         prepared = prepare_model(model, *positional, **named)
-        has_ddp = any(isinstance(module, DistributedDataParallel) for module in prepared.modules())
-        if not has_ddp and model not in self._models:
-            self._models.add(model)
+        if not any(isinstance(module, DistributedDataParallel) for module in prepared.modules()):
+            self.add(model)
+        return prepared
+
+    def add(self, model: nn.Module) -> None:
+        """Note a prepared model, and guard it if the job has several ranks."""
+        if model not in self._models and job.get_session().world.job.size > 1:
+            STEP_CHECKS.add(self.check_step)
             parameters = (parameter for parameter in model.parameters() if not is_lazy(parameter))
             FirstBackward(parameters, partial(self._check_gradients, ref(model)))
-        return prepared
+        self._models[model] = None
+
+    def list_models(self) -> list[nn.Module]:
+        """Return the prepared models that still exist, in the order in which they were added."""
+        return [*self._models]
 
     def _check_gradients(self, reference: ref[nn.Module]) -> None:
         model = reference()
@@ -65,7 +71,7 @@ class _Guard:
 
     def check_step(self, optimizer: Optimizer) -> None:
         """Refuse or warn if the optimizer is about to change a prepared model that is not wrapped."""
-        for model in list(self._models):
+        for model in self.list_models():
             if _is_exchanged(model):
                 self._once_wrapped.add(model)
             elif _is_trained(model, optimizer):
@@ -75,7 +81,7 @@ class _Guard:
                 )
                 if model not in self._once_wrapped:
                     raise ConfigError(message)
-                self._models.discard(model)
+                del self._models[model]
                 warnings.warn(message, stacklevel=find_stack_level())
 
 

@@ -1,6 +1,6 @@
 """Lets each rank read its own batches, without meeting the other ranks in a step or between epochs.
 
-All ranks get the same shuffle in each epoch, and each rank takes its share of that shuffle.
+All ranks get the same shuffle in each epoch. Each rank takes its share of it, or the nodes divide it as they go.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -9,10 +9,17 @@ from typing import Any
 
 import torch
 from accelerate.utils import synchronize_rng_states
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.data.sampler import EpochSampler
 from decentral.patches.trainer_methods import run_within
 from decentral.seeding import derive_seed
+
+_LOADER_OPTIONS = (
+    *("collate_fn", "num_workers", "pin_memory", "worker_init_fn"),
+    *("persistent_workers", "prefetch_factor", "multiprocessing_context", "timeout"),
+)
 
 
 def read_own_batches(accelerator: Any) -> None:
@@ -40,6 +47,25 @@ def _advance_seed(generator: torch.Generator, *_: Any, **__: Any) -> AbstractCon
     """Derive a generator's next seed from its last; its state would differ on a rank that has left an epoch early."""
     generator.manual_seed(derive_seed(generator.initial_seed(), -1, "next epoch"))
     return nullcontext()
+
+
+def divide_as_nodes_go(loader: Any, sampler: Any) -> Any:
+    """Return a loader with an `EpochSampler` and the batches of one that accelerate has prepared; else that loader.
+
+    That is possible if its batches are consecutive samples of the Trainer's `sampler`, which all ranks have alike. A
+    sampler that a script has divided by rank has data of the node's own.
+    """
+    batches = getattr(loader, "batch_sampler", None)
+    batches = getattr(batches, "batch_sampler", batches)  # within accelerate's, which takes this rank's share
+    if type(batches) is not BatchSampler or not isinstance(sampler, Sampler) or isinstance(sampler, DistributedSampler):
+        return loader
+    order: Any = batches.sampler  # accelerate may have replaced the Trainer's by one with a seed
+    if not isinstance(order, Sampler) or not 0 < len(order) == len(loader.dataset):  # type: ignore[arg-type]
+        return loader
+    divided = EpochSampler(order, batches.batch_size, drop_last=batches.drop_last)
+    return DataLoader(
+        loader.dataset, batch_sampler=divided, **{name: getattr(loader, name) for name in _LOADER_OPTIONS}
+    )
 
 
 def seed_sampler(sampler: Any, seed: int) -> None:
