@@ -15,6 +15,7 @@ PUBLIC = {  # by import path; None for all that the module exports
     "decentral.integrations.loop.optimizer": "GossipOptimizer",
     "decentral.integrations.transformers": "wrap_trainer",
     "decentral.integrations.lightning": "GossipStrategy",
+    "decentral.integrations.fabric": "GossipStrategy",
     "decentral.integrations.accelerate": "wrap_accelerator",
     "decentral.interface": "buffer",
     "decentral.interface.peer": "Computation",
