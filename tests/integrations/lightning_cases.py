@@ -244,6 +244,7 @@ def saves_and_resumes_as_under_ddp() -> None:
         torch.distributed.barrier()
         return model.seen
 
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # this forked rank has the handler of its launcher
     all_kept = {"save_top_k": -1}
     at_sigterm = all_kept | {"save_on_exception": True, "last_step": 8}
     savings = [all_kept, all_kept | {"every_n_train_steps": 5}, {"monitor": "loss", "save_top_k": 2}]

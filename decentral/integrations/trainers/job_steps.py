@@ -110,7 +110,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._end = int(min(state.max_steps, self._epoch_end, *planned))
         optimizers: list[Any] = [self._wrapped.optimizer]
         if not self._counts_batches:
-            return self._loop.iterate_open_part(self._end - self._met_step, self._scheduler, optimizers)
+            end = self._met_job_step + self._end - self._met_step
+            return self._loop.iterate_open_part(end, self._scheduler, optimizers)
         standing = self._epochs.standing
         assert standing is not None
         batches = (self._end - self._epoch_start) * self._step_batches - standing.used
@@ -161,7 +162,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     def _meet(self, args: Any, state: Any, control: Any) -> None:
         """Agree on the step after a part, and decide as the Trainer does what is due there."""
         rows = self._epochs.gather("steps", [self._step, self._loop.job_step])
-        shown_step, job_step = map(max, zip(*rows, strict=True))
+        shown_step = max(step for step, _ in rows)
+        job_step = min(step for _, step in rows)  # a node may come back for a later round
         if self._counts_batches:
             standing = self._epochs.meet()
             self.has_ended_epoch = not standing.left

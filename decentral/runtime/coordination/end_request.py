@@ -55,6 +55,9 @@ class EndRequest:
 
     def is_due(self, step: int) -> bool:
         """Return whether the loop ends before a step. Nodes that take the same steps call it before each of them."""
+        if self._free_step is None:  # a node that has just come back may have been left out of the agreement
+            with suppress(StoreError):
+                self._look()
         with self._lock:
             if not self.is_posted:
                 self._free_step = step + 1

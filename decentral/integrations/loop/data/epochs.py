@@ -33,7 +33,18 @@ class Standing(NamedTuple):
     epoch: int
     used: int  # batches that the nodes have used in this epoch
     left: int  # the most batches that any node may yet use; 0 at the end of the epoch
+    job_step: int  # at the meeting
     nodes: int  # how many have come to the meeting
+
+
+class _NodeStanding(NamedTuple):
+    """What one node knows of the fields of `Standing`."""
+
+    epoch: int
+    used: int
+    left: int
+    job_step: int
+    is_idle: bool
 
 
 class EpochLoop:
@@ -102,7 +113,7 @@ class EpochLoop:
         rounds = self._rounds
         may_leave = rounds.is_asynchronous and rounds.node.algorithm.never_waits and not rounds.works_on_request
         has_run_out = self.standing.left < UNKNOWN_LENGTH and not rounds.works_on_request and not self._has_batch()
-        with closing(loop.iterate_open_part(steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
+        with closing(loop.iterate_open_part(self.standing.job_step + steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
             for step in passes:
                 if self._has_batch():
                     yield step
@@ -124,14 +135,16 @@ class EpochLoop:
         feed = self.feed
         rounds = self._rounds
         is_idle = rounds.works_on_request and not rounds.answer_total  # as a hub, which never uses a batch
-        rows = self.gather("standing", [feed.epoch, feed.count_used(), feed.count_left(), is_idle])
-        epoch = max(row[0] for row in rows)
+        own = _NodeStanding(feed.epoch, feed.count_used(), feed.count_left(), self._loop.job_step, is_idle)
+        rows = [_NodeStanding(*row) for row in self.gather("standing", own)]
+        epoch = max(row.epoch for row in rows)
         if feed.epoch < epoch:  # its checkpoint is older, or it has missed the end of an epoch
             feed.move_to(epoch)
-        current = [row for row in rows if row[0] == epoch]
-        working = [row for row in current if not row[3]] or current
-        used = max(row[1] for row in current)
-        self.standing = Standing(epoch, used, max(row[2] for row in working), len(rows))
+        current = [row for row in rows if row.epoch == epoch]
+        working = [row for row in current if not row.is_idle] or current
+        used = max(row.used for row in current)
+        job_step = min(row.job_step for row in rows)  # a node may come back for a later round
+        self.standing = Standing(epoch, used, max(row.left for row in working), job_step, len(rows))
         return self.standing
 
     def gather(self, name: str, value: Any) -> list[Any]:

@@ -265,16 +265,13 @@ class StepLoop:
             self._finish_last_loop()
             yield from self._run(steps, None, scheduler, optimizers)
 
-    def iterate_open_part(
-        self, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]
-    ) -> Iterator[int]:
-        """Yield the passes of at most so many further steps, which any node may end sooner by `request_end`."""
+    def iterate_open_part(self, end: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
+        """Yield the passes up to the job's step `end`, in a loop that any node may end sooner by `request_end`."""
         self._finish_last_loop()
-        loaded_steps = max(self.job_step - self._find_next_start(), 0)
         name = f"loop {self._calls + 1}"
         self._request = EndRequest(self._coordination, name, self._world.transport.timeout_s)
         try:
-            yield from self._run(loaded_steps + steps, None, scheduler, optimizers)
+            yield from self._run(end - self._find_next_start(), None, scheduler, optimizers)
         finally:
             self._request = None
 
