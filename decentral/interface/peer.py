@@ -143,6 +143,7 @@ class Peer:
         mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` may carry work for each piece.
         max_over_ranks: returns the largest of the numbers that this node's ranks give; all of them must call it.
         pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
+        has_trained: returns whether the user's optimizer has the state of earlier steps, as after a script's resume.
         announce: tells the user of a choice that all nodes make, once for the job; it takes an event's name and a line.
     """
 
@@ -169,6 +170,7 @@ class Peer:
     pop_scaled_gradient: Callable[[], ScaledGradient | None] = field(default=lambda: None, repr=False, compare=False)
     announce: Callable[[str, str], None] = field(default=lambda *_: None, repr=False, compare=False)
     mixes_in_pieces: bool = False
+    has_trained: Callable[[], bool] = field(default=bool, repr=False, compare=False)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.

@@ -107,7 +107,7 @@ class InnerStep(UpdateRule):
     has_whole_passes: bool = False
 
     def init(self, x: Tensor, peer: Peer) -> InnerState:  # noqa: ARG002
-        return InnerState()
+        return InnerState(growth_steps=1) if self.has_whole_passes and peer.has_trained() else InnerState()
 
     def compute_rest(self, group: Mapping[str, Any]) -> float:
         """Return the momentum with which a parameter group steps."""

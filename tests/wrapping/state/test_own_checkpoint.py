@@ -102,3 +102,35 @@ def test_a_wrong_start_gets_one_line(session: Session) -> None:
     assert train(model, optimizer, 1, start=2) == [3]
     with pytest.raises(ConfigError, match="start=9 after training has begun, at step 4"):
         train(model, optimizer, 9, start=9)
+
+
+@pytest.mark.parametrize("is_loaded_first", [True, False])
+def test_a_schedule_does_not_warm_up_again_after_a_resume(is_loaded_first: bool) -> None:
+    """With a constant gradient, AdamW steps by its rate. So the way of the weights counts the effective steps."""
+
+    def work(session: Session, *, has_trained: bool) -> float:
+        saved = nn.Linear(3, 1, bias=False)
+        saved_optimizer = torch.optim.AdamW(saved.parameters(), 0.01, weight_decay=0)
+        nn.init.zeros_(saved.weight)
+        for _ in range(50 * has_trained):
+            saved_optimizer.step(partial(compute_gradient, saved, 1.0))
+        model = nn.Linear(3, 1, bias=False)
+        inner = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0)
+
+        def load() -> None:
+            model.load_state_dict(saved.state_dict())
+            inner.load_state_dict(saved_optimizer.state_dict())
+
+        if is_loaded_first:
+            load()
+        _, optimizer = session.wrap(model, inner, algorithm={"name": "streaming", "schedule": {"pass_steps": 1}})
+        if not is_loaded_first:
+            load()
+            session.find_wrapped(model).accept_partial_load()
+        for _ in range(20):
+            optimizer.step(partial(compute_gradient, model, 1 + session.world.rank / 1000))
+        return float((saved.weight - model.weight).detach().mean()) / 0.01
+
+    whole_steps = 2 ** (1 / 3) * sum(1 - 0.9 ** (step + 1) for step in range(1, 21))  # of Nesterov's momentum
+    assert in_sessions(partial(work, has_trained=True), 2) == pytest.approx([whole_steps] * 2, rel=0.02)
+    assert max(in_sessions(partial(work, has_trained=False), 2)) < 0.6 * whole_steps

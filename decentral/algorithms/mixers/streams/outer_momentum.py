@@ -42,6 +42,7 @@ class OuterMomentum:
     steps: dict[int, int] = field(default_factory=dict)  # the outer steps k of each fragment, by its start in the model
     averaged: dict[tuple[int, int], int] = field(default_factory=dict)  # k at the last change, by stream and start
     rounds: dict[int, int] = field(default_factory=dict)  # local steps before each fragment's last snapshot, by start
+    has_grown: bool = False  # whether mu is whole from the first step, since the training goes on from a checkpoint
 
     @classmethod
     def start_at(cls, anchor: Tensor, options: StreamMixer) -> Self:
@@ -116,4 +117,5 @@ class OuterMomentum:
     def _compute_momentum(self, part: slice, options: StreamMixer) -> float:
         """Return mu of a fragment's last outer step."""
         steps = self.steps.get(part.start, 0)
-        return min(options.outer_momentum, steps / (steps + 3)) if options.grows_momentum else options.outer_momentum
+        grows = options.grows_momentum and not self.has_grown
+        return min(options.outer_momentum, steps / (steps + 3)) if grows else options.outer_momentum

@@ -11,7 +11,7 @@ in a turn. `schedule: auto` replaces it once, after the first steps.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial
 from typing import Annotated, ClassVar, Literal
 
@@ -124,10 +124,11 @@ class ScheduledStreams(StreamMixer):
         }
         pace, _ = self._find_given_pace(0)
         timer = StepTimer() if self.passes == "auto" else None
-        return ScheduledState(self._start_momentum(x), references, pace=pace, timer=timer)
+        has_grown = pace is not None and peer.has_trained()
+        return ScheduledState(self._start_momentum(x, has_grown=has_grown), references, pace=pace, timer=timer)
 
-    def _start_momentum(self, x: Tensor) -> OuterMomentum | None:
-        return OuterMomentum.start_at(x.clone(), self) if self.has_outer_step else None
+    def _start_momentum(self, x: Tensor, *, has_grown: bool = False) -> OuterMomentum | None:
+        return replace(OuterMomentum.start_at(x.clone(), self), has_grown=has_grown) if self.has_outer_step else None
 
     async def start(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
         await self._begin_turn(state, x, peer, turn)
@@ -183,8 +184,9 @@ class ScheduledStreams(StreamMixer):
         state.pace_turn = first_turn
         if earlier._replace(bits=pace.bits) == pace:
             return
+        has_grown = state.momentum is not None and state.momentum.has_grown
         state.momentum = None  # frees its memory first
-        state.momentum = self._start_momentum(x)  # it counts in passes, and by fragments
+        state.momentum = self._start_momentum(x, has_grown=has_grown)  # it counts in passes, and by fragments
         fragments = len(self._find_timetable(len(x), pace, first_turn, peer.survives).parts)
         for reference in state.references.values():
             # Members keep equal stamps if all of theirs were equal. Negative stamps are older than any exchange.

@@ -30,6 +30,7 @@ from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import find_copies, refuse_copies
+from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
@@ -115,6 +116,7 @@ class GossipPlan(Plan):
         neighbors = graph.neighbors(world.rank)
         weight = samples[world.rank] * len(samples) / sum(samples)  # 1 for a node with the mean number
         peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
+        peer.has_trained = partial(has_stepped, self.local.example)
         if isinstance(flat, ModelShare):
             peer.written = flat.share.written
         ranks = world.ranks
