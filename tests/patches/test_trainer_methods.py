@@ -43,7 +43,9 @@ def test_a_missing_method_is_an_error() -> None:
 
 
 def test_the_trainer_has_and_calls_the_private_methods_that_the_integration_names() -> None:
-    names = set(re.findall(r'"(_[a-z]\w+)"', read_source("decentral.integrations", "transformers.py")))
+    sources = [read_source("decentral.integrations", "transformers.py")]
+    sources.append(read_source("decentral.integrations.trainers", "own_pace.py"))
+    names = set(re.findall(r'"(_[a-z]\w+)"', "".join(sources)))
     trainer = read_source("transformers", "trainer.py")
     assert {"_save_checkpoint", "_get_train_sampler", "_get_output_dir"} <= names
     assert not [name for name in names if f"def {name}(" not in trainer or f"self.{name}" not in trainer]
