@@ -106,7 +106,7 @@ train(torch.optim.SGD, sys.argv[1], lambda: next(met, int)())
 """
 
 
-@pytest.mark.parametrize("algorithm", ["streaming", "ad-psgd"])
+@pytest.mark.parametrize("algorithm", ["streaming", "ad-psgd", "swift"])  # they wait by responder, message and push
 @pytest.mark.long_except("streaming")
 def test_collectives_of_an_optimizer_and_within_steps_are_named(algorithm: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(COMMUNICATING)

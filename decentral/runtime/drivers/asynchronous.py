@@ -7,6 +7,7 @@ counts repeatedly, until two successive totals are equal, as many messages are r
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from math import inf
 from threading import Event, Thread
 from time import perf_counter, sleep
@@ -122,6 +123,7 @@ class MessageReceiver:
         self.now_s: Callable[[], float] = lambda: 0.0  # seconds since the run began
         self.is_over: Callable[[], bool] = lambda: False  # True once a waiting node should stop waiting
         self.after_wait: Callable[[], None] = lambda: None  # see `RankDriver.call_after_waits`
+        self._interruption: Exception | None = None
 
     def begin_run(self, now_s: Callable[[], float], limit_s: float) -> None:
         """Begin a run, or a segment of one. The node's waits end when the clock `now_s` reaches `limit_s`."""
@@ -159,7 +161,7 @@ class MessageReceiver:
 
     def wait_until_over(self, detector: TerminationDetector) -> None:
         """Let later waits last until the run is over, without a timeout."""
-        self.is_over = detector.over.is_set
+        self.is_over = partial(self._check_end, detector)
         self._timeout_s = inf
 
     def count_messages(self) -> MessageCounts:
@@ -169,10 +171,22 @@ class MessageReceiver:
         busy = self._is_answering and not (self._messages.is_waiting or self._pushes.is_waiting)
         return MessageCounts(sent, read, int(busy or self._responses.is_busy))
 
+    def interrupt(self, error: Exception) -> None:
+        """Make the node raise an error in its wait for the end of the run; any thread may call this."""
+        self._interruption = error
+        self.wake()
+
+    def _check_end(self, detector: TerminationDetector) -> bool:
+        """Return whether all nodes have finished; raise the error of `interrupt`."""
+        if self._interruption is not None:
+            raise self._interruption
+        return detector.over.is_set()
+
     def discard_until_over(self, detector: TerminationDetector) -> None:
         """Discard messages, unless a responder takes them, until all nodes have finished; raises LostNeighborError."""
         self._is_answering = False
         while not detector.over.wait(COUNT_INTERVAL_S):
+            self._check_end(detector)
             self.after_wait()
             self._messages.discard_all()
             self._pushes.check_neighbors("Poll")

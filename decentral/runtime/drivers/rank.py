@@ -183,9 +183,9 @@ class RankDriver(Driver):
         finally:
             self._receiver.after_wait = previous
 
-    def wake(self) -> None:
-        """Make an asynchronous node that waits call the hook of `call_after_waits`; any thread may call this."""
-        self._receiver.wake()
+    def interrupt_drain(self, error: Exception) -> None:
+        """Make `drain` raise an error in place of waiting on; any thread may call this."""
+        self._receiver.interrupt(error)
 
     def report_activity(self, activity: Activity, call: str = "") -> AbstractContextManager[None]:
         """Return a context within which the node's report shows an activity; see `Reporter.during`."""

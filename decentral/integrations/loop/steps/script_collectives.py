@@ -42,7 +42,6 @@ class CollectiveWatch:
         self._has_told = False
         self._is_ending = False
         self._looks = 0
-        self._refusal = ""
         self._reporter.periodic_tasks.append(self._look)
 
     @contextmanager
@@ -59,15 +58,9 @@ class CollectiveWatch:
         """Context of the wait for the other ranks at the end of a loop; it raises ConfigError if one cannot come."""
         self._is_ending = True
         try:
-            with self._driver.call_after_waits(self._check):
-                yield
+            yield
         finally:
             self._is_ending = False
-            self._refusal = ""
-
-    def _check(self) -> None:
-        if self._refusal:
-            raise ConfigError(self._refusal)
 
     def _look(self) -> None:
         report = self._reporter.report
@@ -88,7 +81,7 @@ class CollectiveWatch:
             self._look_at_others(count)
 
     def _look_at_others(self, own_count: int) -> None:
-        """Read the reports of the next few nodes, and prepare the error if one waits for a collective of this rank."""
+        """Read the reports of the next few nodes, and end the wait if one waits for a collective of this rank."""
         reports = self._reporter.reports
         nodes = [
             (self._looks * MOST_WATCHED + turn) % reports.nodes for turn in range(min(MOST_WATCHED, reports.nodes))
@@ -96,5 +89,4 @@ class CollectiveWatch:
         self._looks += 1
         for node, report in zip(nodes, reports.read_many(nodes), strict=True):
             if report is not None and report.collective and report.collectives > own_count:
-                self._refusal = f"found node {node} waiting in {report.collective} {_ADVICE}"
-                self._driver.wake()
+                self._driver.interrupt_drain(ConfigError(f"found node {node} waiting in {report.collective} {_ADVICE}"))
