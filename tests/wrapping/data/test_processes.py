@@ -1,5 +1,6 @@
-"""An epoch on four ranks sees nearly each sample once, although one is slow, and one is killed or never there."""
+"""An epoch on four processes sees nearly each sample once, although one is slow, and one is killed or never there."""
 
+import json
 import sys
 from collections import Counter
 from pathlib import Path
@@ -81,3 +82,37 @@ def test_an_epoch_sees_nearly_each_sample_once(loop: str, algorithm: str, event:
     assert (tmp_path / "returned").exists() == (event == "return")
     if loop == "trainer":
         assert sorted(path.name for path in tmp_path.glob("out/*")) == [f"checkpoint-{n}" for n in (150, 300, 400)]
+
+
+NODES_OF_TWO = """\
+import json, time
+from pathlib import Path
+import torch
+import decentral
+
+decentral.init(ranks_per_node=2)
+rank = torch.distributed.get_rank()
+data = torch.arange(203)
+loader = torch.utils.data.DataLoader(data, batch_sampler=decentral.EpochSampler(data, 3), num_workers=1)
+for algorithm in ("streaming", "dsgd"):
+    model = torch.nn.Linear(1, 1)
+    model, optimizer = decentral.wrap(model, torch.optim.AdamW(model.parameters()), algorithm=algorithm)
+    seen = []
+    for batch in optimizer.epoch(loader, 0):
+        optimizer.zero_grad()
+        model(batch[:, None] / 203).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.02 * (rank == 3))
+        seen += batch.tolist()
+    decentral.unwrap(model)
+    Path(f"{algorithm}-{rank}").write_text(json.dumps(seen))
+"""
+
+
+def test_the_ranks_of_a_node_divide_its_batches(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(NODES_OF_TWO)
+    code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", 4, "train.py")
+    assert code == 0, log
+    for algorithm in ("streaming", "dsgd"):
+        seen = [number for file in tmp_path.glob(f"{algorithm}-*") for number in json.loads(file.read_text())]
+        assert sorted(seen) == [*range(203)]
