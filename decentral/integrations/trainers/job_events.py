@@ -14,6 +14,7 @@ from decentral.integrations.trainers.job_steps import JobSteps
 from decentral.runtime.coordination.end_request import EndRequest
 
 WISHES = ("should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+_CALL = "the wishes of callbacks"
 
 
 class JobEvents:
@@ -23,6 +24,7 @@ class JobEvents:
         self._trainer = trainer
         self._loop = wrapped.optimizer.loop
         self._epochs = wrapped.optimizer.epochs
+        self._ranks = wrapped.world.ranks
         self._steps = steps
         self._wishes: set[str] = set()
         self._fulfilled: dict[str, int] = {}  # the last step, by wish
@@ -64,8 +66,8 @@ class JobEvents:
         if not self._has_stepped:  # the rank's own loader has ended
             return
         self._has_stepped = False
-        if not self._steps.is_at_meeting:
-            if self._loop.any_rank(bool(self._wishes)):
+        if self._steps.is_in_part:
+            if self._ranks.any(_CALL, bool(self._wishes)):
                 self._loop.request_end()
             log_and_save()
             return
@@ -102,7 +104,7 @@ class JobEvents:
         return wishes | self._gather(f"wishes after the {event}") if wishes else wishes
 
     def _gather(self, name: str) -> set[str]:
-        own = [wish for wish in WISHES if self._loop.any_rank(wish in self._wishes)]
+        own = [wish for wish in WISHES if self._ranks.any(_CALL, wish in self._wishes)]
         self._wishes.clear()
         return {wish for wishes in self._epochs.gather(name, own) for wish in wishes}
 

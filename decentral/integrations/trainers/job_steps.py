@@ -27,8 +27,7 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         epoch_steps: the number of the Trainer's steps in an epoch; None if the data have no length.
 
     Attributes:
-        is_at_meeting: whether the last step has ended a part.
-        has_ended_epoch: whether it has also ended an epoch.
+        has_ended_epoch: whether the last step has ended an epoch.
     """
 
     def __init__(self, wrapped: WrappedModel, loader: Any, epoch_steps: int | None) -> None:
@@ -54,7 +53,6 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._first_step = 0  # the step when this training began
         self._own_steps = 0  # the steps that this node has taken
         self._logged_own_steps = 0  # their number when the loss was last logged
-        self.is_at_meeting = False
         self.has_ended_epoch = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
@@ -146,7 +144,6 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
             self._own_steps += self.is_in_part
         self._advance()
         before = self._step
-        self.is_at_meeting = not self.is_in_part
         self.has_ended_epoch = False
         if self.is_in_part:
             step = self._estimate_step(self._loop.job_step)

@@ -280,10 +280,6 @@ class StepLoop:
         if self._request is not None:
             self._request.post()
 
-    def any_rank(self, holds: bool) -> bool:
-        """Return whether something holds at any rank of this node; they call this together."""
-        return bool(self._max_in_node(holds))
-
     def follow_step(self) -> None:
         """Bring the schedulers to the job's step, after `convert_step` has changed."""
         self._update_schedulers()
