@@ -20,10 +20,10 @@ from PIL import Image
 
 import decentral
 from decentral.topology.drawing.layout import compute_layout
-from tests.benchmarks.fine_tuning_summaries import find_best, read_summaries
-from tests.situations_study.cells import read_cells, select
-from tests.situations_study.runs import repeat
-from tests.situations_study.table import METHODS
+from launch.benchmarks.fine_tuning_summaries import find_best, read_summaries
+from launch.benchmarks.situations.cells import read_cells, select
+from launch.benchmarks.situations.runs import repeat
+from launch.benchmarks.situations.table import METHODS
 
 ROOT = Path(__file__).parents[2]
 BLUE, ORANGE, GRAY, RED = "#3b82d6", "#e59a2b", "#55606e", "#d6452f"
@@ -91,8 +91,8 @@ def draw_curves(path: Path, _: Path) -> None:
 
 
 def draw_fine_tuning(path: Path, _: Path) -> None:
-    """Draw each program's best run of `tests.benchmarks.fine_tuning`, and the run in which a host is killed."""
-    runs = read_summaries(ROOT / "docs" / "fine-tuning.json")
+    """Draw each program's best run of `launch.benchmarks.fine_tuning`, and the run in which a host is killed."""
+    runs = read_summaries(ROOT / "docs" / "results" / "fine-tuning.json")
     lines = [
         ("DDP", False, "DDP", "#111111"),
         ("alone", False, "one host alone", GRAY),

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 ROUNDS = 20_000
 PROGRAM = f"""\
 from functools import partial
-from tests.benchmarks.scale import measure_memory, run_ranks
+from launch.benchmarks.scale import measure_memory, run_ranks
 
 for sizes in run_ranks(2, partial(measure_memory, rounds={ROUNDS}), survive=True):
     print(sizes["{ROUNDS}"] - sizes["{ROUNDS // 2}"])

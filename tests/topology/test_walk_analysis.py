@@ -43,7 +43,7 @@ def test_the_closed_form_of_the_reference(alpha: float, variance: float) -> None
 @pytest.mark.long
 @pytest.mark.parametrize("alpha", [0.0, 1.0, 20.0])
 def test_the_variance_law_of_the_self_repellent_walk(alpha: float) -> None:
-    """400 tokens: the standard error of the sum over nodes is about 3 %. `python -m tests.topology.variance_law` has
+    """400 tokens: the standard error of the sum over nodes is about 3 %. `python -m launch.benchmarks.variance_law` has
     4000, and the variance of one function.
     """
     assert measured(Walk("srrw", alpha)) == pytest.approx(

@@ -2,7 +2,7 @@
 
 MPI moves a message only while both ends call it, which takes time of the receiver's threads. With a window only the
 sender works: a push has arrived when `write` returns, whatever the receiver does. The module
-`tests.transport.media.mpi_windows_seconds` measures the difference.
+`launch.benchmarks.mpi_windows_seconds` measures the difference.
 
 Each direction of an edge is a triple buffer: three slots and a word. The sender owns one slot, to write; the receiver
 owns one, to read. The word holds the number of the third slot, and a flag that is set while that slot is unread. An end

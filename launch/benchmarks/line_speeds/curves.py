@@ -1,0 +1,61 @@
+"""The curves of the picture, each with all settings that were tried for it. Only the rivals' optimizers are tuned."""
+
+from launch.benchmarks.line_speeds.contenders import Alone, Centralized, Contender, FreeRunning
+from launch.benchmarks.line_speeds.runs import RECIPE, STEPS, Settings
+
+AUTO = "schedule: auto"
+FIXED = "best fixed schedule"
+DDP = {"name": "allreduce", "compression": "fp16"}
+POWERSGD = {"name": "powersgd", "compression": "fp16"}
+NESTEROV = {"name": "launch.benchmarks.line_speeds.nesterov.NesterovAdamW"}
+OVERLAPPED = {"order": "adapt-while-communicate"}
+DSGD = {"name": "dsgd", "compression": "fp16"}
+ONE_PEER = "one_peer_exponential"
+CHOCO = {"name": "choco", "compression": "sign"}
+SPICE = {"name": "docs.examples.gossip.spice:Spice"}
+CIRCLES = {"name": "docs/examples/gossip/spice.py", "peers": 4}
+SCHEDULES = [
+    {"pass_steps": 1},
+    {"pass_steps": 2, "warmup": 8},
+    {"pass_steps": 4, "warmup": 8},
+    {"pass_steps": 2, "delay": 2, "warmup": 8},
+]
+
+
+def scale_rate(factor: float, momentum: float = 0.9) -> Settings:
+    """Return a recipe for gossip: another rate at the same decay, and a slower beta_2 for a node's small batches."""
+    return {"lr": RECIPE["lr"] * factor, "weight_decay": RECIPE["weight_decay"] / factor, "betas": [momentum, 0.99]}
+
+
+CURVES: dict[str, list[Contender]] = {
+    AUTO: [Contender({"name": "streaming", "schedule": "auto"}, "auto")],
+    FIXED: [Contender({"name": "streaming", "schedule": schedule}, "auto") for schedule in SCHEDULES],
+    "free-running streams": [FreeRunning({"name": "streaming"}, "auto")],
+    "best DDP with Nesterov": [
+        *(Centralized(method, recipe=NESTEROV) for method in (DDP, DDP | {"every": 2})),
+        *(Centralized(POWERSGD | {"rank": rank}, recipe=NESTEROV) for rank in (2, 4, 8, 16)),
+        Centralized(POWERSGD | {"rank": 8, "every": 2}, recipe=NESTEROV),
+    ],
+    "best DDP with AdamW": [
+        *(Centralized(DDP, recipe=recipe) for recipe in ({"lr": 0.01}, {}, {"lr": 0.04})),
+        Centralized(DDP | {"every": 2}),
+        *(Centralized(POWERSGD | {"rank": rank}) for rank in (4, 8, 16)),
+        Centralized(POWERSGD | {"rank": 8, "every": 2}),
+    ],
+    "choco": [
+        *(Contender(CHOCO, "complete", scale_rate(factor)) for factor in (1, 2, 4)),
+        Contender(CHOCO | OVERLAPPED, "complete", scale_rate(0.5)),
+        *(Contender(CHOCO | OVERLAPPED, "hypercube", scale_rate(factor)) for factor in (1, 2)),
+    ],
+    "dsgd": [
+        *(Contender(DSGD | OVERLAPPED, ONE_PEER, scale_rate(factor)) for factor in (1, 2, 4)),
+        Contender(DSGD | {"every": 2, "overlap": 2}, ONE_PEER, scale_rate(1)),
+        *(Contender(DSGD | {"every": every, "overlap": every}, ONE_PEER, scale_rate(2)) for every in (2, 5)),
+    ],
+    "SPICE": [
+        *(Contender(SPICE, CIRCLES, scale_rate(factor)) for factor in (0.5, 1, 2)),
+        *(Contender(SPICE | {"selected": 512}, CIRCLES, scale_rate(factor)) for factor in (0.25, 0.5)),
+        Contender(SPICE | {"outer_momentum": 0.6}, CIRCLES | {"peers": 6}, scale_rate(0.35, momentum=0.5)),
+    ],
+    "one node alone": [Alone(DDP | {"every": 4}, recipe=NESTEROV, steps=4 * STEPS)],
+}

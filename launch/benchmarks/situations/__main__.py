@@ -1,0 +1,83 @@
+"""Compare every shipped file `situation_*` with tuning, and make the tables and the picture.
+
+docs/results/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are measured,
+and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by `--check`.
+After such a change, `--again` with a new folder of runs measures the kept cells without repeating their trials.
+"""
+
+# ruff: noqa: T201
+
+import sys
+from argparse import ArgumentParser
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from multiprocessing import get_context
+from pathlib import Path
+
+from launch.benchmarks.situations.cells import SITUATIONS, Cell, find_missing, keep, read_cells, select
+from launch.benchmarks.situations.lab import IN_LAB, confirm
+from launch.benchmarks.situations.runs import compare, compare_again, repeat
+from launch.benchmarks.situations.table import METHODS, build_summary, build_table, draw
+
+
+def measure(situations: list[str], methods: list[str], runs: Path, jobs: int) -> None:
+    """Measure the missing cells, and keep each situation as soon as it has finished."""
+    missing = {name: [each for each in find_missing(name, read_cells()) if each in methods] for name in situations}
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+        begun = {pool.submit(compare, name, own, runs): name for name, own in missing.items() if own}
+        for done in as_completed(begun):
+            keep(begun[done], done.result())
+
+
+def measure_again(cells: list[Cell], runs: Path, jobs: int) -> None:
+    """Measure cells with the settings that their trials chose, and keep each situation as soon as it has finished."""
+    rows = {name: [*select(cells, name).values()] for name in SITUATIONS}
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+        begun = {pool.submit(compare_again, name, own, runs): name for name, own in rows.items() if own}
+        for done in as_completed(begun):
+            keep(begun[done], done.result())
+
+
+def check(cells: list[Cell], jobs: int) -> int:
+    """Repeat one run of each cell; return how many losses have moved by more than the cell's seeds differ."""
+    moved = 0
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+        for cell, rows in zip(cells, pool.map(repeat, cells), strict=True):
+            kept, found = cell["loss"], rows[-1].test_loss
+            has_moved = found is None or abs(round(found, 4) - kept[0]) > max(kept) - min(kept)
+            moved += has_moved
+            losses = f"kept {kept[0]:.4f}, now {found or float('nan'):.4f}{'; delete its line' * has_moved}"
+            print(f"{SITUATIONS[cell['situation']]}, {cell['method']}: {losses}", flush=True)
+    return moved
+
+
+def main() -> int:
+    parser = ArgumentParser("python -m launch.benchmarks.situations", description=__doc__)
+    parser.add_argument("--situations", nargs="*", choices=list(SITUATIONS), default=list(SITUATIONS))
+    parser.add_argument("--methods", nargs="*", choices=list(METHODS), default=list(METHODS))
+    parser.add_argument("--runs", type=Path, default=Path("runs/situations"), help="a run folder for each situation")
+    parser.add_argument("--jobs", type=int, default=2, help="processes at a time")
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument("--check", action="store_true", help="instead, repeat one run of each kept cell")
+    instead.add_argument("--again", action="store_true", help="instead, run the kept cells again at all their seeds")
+    instead.add_argument("--lab", action="store_true", help="instead, repeat six situations on real processes (root)")
+    asked = parser.parse_args()
+    cells = [each for each in read_cells() if each["situation"] in asked.situations]
+    chosen = [each for each in cells if each["method"] in asked.methods]
+    if asked.check:
+        return min(check(chosen, asked.jobs), 1)
+    if asked.lab:
+        for name in (name for name in asked.situations if name in IN_LAB):
+            print(confirm(name, IN_LAB[name], asked.runs), flush=True)
+        return 0
+    if asked.again:
+        measure_again(chosen, asked.runs, asked.jobs)
+    else:
+        measure(asked.situations, asked.methods, asked.runs, asked.jobs)
+    cells = read_cells()
+    draw(cells)
+    print("\n".join([*build_summary(cells), "", *build_table(cells)]))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

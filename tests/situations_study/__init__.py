@@ -1,1 +1,0 @@
-"""Every situation against every method, in virtual time: `python -m tests.situations_study --help`."""
