@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs import api_page
+from docs.generators import api_page
 from tests.wrapping.conftest import without_launcher  # noqa: F401
 
 DEFINITIONS = {

@@ -15,8 +15,8 @@ from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
 from decentral.errors import Notice
+from docs.generators import api_page, reference
 from tests.combinations import for_each
-from tests.docs import api_page, generate
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -37,9 +37,9 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("name", generate.PAGES)
+@pytest.mark.parametrize("name", reference.PAGES)
 def test_a_generated_page_is_current(name: str) -> None:
-    assert (DOCS / "reference" / name).read_text() == generate.PAGES[name](), "run python -m tests.docs.generate"
+    assert (DOCS / "reference" / name).read_text() == reference.PAGES[name](), "run python -m docs.generators.reference"
 
 
 def test_every_page_is_in_the_contents() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples import gallery
+from docs.generators import gallery
 
 PUBLIC = {"decentral", "decentral.interface", "decentral.nn", "decentral.data.dataset"}
 CLAIMS: dict[str, Callable[..., bool]] = {  # of the numbers in the last line, in their order
@@ -77,7 +77,7 @@ def test_examples_are_short_have_their_header_and_import_what_is_public() -> Non
 
 def test_the_page_is_current_and_its_results_are_what_the_papers_claim() -> None:
     results = gallery.read_results()
-    assert gallery.PAGE.read_text() == gallery.build_page(results), "run python -m tests.examples.gallery"
+    assert gallery.PAGE.read_text() == gallery.build_page(results), "run python -m docs.generators.gallery"
     assert [name for name in gallery.EXAMPLES if not holds(name, results[name])] == []
 
 

@@ -17,9 +17,9 @@ from torch.testing import assert_close
 
 import decentral
 from decentral.nn import WeightMatching
+from docs.generators.gallery import EXAMPLES
 from tests.contract import problems
 from tests.contract.runs import sgd, simulate
-from tests.examples.gallery import EXAMPLES
 from tests.wrapping.conftest import without_launcher  # noqa: F401
 
 IN_FLOAT32 = ("affine_products", "matrix_recovery", "width")

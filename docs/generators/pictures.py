@@ -1,4 +1,4 @@
-"""Draws the pictures of the manual: `python -m tests.docs.pictures`, or with some names for those alone.
+"""Draws the pictures of the manual: `python -m docs.generators.pictures`, or with some names for those alone.
 
 `curves` needs Fashion-MNIST, and `report` needs Chromium.
 """
