@@ -21,7 +21,7 @@ test-quick: $(VENV)/tests-compiled
 
 # Compiles once what each worker and rank would compile for itself. pytest reports its errors afterwards.
 $(VENV)/tests-compiled: $(VENV)/installed
-	$(BIN)/pytest --collect-only > /dev/null & $(BIN)/python -m tests.warm_up && wait
+	$(BIN)/pytest --collect-only > /dev/null & $(BIN)/python -m tests.support.warm_up && wait
 	touch $@
 
 # Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
@@ -31,9 +31,9 @@ test-long: $(VENV)/installed
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
-EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.py tests/integrations tests/privacy/test_other_packages.py tests/wrapping/test_models_and_optimizers.py
+EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.py tests/integrations/trainers tests/algorithms/private/test_other_packages.py tests/integrations/loop/test_models_and_optimizers.py
 # It takes 18 GiB, so no other test runs beside it.
-LARGE_TEST := tests/transport/test_large_frames.py
+LARGE_TEST := tests/runtime/transport/test_large_frames.py
 test-release:
 	$(MAKE) --no-print-directory -j 2 test-extras test-conda
 	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 4 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS) $(LARGE_TEST))
@@ -62,7 +62,7 @@ LOWEST := .venv-lowest
 TRAINERS = $(shell grep -oE '(accelerate|lightning|peft|transformers|trl)>=[0-9.]+' pyproject.toml | sed 's/>=/==/')
 test-lowest: $(LOWEST)/installed
 	$(LOWEST)/bin/pytest -n 2 --dist worksteal -W default
-	$(LOWEST)/bin/pytest -n 2 --dist worksteal -W default -m long --no-skips tests/integrations
+	$(LOWEST)/bin/pytest -n 2 --dist worksteal -W default -m long --no-skips tests/integrations/trainers
 
 $(LOWEST)/installed: pyproject.toml
 	$(PYTHON) -m venv $(@D)
@@ -77,7 +77,7 @@ $(LOWEST)/installed: pyproject.toml
 NEWEST := .venv-newest
 UV := $(NEWEST)/uv/bin/uv
 test-newest: install-newest
-	$(NEWEST)/env/bin/pytest --collect-only > /dev/null & $(NEWEST)/env/bin/python -m tests.warm_up && wait
+	$(NEWEST)/env/bin/pytest --collect-only > /dev/null & $(NEWEST)/env/bin/python -m tests.support.warm_up && wait
 	$(NEWEST)/env/bin/pytest -n 2 --dist worksteal
 
 install-newest:

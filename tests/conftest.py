@@ -12,9 +12,14 @@ from hypothesis import HealthCheck, settings
 
 from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
 from decentral.runtime.transport.media import active_waiting
-from tests.combinations import is_long, mark_long_cases
+from tests.support.combinations import is_long, mark_long_cases
 
-pytest_plugins = ["tests.accelerator.plugin", "tests.event_log", "tests.forking.plugin", "tests.own_cores"]
+pytest_plugins = [
+    "tests.accelerator.plugin",
+    "tests.support.event_log",
+    "tests.support.forking.plugin",
+    "tests.support.own_cores",
+]
 
 LONG_TIMEOUT_S = 900
 """The least for a long test. It only ends a hang: on a slow core beside another test, some need eight minutes."""

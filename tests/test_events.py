@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from decentral.runtime.events import disable_logging, log_membership
-from tests.event_log import EventLog
+from tests.support.event_log import EventLog
 
 LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
 BACK = "node 2 is back, with its own model"

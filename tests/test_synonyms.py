@@ -10,7 +10,7 @@ from decentral.config.registry import METHODS
 from decentral.errors import suggest_name
 from decentral.synonyms import MISSING, OPTIMIZERS, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 from decentral.topology.gallery import list_names
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 METHOD_NAMES = [name for name in METHODS if name != "consensus-control"]
 

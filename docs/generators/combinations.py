@@ -12,7 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
 from decentral.experiment.setup.preparation import _plan_method, build_local_optimizer
 from decentral.interface.guarantees import Guarantee
-from tests.laws.methods import build_settings
+from tests.algorithms.laws.methods import build_settings
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "combinations.md"
 GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->\n)", re.DOTALL)

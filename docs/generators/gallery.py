@@ -1,7 +1,5 @@
 """Runs the examples and writes their page: `python -m docs.generators.gallery`, or with some names for those alone."""
 
-# ruff: noqa: T201
-
 import re
 import shutil
 import subprocess

@@ -1,4 +1,6 @@
-"""DDP under torchrun while its processes are killed: `python -m launch.benchmarks.ddp_goodput [KILLS] [EVERY_S]`; minutes.
+"""DDP under torchrun while its processes are killed. It takes minutes.
+
+    python -m launch.benchmarks.ddp_goodput [KILLS] [EVERY_S]
 
 The same model, data and pace as `launch/failures.yaml`. Rank 0 writes a checkpoint every 100 steps. torchrun notices a
 killed process, stops the others and starts all again, which go on from the checkpoint. Printed is the share of the time

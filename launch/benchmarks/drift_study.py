@@ -1,11 +1,11 @@
-"""Remedies for the drift of streams on skewed data, in a quick model of one group: `python -m launch.benchmarks.drift_study`.
+"""Remedies for the drift of streams on skewed data, in a quick model of one group.
+
+    python -m launch.benchmarks.drift_study
 
 Eight nodes take the 1,000 steps of `streaming_images` as one batched computation, and average 32 fragments in turn, in
 2 bits and with the growing outer momentum of `streaming`. A fragment is in flight for a quarter of a pass. Each remedy
 has the best of three strengths at seeds 0 and 1; a cell is the merged model's mean test loss at seeds 2 to 6.
 """
-
-# ruff: noqa: T201
 
 from dataclasses import dataclass, replace
 from math import inf, prod

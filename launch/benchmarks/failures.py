@@ -3,8 +3,6 @@
 Tests of tests/hosts run fewer or smaller jobs of the same kinds. docs/results/failures.md has the tables.
 """
 
-# ruff: noqa: T201
-
 import sys
 from collections import Counter
 from collections.abc import Iterator

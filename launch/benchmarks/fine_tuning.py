@@ -6,8 +6,6 @@ decentral runs beside DDP, torchft and hosts that train alone, each with three l
 decentral then loses a host halfway. No run is made twice. docs/results/fine-tuning.md has the results.
 """
 
-# ruff: noqa: T201
-
 import gzip
 import json
 import signal

@@ -1,4 +1,4 @@
-"""What the manual keeps of each run of `fine_tuning.py`: a line of docs/results/fine-tuning.json, and a row of its table."""
+"""What the manual keeps of each run of `fine_tuning.py`: a line of fine-tuning.json, and a row of its table."""
 
 import json
 from collections.abc import Iterable

@@ -15,7 +15,7 @@ import torch
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS
 from decentral.experiment.run import simulate
-from tests.contract.test_experiment import prepared
+from tests.algorithms.contract.test_experiment import prepared
 
 EXPERIMENT: dict[str, Any] = {
     "data": {"name": "quadratics", "dimension": 20},
@@ -47,7 +47,7 @@ def main() -> None:
             cpu_s, wall_s = process_time() - cpu, perf_counter() - began
             events = (Path(folder) / "events.jsonl").read_bytes().count(b"\n")
         took = f"{cpu_s:6.1f} s CPU {wall_s:6.1f} s wall {events:8} events"
-        print(f"{algorithm:20} {took}, {seen[-1].round} steps", flush=True)  # noqa: T201
+        print(f"{algorithm:20} {took}, {seen[-1].round} steps", flush=True)
 
 
 if __name__ == "__main__":

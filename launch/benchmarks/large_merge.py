@@ -3,8 +3,6 @@
 sudo .venv/bin/python launch/netlab torchrun --hosts 2 --rate 200mbit -- -m launch.benchmarks.large_merge
 """
 
-# ruff: noqa: T201
-
 import torch
 
 import decentral

@@ -5,8 +5,6 @@
 torchft is installed into an environment of its own in the folder. It gets four fragments and a pass in 8 steps.
 """
 
-# ruff: noqa: T201
-
 import subprocess
 import sys
 from datetime import timedelta

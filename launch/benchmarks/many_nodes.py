@@ -7,8 +7,6 @@ Each program stays in a process of its own, and they take turns. Times have neit
 has medians, and the last test loss of each program.
 """
 
-# ruff: noqa: T201
-
 import json
 import os
 import subprocess

@@ -25,8 +25,8 @@ from decentral.interface.peer import Poll, Push
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
-from tests.contract.stepped_rank import build_rank
-from tests.drivers.test_rank import gradient
+from tests.algorithms.contract.stepped_rank import build_rank
+from tests.runtime.drivers.test_rank import gradient
 
 NAP_S = 1e-4
 MPI = {"messages": 0, "windows": 2}
@@ -158,7 +158,7 @@ def told(rank: int, nbytes: int, computes: bool, turns: dict[str, list[dict[str,
         )
         slower = median(turn["unit"][0] / alone for turn, alone in zip(turns[name], free, strict=True))
         line = f"{nbytes:9} B {'computing' if computes else 'looking':9} {name:13} call {call_ms:7.3f} ms"
-        print(f"{line} visible {visible_ms:7.3f} ms" + computes * f" gradient x {slower:.2f}", flush=True)  # noqa: T201
+        print(f"{line} visible {visible_ms:7.3f} ms" + computes * f" gradient x {slower:.2f}", flush=True)
 
 
 if __name__ == "__main__":

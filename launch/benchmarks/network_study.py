@@ -1,11 +1,11 @@
-"""`topology: auto` beside arrangements by hand, on drawn networks in virtual time: `python -m launch.benchmarks.network_study -h`.
+"""`topology: auto` beside arrangements by hand, on drawn networks in virtual time.
+
+    python -m launch.benchmarks.network_study -h
 
 All arrangements are `streaming` with `bits: auto`, on the experiment `streaming_images`, for the time of 400 steps.
 A cell is the number of steps in which all-reduce over a free network reaches the same loss, and at least 50.
 The last merge is free.
 """
-
-# ruff: noqa: T201
 
 import json
 from argparse import ArgumentParser

@@ -3,8 +3,6 @@
 tests/hosts/test_nodes.py runs the same jobs at a small size. docs/results/links.md has the figures.
 """
 
-# ruff: noqa: T201
-
 from pathlib import Path
 from statistics import mean, median
 from tempfile import TemporaryDirectory

@@ -4,8 +4,6 @@ Each is installed into an environment of its own. No run is made twice.
 docs/results/situations.md says what the columns mean.
 """
 
-# ruff: noqa: T201
-
 import json
 import signal
 import sys

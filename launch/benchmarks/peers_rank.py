@@ -3,8 +3,6 @@
 The host keeps the file `model` up to date, which the benchmark evaluates.
 """
 
-# ruff: noqa: T201
-
 import time
 from collections.abc import Callable
 from itertools import pairwise

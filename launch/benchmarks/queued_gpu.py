@@ -3,8 +3,6 @@
 torchrun --standalone --nproc-per-node 2 -m launch.benchmarks.queued_gpu
 """
 
-# ruff: noqa: T201
-
 import decentral
 from decentral.experiment.benchmarks.large_model import SleepingModel, time_steps
 from tests.accelerator.queued_gpu import use_queued_gpu

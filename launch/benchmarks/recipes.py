@@ -6,8 +6,6 @@ The figure is the share of our samples that DDP needs for our test loss. DDP run
 between which the share is interpolated. Each run is kept, so the command goes on where it was stopped.
 """
 
-# ruff: noqa: T201
-
 import argparse
 import json
 import warnings

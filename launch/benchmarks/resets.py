@@ -4,8 +4,6 @@ torchrun --standalone --nproc-per-node 2 -m launch.benchmarks.resets relora
 python -m launch.benchmarks.resets cost
 """
 
-# ruff: noqa: T201
-
 import sys
 from itertools import accumulate
 from math import prod

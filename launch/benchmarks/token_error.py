@@ -22,7 +22,7 @@ from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.analysis.walk_analysis import transition_matrix
 from decentral.topology.topology import Topology
-from tests.contract.runs import sgd
+from tests.algorithms.contract.runs import sgd
 
 ALPHAS = 0.0, 1.0, 5.0, 10.0, 20.0
 A, B = 0.8, 0.9

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 from tests.docs.test_commands import type_commands
-from tests.integrations.ranks import ROOT
+from tests.integrations.trainers.ranks import ROOT
 
 LAUNCHERS = {
     "torchrun": "torchrun --standalone --nproc-per-node {ranks}",

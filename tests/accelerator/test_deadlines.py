@@ -35,7 +35,7 @@ from decentral.runtime.transport.gpu.transfer_watch import Transfer, TransferWat
 from decentral.runtime.transport.groups import gather
 from decentral.runtime.transport.media import process_group_links
 from decentral.runtime.transport.media.process_group_links import Backend
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 
 PATIENCE_S = 60.0
 EFFECTS = {"dsgd": "node 1 in round 1 (Post", "allreduce": "all nodes in round 1 (AllReduce"}

@@ -11,9 +11,9 @@ from decentral.integrations.loop.arguments import rank_agreement
 from decentral.interface import double_precision
 from tests.experiment.checkpoint import test_resume
 from tests.experiment.checkpoint.test_resume import VARIATIONS, Place, models
-from tests.local_training.methods import EIGHT_ROUNDS
-from tests.wrapping import test_against_simulator as wrapped
-from tests.wrapping import test_survival
+from tests.experiment.local_training.methods import EIGHT_ROUNDS
+from tests.integrations.loop import test_against_simulator as wrapped
+from tests.integrations.loop import test_survival
 
 pytestmark = [pytest.mark.stand_in, pytest.mark.filterwarnings("ignore::UserWarning")]  # tests on the CPU assert them
 

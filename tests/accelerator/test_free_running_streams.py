@@ -13,7 +13,7 @@ from decentral.interface.processor import Processor
 from tests.accelerator import streams
 from tests.accelerator.queued_gpu import use_queued_gpu
 from tests.accelerator.streams import SIDE, Stream, WatchedGPU, on_watched_gpu, pretend_gpu, use_stream
-from tests.wrapping.every_method import in_sessions
+from tests.integrations.loop.every_method import in_sessions
 
 LENGTH, FRAGMENTS, STEPS = 4, 10, 4
 

@@ -20,13 +20,13 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
+from tests.experiment.local_training import cases
+from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
-from tests.local_training import cases
-from tests.local_training.methods import EIGHT_ROUNDS
-from tests.wrapping.conftest import session  # noqa: F401
-from tests.wrapping.test_against_simulator import GROUPED, MORE
+from tests.integrations.loop.conftest import session  # noqa: F401
+from tests.integrations.loop.test_against_simulator import GROUPED, MORE
 
 IMAGES = torch.randn(4, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 

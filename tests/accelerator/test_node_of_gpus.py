@@ -10,7 +10,7 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral.runtime.shards import is_sharded, reshard
 from tests.accelerator.jobs import count_ranks, run_job
-from tests.nodes.job import assert_equal_in_job, assert_equal_in_node, flatten
+from tests.runtime.multirank.job import assert_equal_in_job, assert_equal_in_node, flatten
 
 STREAMING = {"algorithm": "streaming", "topology": "auto"}
 STEPS = 30
@@ -19,7 +19,7 @@ STEPS = 30
 def build_model() -> torch.nn.Module:
     from transformers import LlamaForCausalLM
 
-    from tests.integrations.tiny_models import LLAMA
+    from tests.integrations.trainers.tiny_models import LLAMA
 
     torch.manual_seed(0)
     return LlamaForCausalLM(LLAMA)
@@ -27,7 +27,7 @@ def build_model() -> torch.nn.Module:
 
 def check_saved(folder: str, model: torch.nn.Module) -> None:
     """Assert that a folder has the merged model, which has learned."""
-    from tests.integrations.tiny_models import TOKENS
+    from tests.integrations.trainers.tiny_models import TOKENS
 
     dist.barrier()
     saved = type(build_model()).from_pretrained(folder)
@@ -37,7 +37,7 @@ def check_saved(folder: str, model: torch.nn.Module) -> None:
 
 
 def train_in_own_loop(*, has_shards: bool) -> None:
-    from tests.integrations.tiny_models import TOKENS
+    from tests.integrations.trainers.tiny_models import TOKENS
 
     model, own = build_model().cuda(), TOKENS[dist.get_rank() :: dist.get_world_size()].cuda()
     if has_shards:
@@ -53,7 +53,7 @@ def train_in_own_loop(*, has_shards: bool) -> None:
 
 
 def train_by_trainer() -> None:
-    from tests.integrations.tiny_models import build_trainer
+    from tests.integrations.trainers.tiny_models import build_trainer
 
     for checkpoint in (None, "out/checkpoint-20"):
         options = {"use_cpu": False, "max_steps": STEPS, "save_strategy": "steps", "save_steps": 20}
@@ -68,7 +68,7 @@ def train_by_accelerate() -> None:
     from accelerate import Accelerator, FullyShardedDataParallelPlugin
 
     from decentral.integrations.accelerate import wrap_accelerator
-    from tests.integrations.tiny_models import LLAMA, SAMPLES
+    from tests.integrations.trainers.tiny_models import LLAMA, SAMPLES
 
     plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap")
     accelerator = Accelerator(fsdp_plugin=plugin)

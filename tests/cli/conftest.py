@@ -14,8 +14,8 @@ from typer.main import get_command
 from decentral.cli import main
 from decentral.runtime.planning.method_loading import EQUAL_WEIGHTING_NOTICE
 from decentral.topology import gallery
-from tests.own_modules import forget_modules_of
-from tests.report.conftest import blank_curves as blank_curves
+from tests.experiment.report.conftest import blank_curves as blank_curves
+from tests.support.own_modules import forget_modules_of
 
 SMALL = """\
 nodes: 4

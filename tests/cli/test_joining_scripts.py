@@ -10,7 +10,7 @@ from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from tests.cli.conftest import Command
 from tests.cli.test_returning_processes import DECENTRAL, Jobs, find_port, jobs  # noqa: F401  a fixture
 from tests.hosts.streaming_script import SCRIPT
-from tests.transport.tcp.endpoints import open_job
+from tests.runtime.transport.tcp.endpoints import open_job
 
 
 @pytest.mark.processes

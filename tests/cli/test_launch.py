@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Command
-from tests.launch.scripts import rendering
+from tests.runtime.launch.scripts import rendering
 
 HERE = Path(sys.executable).parent
 SRUN = """#!/usr/bin/env python3

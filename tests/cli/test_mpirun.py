@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.conftest import Command
 from tests.cli.test_processes import wait_for
-from tests.forking.process_tree import list_alive, wait_until_gone
-from tests.mpirun import command, environment, mpirun
+from tests.support.forking.process_tree import list_alive, wait_until_gone
+from tests.support.mpirun import command, environment, mpirun
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

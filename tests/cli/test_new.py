@@ -30,7 +30,7 @@ def test_it_writes_over_nothing(decentral: Command, small: Path) -> None:
 
 
 def test_what_it_wrote_runs(decentral: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """tests/wrapping/test_api.py runs the loop."""
+    """tests/integrations/loop/test_api.py runs the loop."""
     assert decentral("new", "mine").code == 0
     monkeypatch.chdir(tmp_path / "mine")
     assert "ok. 5 nodes" in decentral("check", "experiment.yaml").out

@@ -14,7 +14,7 @@ import pytest
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.cli.conftest import Command
 from tests.cli.test_processes import finished, job, ranks, start, wait_for
-from tests.forking.process_tree import list_alive, list_children
+from tests.support.forking.process_tree import list_alive, list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -11,7 +11,7 @@ from decentral.data.digits import read_digits
 from decentral.data.raw_images import standardize_images
 from decentral.experiment.results.run_folder import read_metrics
 from tests.cli.conftest import Command, Result
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 PRIVATE = """\
 nodes: 2

@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.cli.conftest import Command
-from tests.forking.process_tree import find_process, list_alive, list_children, wait_until_gone
+from tests.support.forking.process_tree import find_process, list_alive, list_children, wait_until_gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

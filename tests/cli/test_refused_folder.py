@@ -11,7 +11,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, read_start
 from tests.cli.conftest import Command
-from tests.mpirun import command, environment
+from tests.support.mpirun import command, environment
 
 BRIEF = ("-s", "rounds=1", "-s", "diagnostics=[]")
 

@@ -10,8 +10,8 @@ import pytest
 from decentral.config.refusals import UnfitGraphError
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
+from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.cli.conftest import SMALL, Command
-from tests.laws.methods import build_settings, prepare_run
 
 CYCLE = [[0, 1, 0.4], [1, 2, 0.4], [2, 3, 0.4], [3, 0, 0.4]]
 BALANCED = {"name": "edges", "edges": CYCLE, "directed": True, "weights": "given"}

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from decentral.runtime.launch.checks.doctor import AS_TWO_RANKS
-from tests.forking.process_tree import find_parent, find_process, list_alive
+from tests.support.forking.process_tree import find_parent, find_process, list_alive
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 

@@ -13,8 +13,8 @@ from decentral.compression import Compressor, MalformedMessageError, RandomKey
 from decentral.compression.compressor import Sink
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.errors import LostNeighborError
-from tests.combinations import for_each, for_each_row
 from tests.compression.entries import DTYPES, ENTRIES, KEY, drawn, made, same_bits
+from tests.support.combinations import for_each, for_each_row
 
 NAN = float("nan")
 SIZES = [1, 7, 300, 2049]

@@ -13,8 +13,8 @@ from decentral.compression.compressor import MalformedMessageError
 from decentral.compression.registry import COMPRESSORS
 from decentral.config.compression import Compression
 from decentral.errors import DivergedError
-from tests.combinations import for_each, for_each_row
 from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, RANDOM, SIZE, decoded, drawn, made, same_bits
+from tests.support.combinations import for_each, for_each_row
 
 BYTES = {  # of 5003 float32 numbers: counted by hand from each file's description of its message
     "none": 4 * 5003,

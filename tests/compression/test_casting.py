@@ -11,9 +11,9 @@ from decentral.compression import RandomKey, Space, build_compressor
 from decentral.errors import ConfigError, DivergedError
 from decentral.interface.fused import add_bfloat16
 from decentral.interface.fused_loops import CHUNK
-from tests.combinations import for_each, for_each_row
-from tests.contract.problems import Quadratics, flat, graph
-from tests.contract.runs import sgd, simulate
+from tests.algorithms.contract.problems import Quadratics, flat, graph
+from tests.algorithms.contract.runs import sgd, simulate
+from tests.support.combinations import for_each, for_each_row
 
 
 @for_each(dtype=[torch.float32, torch.float64], size=[1, CHUNK - 1, 2 * CHUNK + 3], count=[1, 2, 4])

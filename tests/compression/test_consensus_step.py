@@ -20,7 +20,7 @@ from decentral.errors import ConfigError
 from decentral.interface.peer import Block
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 TOP = {"name": "top-k", "fraction": 0.01}
 RANDOM = {"name": "random-k", "fraction": 0.01, "shared": False}

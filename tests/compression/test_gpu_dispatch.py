@@ -11,7 +11,7 @@ import torch
 from decentral.compression import Space, build_compressor, check_gpu_support, list_gpu_compressors
 from decentral.compression.triton_trial import runs_on_kernels
 from decentral.errors import Notice
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 
 def test_those_with_kernels_are_listed() -> None:

@@ -33,13 +33,13 @@ from decentral.compression.deferred_checks import check_counts
 from decentral.compression.fusion import fused_pass
 from decentral.errors import DivergedError
 from decentral.interface.resets import Resets
-from tests.combinations import for_each
+from tests.algorithms.contract.problems import flat, graph
+from tests.algorithms.contract.runs import sgd, simulate
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
 from tests.compression.test_block_levels import WIDTHS
 from tests.compression.test_fused_pass import draw_awkward, run_all_operations
 from tests.compression.test_remainders import check_both_passes
-from tests.contract.problems import flat, graph
-from tests.contract.runs import sgd, simulate
+from tests.support.combinations import for_each
 
 pytestmark = [
     pytest.mark.skipif(find_spec("triton") is None, reason="triton is not installed; pip install triton"),

@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.compression.random_key import RandomKey, halves, random_bits, random_bits_16
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 
 def numbers(key: int, count: int = 4096) -> np.ndarray:

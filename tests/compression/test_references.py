@@ -4,9 +4,9 @@ import numpy as np
 import torch
 
 from decentral.compression.low_rank import LowRank
-from tests.combinations import for_each
 from tests.compression.entries import DTYPES, ENTRIES, KEY, SIZE, decoded, drawn, made
 from tests.compression.reference import decoded as plainly
+from tests.support.combinations import for_each
 
 NORMS = ("sign", "qsgd")
 """Their norms are sums, whose last bit may be another in another order; in float32, mostly not."""

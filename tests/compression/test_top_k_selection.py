@@ -7,7 +7,7 @@ from decentral.compression import top_k_selection
 from decentral.compression.compressor import Source
 from decentral.compression.index_encoding import EliasFanoEncoding
 from decentral.compression.top_k_selection import SAMPLE_SIZE, select_largest
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 MASKS = {
     "float32": np.array([0x7FFFFFFF], np.uint32),

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from decentral.config.document import Document, describe_guessed_text
 from decentral.errors import ConfigError
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 RING = """\
 # sixteen nodes

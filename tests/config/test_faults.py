@@ -21,7 +21,7 @@ from decentral.config import (
 from decentral.config.document import Document
 from decentral.config.faults import extract_faults, to_config_error
 from decentral.config.strict_yaml import parse_yaml
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 NEEDED = {"nodes": 8, "rounds": 9, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
 METHODS = ", ".join(sorted([*ALGORITHMS, "ddp"]))

@@ -3,8 +3,8 @@
 from math import inf
 
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix, read_matrix
-from tests.combinations import for_each_row
 from tests.data.files import fault
+from tests.support.combinations import for_each_row
 
 MEANT = [[None, 1e8, 1.5e6], [1e8, None, 1e9], [1.5e6, 1e9, None]]
 FILES = {

@@ -15,8 +15,8 @@ from decentral.config.link_matrices import LATENCIES, RATES, Matrix, Quantity, r
 from decentral.config.networks import Network
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault
+from tests.support.combinations import for_each_row
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 

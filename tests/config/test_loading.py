@@ -11,7 +11,7 @@ from decentral.config.loading import LoadedExperiment, load_experiment
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.errors import ConfigError
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 LINES = {
     "nodes": "8",

@@ -10,8 +10,8 @@ from pydantic import ValidationError
 from decentral import algorithms, config
 from decentral.config.options import method_section
 from decentral.config.registry import METHODS, class_of
-from tests.combinations import for_each
-from tests.contract.runs import sgd
+from tests.algorithms.contract.runs import sgd
+from tests.support.combinations import for_each
 
 TOY = '''
 from dataclasses import dataclass

@@ -9,7 +9,7 @@ from decentral.config.loading import validate_sections
 from decentral.config.rates import needs_rounds
 from decentral.config.resolved_methods import describe_learning_rate
 from decentral.errors import ConfigError
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 
 def optimizer(schedule: Any) -> Optimizer:

@@ -2,7 +2,7 @@
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods, with_common_learning_rate
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 AWC = {"name": "dsgd", "order": "adapt-while-communicate"}
 HIERARCHICAL = {

@@ -6,7 +6,7 @@ import pytest
 
 from decentral.config import strict_yaml
 from decentral.config.strict_yaml import MAX_BYTES, RefusedError, Unquoted, decode_text, parse_yaml
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def refusal(content: str | bytes) -> str:

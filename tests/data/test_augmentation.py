@@ -9,7 +9,7 @@ import torch
 import decentral
 from decentral.errors import ConfigError
 from decentral.experiment.training.task import Task, build_task
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 EXPERIMENT = {"nodes": 2, "rounds": 2, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
 

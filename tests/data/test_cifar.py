@@ -10,8 +10,8 @@ import torch
 
 from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.errors import Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault, load
+from tests.support.combinations import for_each_row
 
 NAMES = ["airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck"]
 

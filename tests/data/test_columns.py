@@ -10,9 +10,9 @@ import torch
 from decentral.data import data_files
 from decentral.data.readers import text_tables
 from decentral.errors import MissingEnvironmentError, find_memory_error
-from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
+from tests.support.combinations import for_each_row
 
 ROWS = 200
 RNG = np.random.default_rng(0)

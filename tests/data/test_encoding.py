@@ -13,9 +13,9 @@ import decentral as api
 from decentral.data.encoding import ColumnNotice
 from decentral.experiment.results.recorded_encoding import save_encoding
 from tests.cli.conftest import decentral  # noqa: F401
-from tests.combinations import for_each, for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, TARGETS, ignore
+from tests.support.combinations import for_each, for_each_row
 
 RNG = np.random.default_rng(0)
 TABLE = pandas.DataFrame(

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from decentral.data.readers.idx_files import read_idx
-from tests.combinations import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of
+from tests.support.combinations import for_each_row
 
 
 @for_each_row(

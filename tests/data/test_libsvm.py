@@ -11,8 +11,8 @@ import torch
 
 from decentral.data.readers import libsvm
 from decentral.errors import ConfigError
-from tests.combinations import for_each_row
 from tests.data.files import load
+from tests.support.combinations import for_each_row
 
 TEXT = "{1} 1:0.5 4:2 \n{0} 2:-1e-1 \n{0}\n{1} 1:1 2:1 3:1 \n"
 INPUTS = torch.tensor([[0.5, 0, 0, 2], [0, -0.1, 0, 0], [0, 0, 0, 0], [1, 1, 1, 0]], dtype=torch.float64)

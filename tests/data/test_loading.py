@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from decentral import config
 from decentral.data.loading import LOADERS, half_mean_squared_error, load_data
 from decentral.errors import ConfigError
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 
 def quadratics(nodes=4, seed=0, dtype=torch.float64, **fields):

@@ -9,8 +9,8 @@ import torch
 
 from decentral.data.readers.mnist import read_mnist
 from decentral.errors import Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault, idx_bytes, images_of, labels_of, load, write_mnist
+from tests.support.combinations import for_each_row
 
 
 def check(raw, seed=0):

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from decentral.data.sampler import OrderedBatchSampler
 from decentral.errors import ConfigError
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 ORDERS = ["with-replacement", "random-reshuffling", "single-shuffle", "curriculum", "anti-curriculum"]
 N = 20

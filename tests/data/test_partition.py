@@ -14,7 +14,7 @@ from decentral import config
 from decentral.data.loading import load_data
 from decentral.data.partition import PARTITIONS, split_samples
 from decentral.errors import ConfigError
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 SECTIONS = {
     "iid": config.IID(name="iid"),

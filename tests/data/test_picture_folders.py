@@ -11,9 +11,9 @@ from PIL import Image
 
 from decentral.data.readers.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, ignore
+from tests.support.combinations import for_each_row
 
 
 def save(path, mode="RGB", size=(6, 4), color=100, **options):

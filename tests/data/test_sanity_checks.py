@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 from decentral.data.dataset import Data
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale, warn_of_split
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 INPUTS = torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(300) % 5

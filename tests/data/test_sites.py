@@ -19,8 +19,8 @@ from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice
 from decentral.data.site_data import Sites
 from decentral.errors import ConfigError
-from tests.combinations import for_each_row
 from tests.experiment.notices import COLUMNS, LACKING_CLASS, ignore
+from tests.support.combinations import for_each_row
 
 pytestmark = ignore(COLUMNS, LACKING_CLASS)
 

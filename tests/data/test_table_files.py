@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from decentral.errors import Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault, load
 from tests.experiment.notices import COLUMNS, SAME_SAMPLES, ignore
+from tests.support.combinations import for_each_row
 
 ROWS = 60
 

@@ -6,7 +6,7 @@ import torch
 
 from decentral.data.targets import TargetReading, Targets, read_targets
 from decentral.errors import Notice
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 CLASSES = torch.arange(60) % 3
 ONE_HOT = torch.nn.functional.one_hot(CLASSES)

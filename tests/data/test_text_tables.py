@@ -8,9 +8,9 @@ import pytest
 from decentral.data.readers import text_cells
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
-from tests.combinations import for_each_row
 from tests.data.files import fault
 from tests.experiment.notices import ignore
+from tests.support.combinations import for_each_row
 
 PLAIN = "a,b,kind\n1,2.5,x\n3,4,y\n5,6,x\n"
 EXPECTED = {"a": [1, 3, 5], "b": [2.5, 4, 6], "kind": ["x", "y", "x"]}

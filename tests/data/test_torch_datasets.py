@@ -18,8 +18,8 @@ from decentral.data.torch_datasets import are_datasets, find_targets
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.scoring.data_distribution import compute_data_distribution
 from decentral.experiment.training.task import build_task
-from tests.combinations import for_each_row
 from tests.data import datasets
+from tests.support.combinations import for_each_row
 
 MODULE = "tests.data.datasets"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from docs.generators import api_page
-from tests.wrapping.conftest import without_launcher  # noqa: F401
+from tests.integrations.loop.conftest import without_launcher  # noqa: F401
 
 DEFINITIONS = {
     each.name: (module, each) for path in api_page.PUBLIC for module, _, each in api_page.list_definitions(path)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.test_manual import PAGES, ROOT
-from tests.mpirun import environment
+from tests.support.mpirun import environment
 
 BLOCK = re.compile(
     r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```\n(?:\n```text\n(decentral: .*?)^```)?", re.DOTALL | re.MULTILINE

@@ -16,7 +16,7 @@ from nbclient import NotebookClient
 from decentral.config.loading import load_experiment
 from decentral.errors import Notice
 from docs.generators import api_page, reference
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"

@@ -18,7 +18,7 @@ from decentral.interface.local_problem import LocalProblem
 from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime import stragglers
 from decentral.runtime.timeline import Timeline
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import NODES, Place
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*BatchNorm")

@@ -15,10 +15,10 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.task import build_task
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from tests.contract.test_distillation import FEDDF, TRUST
+from tests.algorithms.contract.test_distillation import FEDDF, TRUST
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
 from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
-from tests.own_modules import forget_modules_of
+from tests.support.own_modules import forget_modules_of
 
 METHODS = {"trust-distillation": TRUST | {"trust": "static"}, "feddf": FEDDF, "alone": "alone"}
 MIXED: dict[str, Any] = {"unlabeled": 40, "model": ["linear", "mlp", "linear"], "algorithm": TRUST}

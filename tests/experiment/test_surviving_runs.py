@@ -17,9 +17,9 @@ from decentral.experiment.results.run_folder import MetricsWriter
 from decentral.experiment.run import _skip_failed_evaluations
 from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.event_log import EventLog
+from tests.experiment.results.test_summary import row
 from tests.experiment.scoring.test_diagnostics import evaluated, prepared, scattered
-from tests.results.test_summary import row
+from tests.support.event_log import EventLog
 
 
 class Bereaved(LockstepDriver):

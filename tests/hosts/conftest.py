@@ -9,8 +9,8 @@ import pytest
 
 from tests.hosts.hosts import Hosts
 from tests.hosts.jobs import CreateHosts
-from tests.integrations.trainer_server import imported_trainers as imported_trainers
-from tests.integrations.trainer_server import trainer_server as trainer_server
+from tests.integrations.trainers.trainer_server import imported_trainers as imported_trainers
+from tests.integrations.trainers.trainer_server import trainer_server as trainer_server
 from tests.launch.conftest import machine as machine
 
 

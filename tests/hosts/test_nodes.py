@@ -18,8 +18,8 @@ from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
 from tests.hosts.small_gpt2 import save_small_gpt2
-from tests.nodes.surviving_script import SCRIPT, read_steps
-from tests.nodes.test_speedup import ONE_NODE
+from tests.runtime.multirank.surviving_script import SCRIPT, read_steps
+from tests.runtime.multirank.test_speedup import ONE_NODE
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1500)]
 VARIABLES = {"DECENTRAL_SECRET": "common", "DECENTRAL_PORT": str(OWN_PORT := 29417)}

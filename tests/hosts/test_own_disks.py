@@ -13,8 +13,8 @@ import pytest
 
 from tests.cli.conftest import Command as RunCommand
 from tests.cli.conftest import decentral as decentral
+from tests.experiment.report.conftest import blank_curves as blank_curves
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
-from tests.report.conftest import blank_curves as blank_curves
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("blank_curves")]
 

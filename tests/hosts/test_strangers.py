@@ -7,7 +7,7 @@ import pytest
 
 from tests.hosts.hosts import PORT
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, train_on, write_job
-from tests.transport.tcp import stranger
+from tests.runtime.transport.tcp import stranger
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 

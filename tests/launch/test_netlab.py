@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.forking.process_tree import list_alive
 from tests.launch.conftest import NETLAB, netlab
+from tests.support.forking.process_tree import list_alive
 
 pytestmark = [pytest.mark.processes, pytest.mark.unforked, pytest.mark.timeout(150), pytest.mark.usefixtures("machine")]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Command
-from tests.forking.process_tree import list_alive, list_children
+from tests.support.forking.process_tree import list_alive, list_children
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("machine")]
 

@@ -15,8 +15,8 @@ import pytest
 
 from decentral.experiment.jobs.netlab import lab_options
 from decentral.experiment.results.comparison import Network
-from tests.combinations import for_each, for_each_row
 from tests.launch.conftest import NETLAB
+from tests.support.combinations import for_each, for_each_row
 
 Part = Callable[[str], ModuleType]
 

@@ -9,7 +9,7 @@ from torch import nn
 
 from decentral.nn.ghost_noise import GhostNoise, add_ghost_noise
 from decentral.nn.penalties import SpectralPenalty, WassersteinPenalty, estimate_spectral_norm
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from decentral.nn.rank_pruning import RankPruning
 from decentral.nn.sparse_training import SparseTraining
 from decentral.nn.sparsity import Sparsity
 from decentral.optim.lookahead import Lookahead
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 INPUTS, TARGETS = np.split(np.random.default_rng(0).standard_normal((20, 9)), [5], axis=1)
 SGDM = partial(torch.optim.SGD, lr=0.2, momentum=0.9, weight_decay=0.01)

@@ -16,8 +16,8 @@ from decentral.nn import WeightMatching
 from decentral.nn.axis_rules import find_tensors
 from decentral.nn.permutation_search import solve_assignment
 from decentral.nn.unit_tracing import trace_units
-from tests.combinations import for_each
 from tests.nn.matched_models import IMAGES, MODELS, ROWS, TEXTS, around, built_in, residual
+from tests.support.combinations import for_each
 
 
 @pytest.fixture(autouse=True)

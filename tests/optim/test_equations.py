@@ -12,9 +12,9 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from decentral import optim
 from decentral.optim.state import iterate_state_tensors
-from tests.combinations import for_each
 from tests.optim import oracles
 from tests.optim.oracles import STEPS, Array, Gradient
+from tests.support.combinations import for_each
 
 START, *NOISE = np.random.default_rng(0).normal(size=(STEPS + 2, 4, 8))
 ROTATIONAL = {"sgd": optim.RotationalSGD, "adamw": optim.RotationalAdamW, "lion": optim.RotationalLion}

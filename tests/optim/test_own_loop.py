@@ -13,11 +13,11 @@ from decentral.config import Transport
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
+from tests.integrations.loop.conftest import _one_thread  # noqa: F401
+from tests.integrations.loop.test_against_simulator import prepared
 from tests.optim.cases import CASES
 from tests.optim.test_torch_behavior import build, differentiate, draw, flat
-from tests.wrapping.conftest import _one_thread  # noqa: F401
-from tests.wrapping.test_against_simulator import prepared
 
 
 @pytest.mark.parametrize("case", CASES)

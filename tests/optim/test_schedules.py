@@ -11,7 +11,7 @@ import torch
 from decentral.config.rates import Linear
 from decentral.errors import ConfigError, Notice
 from decentral.optim.schedules import LinearDecayLR, Norm, RefinedLR, Schedule, measure_gradient_norm, refine_schedule
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 
 @pytest.mark.filterwarnings("ignore:the refined rate peaks")

@@ -13,8 +13,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decentral import config, optim
 from decentral.experiment.training.optimizer import build_optimizer_factory
-from tests.combinations import for_each
 from tests.optim.cases import CASES
+from tests.support.combinations import for_each
 
 each_case = for_each(case=CASES)
 

@@ -21,11 +21,11 @@ from decentral.interface import alignment
 from decentral.interface.alignment import ALIGNMENT, clone_vector
 from decentral.runtime import parameter_views
 from decentral.runtime.parameter_views import ParameterViews
-from tests.combinations import for_each_row
+from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.experiment.checkpoint.test_resume import Place, models
-from tests.laws.methods import build_settings, prepare_run
-from tests.wrapping.every_method import CASES, Loop, in_sessions
-from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
+from tests.integrations.loop.every_method import CASES, Loop, in_sessions
+from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
+from tests.support.combinations import for_each_row
 
 SCALED = f"{__name__}:Scaled"
 OTHER_POINTS = {"gt-hsgd", "lead-lsvrg", "diff2", "fedspeed", "feddf"}

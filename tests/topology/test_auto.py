@@ -16,7 +16,7 @@ from decentral.topology import gallery
 from decentral.topology.auto.drift import HELD_SHARE, estimate_drift_s
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups, find_groups
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 
 def load(nodes: int, folder: Path = Path(), given: nx.Graph | None = None, **options: Any) -> Plan:

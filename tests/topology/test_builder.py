@@ -16,7 +16,7 @@ from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.builder import SCHEDULES, RawTopology, build_topology
 from decentral.topology.sum_conditions import check_push_sum
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 
 def load(name: str, nodes: int, folder: Path = Path(), **options: Any) -> Topology:

@@ -5,7 +5,7 @@ import pytest
 import decentral.topology.graph_validation as graph_module
 from decentral.errors import ConfigError
 from decentral.topology.graph_validation import validate_graph
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def refused(graph, nodes=4, source="topologies/mine.py"):

@@ -7,7 +7,7 @@ from decentral.errors import Notice
 from decentral.topology.analysis.compatibility import Compatibility, assess_methods
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 from .topologies import lopsided, named, of, one_peer_exponential, random_matchings
 

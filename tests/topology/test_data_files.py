@@ -9,7 +9,7 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 SQUARE = np.array([[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 0, 1], [1, 0, 1, 0]])
 ROUND = np.roll(np.eye(3), 1, axis=1)  # 0 -> 1 -> 2 -> 0

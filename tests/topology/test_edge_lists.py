@@ -14,7 +14,7 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 RING = "0 1\n1 2\n2 0\n"
 OPTION = "; use `directed: true` if only the first node of an edge sends to the second"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from decentral.errors import ConfigError
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.topology import Topology
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 from .topologies import (
     lopsided,

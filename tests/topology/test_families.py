@@ -11,7 +11,7 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 from decentral.topology.analysis.summary import analyze_topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def load(name, nodes, folder=Path(), **options):

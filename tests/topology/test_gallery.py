@@ -9,7 +9,7 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 AT = ("topology",)
 SIZES = (1, 2, 3, 4, 8, 9, 16, 31, 32)

@@ -9,7 +9,7 @@ import decentral.topology.files.graph_files as graph_files
 import decentral.topology.files.matrix_graph as matrix_graph
 from decentral.errors import ConfigError
 from decentral.topology.files.graph_files import read_file
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 RING = nx.cycle_graph(6)
 

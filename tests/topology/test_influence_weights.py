@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from decentral.errors import ConfigError
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.topology import Topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 from tests.topology.test_mixing import assert_doubly_stochastic, connected_graphs
 from tests.topology.topologies import named, of
 

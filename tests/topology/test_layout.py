@@ -8,7 +8,7 @@ from decentral.config.loading import validate_sections
 from decentral.topology import gallery
 from decentral.topology.drawing.figures import LAYOUT_OPTIONS
 from decentral.topology.drawing.layout import compute_layout
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def load(name, nodes, **options):

@@ -21,7 +21,7 @@ from decentral.topology.mixing import (
 )
 from decentral.topology.stochastic_matrices import TOLERANCE, classify_matrix
 from decentral.topology.topology import Topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 @st.composite

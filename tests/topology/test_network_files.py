@@ -12,7 +12,7 @@ from decentral.experiment.api.graph import Graph
 from decentral.topology.files.graph_files import read_file
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 
 def list_edges(file: Path, text: str) -> set[str]:

@@ -19,8 +19,8 @@ from decentral.experiment.sweep.cells import list_cells
 from decentral.integrations.loop.arguments.settings import resolve_topology
 from decentral.integrations.loop.session import Session
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
-from tests.wrapping.every_method import in_sessions
+from tests.integrations.loop.every_method import in_sessions
+from tests.support.combinations import for_each_row
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 

@@ -9,9 +9,9 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.topology.participation import ParticipationSchedule, read_trace, restrict_row
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
-from tests.contract.oracle import Matrix
-from tests.contract.problems import dense, graph, pushing, shipped
+from tests.algorithms.contract.oracle import Matrix
+from tests.algorithms.contract.problems import dense, graph, pushing, shipped
+from tests.support.combinations import for_each_row
 
 
 def restrict(topology: Topology, *present: int) -> Matrix:

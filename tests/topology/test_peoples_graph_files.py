@@ -17,7 +17,7 @@ from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.files.graph_files import read_file
 from decentral.topology.topology import Topology
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 RING = [(0, 1), (0, 4), (1, 2), (2, 3), (3, 4)]
 FROM_1 = "".join(f"{i + 1}\t{j + 1}\n" for i, j in RING)

@@ -11,7 +11,7 @@ from decentral.topology.analysis.effective_neighbors import compute_effective_ne
 from decentral.topology.analysis.quadratic_rates import QuadraticRates
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.topology import Topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 from .topologies import named, of, one_peer_exponential, random_matchings, two_cliques
 

@@ -13,7 +13,7 @@ from decentral.topology.analysis.walk_analysis import transition_matrix
 from decentral.topology.walks import walk_steps
 from decentral.topology.walks.markov_chain import Chain, Target, build_chain
 from decentral.topology.walks.random_walk import KERNELS, Walk, draw_uniform, first_node
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 from tests.topology.walk_kernels import kernel_matrix
 
 KARATE = nx.karate_club_graph()

@@ -14,7 +14,7 @@ from decentral.topology import gallery
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.mixing import column_stochastic_matrix, metropolis_matrix, uniform_matrix
 from decentral.topology.scaling import scale_matrix
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 
 @for_each_row(("nodes", "factor"), [(4, 1.0), (6, 1.2), (8, 1.3084), (12, 1.4058), (16, 1.4450)])

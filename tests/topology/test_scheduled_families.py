@@ -15,7 +15,7 @@ from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.stochastic_matrices import Floats
 from decentral.topology.topology import Topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def load(name: str, nodes: int, **options: Any) -> Topology:

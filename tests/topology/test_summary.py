@@ -14,7 +14,7 @@ from decentral.topology.analysis.distances import diameter
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 
 def load(name, nodes, weights="metropolis", **options):

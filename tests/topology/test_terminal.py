@@ -11,7 +11,7 @@ from decentral.topology import gallery
 from decentral.topology.drawing.layout import compute_layout, count_crossings
 from decentral.topology.drawing.terminal import draw
 from decentral.topology.topology import Topology
-from tests.combinations import for_each
+from tests.support.combinations import for_each
 
 SIZES = (1, 2, 8, 15, 16, 32, 34, 77, 100)
 

@@ -10,7 +10,7 @@ from decentral.errors import ConfigError
 from decentral.topology.walks.markov_chain import Chain, build_chain
 from decentral.topology.walks.random_walk import Walk
 from decentral.topology.walks.token_population import Population, PopulationControl, Sightings, count_recovery_steps
-from tests.combinations import for_each_row
+from tests.support.combinations import for_each_row
 
 KILLS = {2000: 5, 3500: 6}
 

@@ -17,7 +17,7 @@ from decentral.topology.analysis.walk_analysis import (
 )
 from decentral.topology.walks.markov_chain import build_chain
 from decentral.topology.walks.random_walk import Walk
-from tests.combinations import for_each, for_each_row
+from tests.support.combinations import for_each, for_each_row
 
 KARATE = nx.karate_club_graph()
 VISITS, TOKENS = 6000, 400

@@ -8,7 +8,7 @@ from decentral.topology.analysis.walk_analysis import visit_covariance
 from decentral.topology.analysis.walk_convergence import compute_error_limit, compute_local_optima, simulate_convergence
 from decentral.topology.walks.markov_chain import Chain, build_chain
 from decentral.topology.walks.random_walk import Walk
-from tests.contract.oracle_tokens import forgetful_path, mcgd
+from tests.algorithms.contract.oracle_tokens import forgetful_path, mcgd
 
 KARATE = nx.karate_club_graph()
 

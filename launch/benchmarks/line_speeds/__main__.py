@@ -3,10 +3,9 @@
 Every run finishes its cosine schedule. Finished runs of DDP of several lengths tell how many steps DDP needs for
 another run's loss. At each speed, a curve has the best of its contenders at seed 0.
 
-Only runs that docs/results/line-speeds.json lacks are made. Changes of the code go unnoticed: after one, give `--again`.
+Only runs that docs/results/line-speeds.json lacks are made. Changes of the code go unnoticed: after one, give
+`--again`.
 """
-
-# ruff: noqa: T201
 
 import json
 import warnings

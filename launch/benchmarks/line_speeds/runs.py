@@ -1,6 +1,7 @@
-"""The task, and its simulated runs. docs/results/line-speeds.json keeps each under its settings, and none is made twice."""
+"""The task, and its simulated runs.
 
-# ruff: noqa: T201
+docs/results/line-speeds.json keeps each under its settings, and none is made twice.
+"""
 
 import fcntl
 import json

@@ -1,11 +1,10 @@
 """Compare every shipped file `situation_*` with tuning, and make the tables and the picture.
 
-docs/results/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are measured,
-and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by `--check`.
-After such a change, `--again` with a new folder of runs measures the kept cells without repeating their trials.
+docs/results/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are
+measured, and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by
+`--check`. After such a change, `--again` with a new folder of runs measures the kept cells without repeating their
+trials.
 """
-
-# ruff: noqa: T201
 
 import sys
 from argparse import ArgumentParser

@@ -28,7 +28,7 @@ from decentral.experiment.main_method import run_main_method, simulate_main_meth
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.runtime.launch.world import World
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.notices import BATCH_NORM, LATE_SCHEDULE, OF_SOME_METHODS, TARGETS, ignore
 
 NODES = 3

@@ -16,9 +16,9 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
-from tests.event_log import EventLog
 from tests.experiment.checkpoint.test_resume import NODES, Place
 from tests.experiment.notices import STREAMING, ignore
+from tests.support.event_log import EventLog
 
 pytestmark = pytest.mark.timeout(90)
 

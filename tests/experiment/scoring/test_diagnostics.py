@@ -25,7 +25,7 @@ from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 
 DIGITS: dict[str, Any] = {
     "nodes": 4,

@@ -11,7 +11,7 @@ from decentral.compression import Space
 from decentral.errors import ConfigError
 from decentral.experiment.setup.consensus_steps import CONSENSUS_STEPS_FILE, load_consensus_steps, write_consensus_steps
 from decentral.topology.topology import Topology
-from tests.contract.runs import sgd
+from tests.algorithms.contract.runs import sgd
 
 METHOD = Choco(local=sgd(0.1), compression={"name": "top-k", "fraction": 0.5})
 RING = Topology.static("ring", nx.cycle_graph(4), "metropolis")

@@ -21,12 +21,12 @@ from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.interface.absence import begin_step
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.combinations import for_each
-from tests.contract.oracle import Matrix
-from tests.contract.problems import LAYOUTS, Quadratics
-from tests.contract.ranks import WIRES, on_ranks
+from tests.algorithms.contract.oracle import Matrix
+from tests.algorithms.contract.problems import LAYOUTS, Quadratics
+from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.experiment.checkpoint.test_resume import Place, metrics, models
 from tests.experiment.notices import LAST_STEPS, LATER_CHECKPOINTS, ignore
+from tests.support.combinations import for_each
 
 INTERMITTENT_GOSSIP = [name for name, kind in ALGORITHMS.items() if kind.allows_absence]
 SMALL = {"nodes": 6, "rounds": 12, "participation": 0.5, "diagnostics": [], "optimizer": {"lr": 0.05}}

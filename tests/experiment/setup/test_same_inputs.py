@@ -16,7 +16,7 @@ from decentral.experiment.run import run_rank
 from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
-from tests.contract.ranks import on_ranks
+from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.notices import BATCH_NORM, SAME_SAMPLES, TARGETS, ignore
 
 NODES = 3

@@ -14,9 +14,9 @@ from decentral.config.registry import METHODS, class_of
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
+from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
-from tests.laws.methods import build_settings, prepare_run
 
 DECAYING = [
     name

@@ -13,7 +13,7 @@ from decentral.errors import ExcludedNodeError
 from decentral.runtime.coordination.ending import Cause, Fate
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
-from tests.contract.runs import sgd
+from tests.algorithms.contract.runs import sgd
 from tests.fault_schedules.jobs.schedule import FOR_EVER_S, LOOP_STEPS, LOOPS, TIMEOUT_S, Fault, Schedule, draw_schedule
 from tests.fault_schedules.jobs.script import Progress, Rank
 from tests.fault_schedules.simulation.hosts import Host

@@ -9,7 +9,7 @@ from decentral.algorithms import ADPSGD, DSGD, AsyncGradientPush, MomentumTracki
 from decentral.algorithms.mixers.pairwise import REPLY
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
-from tests.contract.problems import DIMENSION
+from tests.algorithms.contract.problems import DIMENSION
 from tests.fault_schedules.methods.catalog import LR, Method
 from tests.fault_schedules.methods.invariants import Invariant, View
 from tests.fault_schedules.simulation.links import Link, Packet

@@ -12,7 +12,7 @@ from torch import Tensor
 from decentral.errors import ExcludedNodeError
 from decentral.interface.peer import Peer
 from decentral.runtime.transport.survival.bridges import compute_bridge_weights
-from tests.contract.problems import DIMENSION
+from tests.algorithms.contract.problems import DIMENSION
 from tests.fault_schedules.methods.catalog import Method, list_methods
 from tests.fault_schedules.methods.invariants import Forgetting, Recovery, Refusals, View
 from tests.fault_schedules.methods.ledgers import choose_ledgers

@@ -1,0 +1,191 @@
+"""In an asynchronous run, a node that stands still for most of the time neither stops nor undoes the others' progress.
+
+In release 4489214, SWIFT's nodes stayed at the last model of a paused neighbor. The weight of async-gradient-push
+gathered at it, and put all back when it woke (95 % to 68 %). On a complete graph, all nodes of AD-PSGD came to wait
+for its reply and stopped averaging, and it later pulled a partner halfway back.
+FedFix multiplied its late change by the length of the pause.
+"""
+
+from dataclasses import dataclass
+from functools import cache
+from math import inf
+from typing import Any
+
+import numpy as np
+import pytest
+
+from decentral.algorithms import STREAMING_METHODS
+from decentral.algorithms.hub.hub_method import HUB, HubMethod
+from decentral.config.registry import METHODS, class_of
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.run import simulate
+from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, Slowdowns, VirtualTime
+from decentral.topology.topology import Topology
+from tests.algorithms.contract.free_runs import play_freely
+from tests.algorithms.contract.oracle import Matrix
+from tests.algorithms.contract.problems import DIMENSION, Quadratics, shipped
+from tests.algorithms.contract.runs import sgd
+from tests.algorithms.laws.methods import prepare_run
+from tests.topology.topologies import one_way_ring
+
+ASYNCHRONOUS = [name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous]
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "fedbuff": {"every": 2, "buffer": 3},
+    "fedasync": {"every": 2},
+    "fedfix": {"every": 2, "every_s": 2.5},
+    "ringmaster": {"drop_after": 8},
+    "streaming-diloco": {"outer_momentum": 0.6},  # at 0.9 it overshoots without any pause
+}
+FURTHER: dict[str, dict[str, Any]] = {
+    "swift every 2": {"every": 2},
+    "swift without memory": {"memory": False},
+    "fedasync without weights": {"weigh": "constant"},
+    "dc-asgd adaptive": {"adaptive": True},
+}
+"""Not `max_delay`, `wait_for` or an `assign` other than ready: by these the user asks to wait for slow nodes."""
+
+NODES, DURATION_S, TOLERANCE = 5, 160, 0.06
+"""The tolerance is a share of the way from the start to the optimum."""
+
+
+@dataclass(frozen=True)
+class Pauses:
+    bounds_s: tuple[float, ...] = (4.5, 145.0)  # beginning and end of each
+    nodes: tuple[int, ...] = (4,)
+    graph: str = "ring"
+    slowdown: float = inf
+    is_down: bool = False  # so that it begins its step again, with its old model
+
+
+PAUSES = {
+    "one pause": Pauses(),
+    "complete graph": Pauses(graph="complete"),
+    "from the start": Pauses((0.0, 145.0)),
+    "beyond the end": Pauses((4.5, 200.0)),
+    "several pauses": Pauses((2.5, 45.0, 50.5, 95.0, 97.5, 145.0)),
+    "very slow": Pauses((0.0,), slowdown=50.0),
+    "two neighbors": Pauses(nodes=(3, 4)),
+    "down": Pauses(is_down=True),
+    "leaf of a star": Pauses(graph="star"),
+    "one-way ring": Pauses(graph="one-way"),
+}
+
+
+def takes_graph(name: str, graph: str) -> bool:
+    """Return whether a method runs on a graph of PAUSES; a hub has its star in place of the ring."""
+    if issubclass(class_of(name), HubMethod):
+        return graph == "ring"
+    return graph != "one-way" or class_of(name).mixing != "symmetric"
+
+
+def build_topology(name: str, graph: str) -> Topology:
+    if issubclass(class_of(name), HubMethod):
+        return shipped("star", NODES)
+    return one_way_ring(NODES) if graph == "one-way" else shipped(graph, NODES)
+
+
+def choose_step_s(name: str) -> int:
+    """Return the seconds of a step, to which the rate is proportional.
+
+    `max_slowdown` counts steps, so a pause must last many of them for the methods that have it.
+    """
+    return 1 if name in ASYNCHRONOUS and name not in STREAMING_METHODS else 2
+
+
+def measure_errors(case: str, pauses: Pauses, **options: Any) -> tuple[Matrix, Matrix]:
+    """Return the share of the way that the worst of the others has left at each second, and the averaged model."""
+    name = case.split()[0]
+    step_s = choose_step_s(name)
+    algorithm = class_of(name)(local=sgd(0.03 * step_s), **OPTIONS.get(name, {}) | FURTHER.get(case, {}) | options)
+    has_hub = isinstance(algorithm, HubMethod)
+    problem = Quadratics.isotropic(NODES, 1.0)
+    # Nodes that do not mix end far apart; the optimum is 0 with and without any of the nodes that pause.
+    problem.b[:] = 0.0
+    if pauses.graph != "one-way":  # where the node behind the paused one hears nobody
+        problem.b[1], problem.b[2] = 0.35, -0.35
+    intervals = Intervals(pauses.bounds_s)
+    slowdowns = {node: [Slowdowns(intervals, pauses.slowdown)] for node in pauses.nodes if not pauses.is_down}
+    outages = {node: [Outages(intervals)] for node in pauses.nodes if pauses.is_down}
+    seconds = [step_s * (1 + 0.01 * node) for node in range(NODES)]
+    time = VirtualTime(seconds, lambda i, j: SimulatedLink(0.01), slowdowns=slowdowns, outages=outages)
+    topology, starts = build_topology(name, pauses.graph), np.ones((NODES, DIMENSION))
+    run, _ = play_freely(algorithm, topology, problem.answers(), starts, time, duration_s=DURATION_S)
+    by_second = [
+        [*(models[step][0] for step in np.searchsorted(ends_s, range(DURATION_S))), final[0]]
+        for models, ends_s, final in zip(run.models, run.seconds, run.final, strict=True)
+    ]
+    offsets = np.array(by_second, dtype=float)
+    others = [HUB] if has_hub else [node for node in range(NODES) if node not in pauses.nodes]
+    return abs(offsets[others]).max(0), abs(offsets[HUB] if has_hub else offsets.mean(0))
+
+
+@cache
+def measure_without_pauses(case: str, graph: str) -> Matrix:
+    return measure_errors(case, Pauses(nodes=(), graph=graph))[0]
+
+
+def measure_setback(errors: Matrix) -> float:
+    return float((errors - np.minimum.accumulate(errors)).max())
+
+
+def list_harm(case: str, pauses: Pauses, **options: Any) -> list[str]:
+    others, averaged = measure_errors(case, pauses, **options)
+    # At each time the others are as far as they would be without pauses after a third of it.
+    unpaused = np.maximum.accumulate(measure_without_pauses(case, pauses.graph)[::-1])[::-1]
+    lags = others - unpaused[np.arange(len(others)) // 3]
+    harm = {"lag": lags[40:].max(), "setback": max(measure_setback(others), measure_setback(averaged))}
+    return [f"{case}: {kind} of {share:.2f}" for kind, share in harm.items() if not share <= TOLERANCE]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pauses", PAUSES)
+def test_the_others_go_on_and_keep_their_progress(pauses: str) -> None:
+    cases = [case for case in [*ASYNCHRONOUS, *FURTHER] if takes_graph(case.split()[0], PAUSES[pauses].graph)]
+    if pauses not in ("one pause", "complete graph", "several pauses", "down"):
+        cases = [case for case in cases if case != "streaming-diloco"]  # whose streams are those of `streaming`
+    assert [harm for case in cases for harm in list_harm(case, PAUSES[pauses])] == []
+
+
+@pytest.mark.long_except("fedfix")
+@pytest.mark.parametrize("name", ["swift", "async-gradient-push", "ad-psgd", "fedfix"])
+def test_the_recursion_of_the_paper_is_harmed(name: str) -> None:
+    assert list_harm(name, PAUSES["one pause"], max_slowdown=None)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if name not in STREAMING_METHODS])  # no such option
+def test_a_node_that_is_ten_times_slower_changes_no_bit_of_the_papers_recursion(name: str) -> None:
+    slow = Pauses((0.0,), slowdown=10.0)
+    assert np.array_equal(measure_errors(name, slow), measure_errors(name, slow, max_slowdown=None))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if issubclass(class_of(name), HubMethod)])
+def test_a_hub_that_pauses_stops_all_but_undoes_nothing(name: str) -> None:
+    """It has the only model, so nothing can go on without it."""
+    assert measure_setback(measure_errors(name, Pauses((10.5, 145.0), nodes=(HUB,), is_down=True))[1]) <= TOLERANCE
+
+
+@pytest.mark.long_except("swift")
+@pytest.mark.parametrize("name", ["swift", "async-gradient-push"])
+def test_a_classifier_keeps_what_it_learned_during_a_pause(name: str) -> None:
+    """The pause is longer than `starving`, which once took it for an error."""
+    settings = {
+        "nodes": 4,
+        "rounds": 100,
+        "duration_s": 1.0,
+        "evaluate_every_s": 0.3,
+        "diagnostics": [],
+        "data": "digits",
+        "model": "linear",
+        "algorithm": name,
+        "topology": "ring",
+        "clock": {"gradient_s": 0.01, "starving": 50},
+        "stragglers": [{"node": 3, "from_s": 0.02, "until_s": 0.93}],
+    }
+    evaluations: list[Evaluation] = []
+    simulate(prepare_run(settings), evaluations.append)
+    losses = [evaluation.test_loss or inf for evaluation in evaluations]
+    assert losses == sorted(losses, reverse=True)
+    assert (evaluations[-1].accuracy or 0) > 0.88

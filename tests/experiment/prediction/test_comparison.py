@@ -1,0 +1,93 @@
+"""What the clock simulator says of a comparison, beside what was measured."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decentral.config.loading import load_experiment
+from decentral.errors import ConfigError
+from decentral.experiment.comparison.compare import compare_simulated
+from decentral.experiment.prediction.comparison import check_predictable, predict_comparison
+from decentral.experiment.report.page import write_report
+from decentral.experiment.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.reading import read_comparison
+from tests.algorithms.contract.test_experiment import DIGITS, prepared
+from tests.experiment.report.conftest import blank_curves  # noqa: F401
+
+CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}
+SWIFT: dict[str, Any] = {
+    "algorithm": "swift",
+    "clock": CLOCK,
+    "compare": [{"algorithm": "dsgd"}],
+    "baselines": [{"algorithm": "ddp"}],
+    "duration_s": 2.0,
+    "evaluate_every_s": 1.0,
+    "rounds": 4,
+    "evaluate_every": 2,
+    "diagnostics": [],
+}
+
+
+def predicted(folder: Path, gradient_s: list[float]) -> Comparison:
+    """A comparison in virtual time, and then a prediction of it by another clock."""
+    prepared(folder, DIGITS, SWIFT)
+    experiment = load_experiment(folder / "experiment.yaml").experiment
+    compare_simulated(experiment, folder / "run", "a command", lambda *_: None)
+    clock = experiment.clock
+    assert clock is not None
+    guess = experiment.model_copy(update={"clock": clock.model_copy(update={"gradient_s": gradient_s})})
+    found = predict_comparison(guess, folder / "run", "another command", lambda *_: None)
+    assert read_comparison(folder / "run" / "comparison.json") == found
+    return found
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
+    """A comparison that is predicted by the clock it ran by."""
+    return predicted(tmp_path_factory.mktemp("same-clock"), CLOCK["gradient_s"])
+
+
+def test_by_the_clock_it_ran_by_a_run_is_predicted_without_error(found: Comparison) -> None:
+    assert found.predicted is not None
+    assert [method.name for method in found.predicted] == ["swift ring", "dsgd ring", "ddp"]
+    assert found.predicted[0].per_seed == found.methods[0].per_seed
+    for _, pace, seconds in compare_predictions(found):
+        assert pace.error == seconds.error == 0.0
+        assert pace.measured
+
+
+def test_ddp_is_predicted_as_all_reduce(found: Comparison) -> None:
+    assert found.predicted is not None
+    ddp = found.predicted[2]
+    assert ddp.algorithm == "allreduce"
+    assert ddp.steps_per_second == pytest.approx(2.0, rel=0.2), "as fast as the slowest"
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("blank_curves")
+def test_a_clock_twice_as_slow_predicts_half_the_steps(tmp_path: Path) -> None:
+    found = predicted(tmp_path, [2 * each for each in CLOCK["gradient_s"]])
+    errors = {name: (pace.error, seconds.error) for name, pace, seconds in compare_predictions(found)}
+    assert errors["swift ring"] == (pytest.approx(-0.5, abs=0.01), pytest.approx(0.0))
+    assert errors["dsgd ring"] == (pytest.approx(-0.5, abs=0.02), pytest.approx(1.0, abs=0.05))
+    table = build_prediction_table(found)
+    assert table is not None
+    cells = dict(table.rows)["swift ring"]
+    assert cells[:3] == ["4.00", "8.00", "-50%"]
+    page = write_report(tmp_path / "run").read_text()
+    assert "Predicted and measured" in page
+    assert "-50%" in page
+
+
+def test_what_was_not_reached_has_no_error() -> None:
+    assert PredictedValue(None, 1.0).error is None
+    assert PredictedValue(1.0, None).error is None
+    assert PredictedValue(3.0, 2.0).error == 0.5
+
+
+def test_without_a_clock_nothing_is_predicted(tmp_path: Path) -> None:
+    prepared(tmp_path, DIGITS, {"algorithm": "dsgd"})
+    with pytest.raises(ConfigError, match="found no clock: section"):
+        check_predictable(load_experiment(tmp_path / "experiment.yaml").experiment)

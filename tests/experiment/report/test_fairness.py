@@ -1,0 +1,92 @@
+"""The verdict names one node, says where its two sides differ, and gives no factor over a rival that hardly learned."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import decentral
+from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.tables import build_full_caption
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.speedups import compare_with_best_baseline
+from tests.experiment.report.test_page import write_comparison
+from tests.experiment.report.test_verdict import DDP, OURS, RIVAL, SIX
+
+pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+ONE_NODE = {"algorithm": "allreduce", "nodes": 1}
+FREE_NETWORK = {
+    "nodes": 2,
+    "rounds": 20,
+    "data": "digits",
+    "model": "linear",
+    "diagnostics": [],
+    "target": 0.5,
+    "topology": "complete",
+    "algorithm": "dsgd",
+    "baselines": [{"algorithm": "allreduce"}],
+    "clock": {"latency_s": 0, "rate_bit_s": None},
+}
+
+
+def compare(folder: Path, **settings: Any) -> Comparison:
+    return decentral.speedup(FREE_NETWORK | settings, simulated=True, out=folder / "run").document
+
+
+@pytest.mark.parametrize(
+    ("settings", "difference"),
+    [
+        ({"algorithm": "qg-dsgdm"}, "momentum (0.9 against none)"),
+        ({"algorithm": "qg-dsgdm", "optimizer": {"lr": 0.1, "momentum": 0.9}}, None),
+        ({"baselines": [{"algorithm": {"name": "allreduce", "every": 4}}]}, "batch (32 against 128)"),
+        (
+            {"baselines": [{"algorithm": "allreduce", "optimizer": {"name": "adam", "lr": 0.01}}]},
+            "optimizer (SGD against Adam), momentum (none against 0.9) and tuning (lr 0.1 from the file against",
+        ),
+    ],
+    ids=["momentum", "equal", "batch", "optimizer"],
+)
+def test_the_verdict_says_where_the_sides_differ(settings: Any, difference: str | None, tmp_path: Path) -> None:
+    verdict = build_headline(compare(tmp_path, **settings))
+    assert verdict.partition(" differ in ")[2].startswith(difference) if difference else "differ in" not in verdict
+
+
+@pytest.mark.parametrize(
+    ("round_s", "ending"),
+    [
+        (0.5, r"centralized method, rival \([^)]*\)\."),
+        (
+            0.05,
+            r"rival \([^)]*\)\. One node that sends nothing beats DDP too; ours is [456]\.\d+x as fast as one node .*",
+        ),
+        (0.02, r"centralized method, one node \([^)]*\)\. One node that sends nothing beats DDP too\."),
+    ],
+    ids=["slower than DDP", "faster than DDP", "the best"],
+)
+def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, ending: str, tmp_path: Path) -> None:
+    alone = replace(DDP, name="one node", algorithm="allreduce", round_s=round_s)
+    comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
+    methods = [each.model_copy(update={"nodes": 1}) if each.name == alone.name else each for each in comparison.methods]
+    verdict = build_headline(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
+    assert re.search(f"{ending}$", verdict), verdict
+
+
+def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
+    comparison = compare(
+        tmp_path,
+        target=None,
+        rounds=100,
+        budget_s=1,
+        evaluate_every_s=1,
+        limit=True,
+        algorithm={"name": "dsgd", "every": 50},
+        baselines=[ONE_NODE, {"algorithm": "allreduce"}],
+        clock={"latency_s": 0.1, "rate_bit_s": None},
+    )
+    verdict = build_headline(comparison)
+    assert "is ahead of allreduce, which has hardly begun to learn. It is 0." in verdict
+    assert "as the best centralized method, one node. One node that sends nothing beats allreduce too." in verdict
+    assert "allreduce has hardly begun to learn" in build_full_caption(comparison)
+    assert comparison.methods[1].bytes_per_node == 0

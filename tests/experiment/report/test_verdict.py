@@ -1,0 +1,120 @@
+"""The verdict and the table compare with DDP and with the best centralized method, and claim only what seeds show."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from decentral.experiment.report.columns import select_columns
+from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.tables import build_rows
+from decentral.experiment.report.terminal_table import build_comparison_table
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.reading import read_comparison
+from tests.experiment.report.test_page import EVERY, Sketch, printed, write_comparison
+
+SIX = [*range(6)]
+OURS = Sketch("ours", topology="ring", distance=0, round_s=0.01)
+DDP = Sketch("DDP", "ddp", distance=0, round_s=0.1)
+RIVAL = Sketch("rival", "diloco", distance=0)
+GOAL = "To reach the target of 93.0% test accuracy, ours"
+INTERVAL = r"95% interval: [\d.]+( – [\d.]+)?"
+
+
+@pytest.mark.parametrize(
+    ("round_s", "outcome"),
+    [
+        (0.04, rf"is [345]\.\d\dx as fast as the best centralized method, rival \({INTERVAL}\)"),
+        (0.01, rf"ties with the best centralized method, rival \([01]\.\d\dx as fast; {INTERVAL}\)"),
+        (0.0025, rf"is slower than the best centralized method, rival \(0\.[23]\dx as fast; {INTERVAL}\)"),
+    ],
+    ids=["win", "tie", "loss"],
+)
+def test_the_verdict_names_both_baselines(round_s: float, outcome: str, tmp_path: Path) -> None:
+    comparison = write_comparison(tmp_path, [OURS, replace(RIVAL, round_s=round_s), DDP], seeds=SIX)
+    required = rf"{GOAL} is ([89]|1[012])\.\d+x as fast as DDP \({INTERVAL}\)\. It {outcome}\."
+    assert re.fullmatch(required, build_headline(comparison))
+    assert [column.title for column in select_columns(comparison)[-2:]] == ["Speed-up vs DDP", "Speed-up vs rival"]
+    ours, *baselines = build_rows(comparison)
+    assert ours.cells[-1].spread.endswith("tie") == (round_s == OURS.round_s)
+    assert [row.cells[-1].spread for row in baselines if row.name == "rival"] == [""]
+
+
+@pytest.mark.parametrize(
+    ("baselines", "ending"),
+    [
+        ([DDP], r"as DDP \(.*\)\. No other centralized method was run\."),
+        ([DDP, replace(RIVAL, round_s=1.0)], r"as DDP \(.*\)\. No other centralized method did better\."),
+        ([replace(RIVAL, round_s=1.0)], r"as the best centralized method, rival \(.*\)\. DDP was not run\."),
+        ([], r" in [\d.]+ m?s\. No centralized method was run\."),
+    ],
+    ids=["DDP alone", "DDP is the best", "no DDP", "no baseline"],
+)
+def test_the_verdict_says_which_baseline_is_missing(baselines: list[Sketch], ending: str, tmp_path: Path) -> None:
+    comparison = write_comparison(tmp_path, [OURS, *baselines], seeds=SIX)
+    assert re.search(f"{ending}$", build_headline(comparison))
+    assert sum(column.title.startswith("Speed-up") for column in select_columns(comparison)) == min(len(baselines), 1)
+
+
+def test_few_seeds_show_neither_a_win_nor_a_best_value(tmp_path: Path) -> None:
+    comparison = write_comparison(tmp_path, [OURS, DDP])
+    assert build_headline(comparison).endswith("It takes 6 seeds to show a difference, and this comparison has 3.")
+    assert not any(cell.best for row in build_rows(comparison) for cell in row.cells)
+
+
+def test_verdicts_without_a_speedup(tmp_path: Path) -> None:
+    assert build_headline(write_comparison(tmp_path / "none", target=0.999)).startswith("No method reached")
+    assert build_headline(write_comparison(tmp_path / "open", target=None)).startswith("No target was set")
+    lost = build_headline(write_comparison(tmp_path / "lost", [replace(OURS, ceiling=0.5), DDP]))
+    assert re.fullmatch(r"No decentralized method reached .*\. The centralized baseline DDP took [\d.]+ s\.", lost)
+    untimed = build_headline(
+        write_comparison(tmp_path / "untimed", [OURS, DDP, replace(RIVAL, rate=0.2)], clock="none")
+    )
+    rounds = r"\d+ rounds"
+    required = (
+        rf"ours reached .* in {rounds}, and DDP took {rounds}\. The best centralized method, rival, took {rounds}\."
+    )
+    assert re.fullmatch(required, untimed)
+
+
+def list_marks(comparison: Comparison) -> dict[str, str]:
+    """Return the name of the marked method for each column that has one."""
+    keys = [column.key for column in select_columns(comparison)]
+    rows = build_rows(comparison)
+    return {key: row.name for row in rows for key, cell in zip(keys, row.cells, strict=True) if cell.best}
+
+
+def test_only_what_is_better_is_marked(tmp_path: Path) -> None:
+    """The highest median was marked in every column, also where it was chance."""
+    rival = replace(RIVAL, round_s=OURS.round_s, vectors=8)
+    tied = write_comparison(tmp_path / "tied", [replace(OURS, vectors=1), rival, replace(DDP, vectors=8)], seeds=SIX)
+    assert list_marks(tied) == {"bytes_to_target": "ours"}
+    won = list_marks(write_comparison(tmp_path / "won", [OURS, replace(rival, round_s=0.04), DDP], seeds=SIX))
+    assert [won[key] for key in ("seconds_to_target", "speedup_over_ddp", "speedup_vs_best")] == ["ours"] * 3
+
+
+def test_under_a_budget_lower_costs_are_not_marked(tmp_path: Path) -> None:
+    """A method that fits few rounds into the budget sends few bytes, and ends early."""
+    costs = {"bytes_per_node", "seconds"}
+    comparison = write_comparison(tmp_path, [replace(OURS, vectors=1), replace(DDP, vectors=8)], seeds=SIX, target=None)
+    assert costs <= list_marks(comparison).keys()
+    assert costs.isdisjoint(list_marks(comparison.model_copy(update={"budget_s": 3.0})))
+
+
+def test_a_pipe_gets_one_table_of_80_columns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    comparison = write_comparison(tmp_path, [*EVERY, replace(RIVAL, round_s=0.005)], seeds=SIX)
+    print_captioned(build_comparison_table(comparison))
+    text = capsys.readouterr().out
+    assert max(map(len, text.splitlines())) <= 80
+    assert (text.count("Method"), text.count("Speed-up"), text.count("dsgd on torus")) == (1, 2, 1)
+    assert "The report has further columns." in " ".join(text.split())
+    assert "further columns" not in printed(comparison, 200)
+
+
+def test_a_document_of_an_earlier_release_gets_the_speedup_over_ddp(tmp_path: Path) -> None:
+    comparison = write_comparison(tmp_path, [OURS, RIVAL, DDP])
+    earlier = comparison.model_dump_json(exclude={"methods": {"__all__": {"over_ddp"}}})
+    (tmp_path / COMPARISON_FILE).write_text(earlier)
+    assert read_comparison(tmp_path / COMPARISON_FILE).methods[0].over_ddp == comparison.methods[0].over_ddp is not None

@@ -1,0 +1,101 @@
+"""Emulated links: the networks that can be named, the times that are booked, and runs on real processes."""
+
+import json
+import subprocess
+import sys
+from math import inf
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from decentral.config.loading import validate_sections
+from decentral.config.networks import PRESETS, LinkTable
+from decentral.errors import ConfigError
+from decentral.experiment.training.asynchronous_evaluation import AsynchronousEvaluation
+from decentral.runtime.emulation import paced_links
+from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
+from decentral.runtime.launch.groups.transport_choice import read_emulated_links
+from tests.support.combinations import for_each, for_each_row
+
+
+def read(network: Any, nodes: int = 3, folder: Path = Path(), one_machine: bool = True, **more: Any) -> LinkTable:
+    transport = validate_sections(transport={"emulate": network, **more}).transport
+    table = read_emulated_links(transport, nodes, folder, torch.device("cpu"), one_machine)
+    assert table is not None
+    return table
+
+
+def test_a_network_is_a_rate_a_file_or_a_mapping(tmp_path: Path) -> None:
+    (tmp_path / "rates.csv").write_text("Mbit/s,a,b\na,100,5\nb,,50\n")
+    assert read("10mbit", 2) == LinkTable([[1e7, inf], [inf, 1e7]], [[0, 0], [0, 0]])
+    assert read("rates.csv", 2, tmp_path).rates == [[1e8, 5e6], [5e6, 5e7]]
+    sites = read({"preset": "two-sites", "latencies": "40ms"}, 4)
+    assert (sites.find_rate(0, 1), sites.find_rate(1, 2), sites.latencies[0][1]) == (1e9, 2e7, 0.04)
+
+
+@for_each(preset=PRESETS)
+def test_a_preset_limits_every_pair_of_any_job(preset: str) -> None:
+    table = read(preset, 11)
+    assert all(0 < table.find_rate(i, j) == table.find_rate(j, i) < inf for i in range(11) for j in range(i))
+
+
+@for_each_row(
+    ("network", "options", "message"),
+    [
+        ("two-site", {}, "did you mean 'two-sites'"),
+        ("10mb", {}, "required: a rate such as 100mbit"),
+        ("10mbit", {"name": "shared-memory"}, "those of gloo"),
+        ("10mbit", {"one_machine": False}, "several hosts"),
+    ],
+)
+def test_what_cannot_be_emulated_is_refused(network: str, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read(network, **options)
+
+
+def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paced_links, "monotonic", lambda: 0.0)
+    table, second = read({"rates": "8mbit", "latencies": "0.5s"}), round(1e6 * PAYLOAD_SHARE)
+    pacers = [Pacer(node, table) for node in range(3)]
+
+    def send(sender: int, receiver: int, nbytes: int) -> float:
+        return pacers[receiver].reserve_arrival(nbytes, pacers[sender].reserve_departure(receiver, nbytes)[1])
+
+    arrivals = [send(0, 1, second), send(0, 2, second), send(2, 1, second), send(0, 1, 64)]
+    assert arrivals == pytest.approx([1.5, 2.5, 2.5, 0.5], abs=1e-3)
+
+
+def test_statistics_of_an_evaluation_are_not_delayed() -> None:
+    pacer = Pacer(0, read("1mbit"))
+    delays = []
+
+    def gather(reports: dict[int, list[float]]) -> list[list[float]]:
+        delays.append(pacer.compute_message_s(0, 1, 1000))
+        return [*reports.values()]
+
+    AsynchronousEvaluation(Mock(driver=Mock(gather=gather)), {}, Mock(), pacer).gather_moment({})
+    assert delays == [0]
+    assert pacer.compute_message_s(0, 1, 1000) > 0
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_methods_and_ddp_get_the_same_models_and_tables_say_that_links_are_emulated(tmp_path: Path) -> None:
+    def compare(name: str, *options: str) -> tuple[Any, str]:
+        rivals = ["ddp", "{name: ddp, compression: low-rank}", "allreduce", "sa-srrw", "ef21"]
+        settings = ["nodes=3", "rounds=6", "seeds=[0]", "compare=[]", "transport.name=gloo", "optimizer={lr: 0.1}"]
+        settings.append(f"baselines=[{', '.join(f'{{algorithm: {rival}}}' for rival in rivals)}]")
+        command = [sys.executable, "-m", "decentral", "speedup", "quickstart", "--out", str(tmp_path / name), *options]
+        done = subprocess.run([*command, *(f"--set={each}" for each in settings)], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        runs = sorted((tmp_path / name).glob("*/seed-0/metrics.jsonl"))
+        return [json.loads(run.read_text().splitlines()[-1])["test_loss"] for run in runs], done.stdout
+
+    (free, _), (paced, table) = compare("free"), compare("paced", "--emulate", "home-lines")
+    assert len(free) == 6
+    assert paced == pytest.approx(free, rel=1e-5)
+    assert "emulated links: 3 hosts, lines of 20 to 50 Mbit/s, links of 15 ms one way" in table
+    assert "Emulated links" in (tmp_path / "paced" / "report.html").read_text()
