@@ -6,6 +6,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -14,12 +15,16 @@ from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
 from decentral.runtime.transport.media import active_waiting
 from tests.support.combinations import is_long, mark_long_cases
 
+FOLDERS = Path(__file__).parent.glob("*/__init__.py")
+
 pytest_plugins = [
     "tests.accelerator.plugin",
     "tests.support.event_log",
     "tests.support.forking.plugin",
     "tests.support.own_cores",
 ]
+# Support modules have checks too, whose failures should show their values.
+pytest.register_assert_rewrite(*(f"tests.{path.parent.name}" for path in FOLDERS if path.parent.name != "support"))
 
 LONG_TIMEOUT_S = 900
 """The least for a long test. It only ends a hang: on a slow core beside another test, some need eight minutes."""

@@ -2,8 +2,6 @@
 
 import ast
 import gc
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -16,6 +14,7 @@ from decentral.config.registry import METHODS, class_of
 from decentral.experiment.benchmarks.startup import EXPERIMENT
 from decentral.interface import Algorithm
 from decentral.moved_modules import find_new_path
+from tests.support.loaded_modules import loaded_by
 
 PACKAGE = Path(__file__).parents[1] / "decentral"
 
@@ -417,14 +416,6 @@ def test_each_patch_is_listed_and_has_a_test() -> None:
 )
 def test_the_search_for_patches_sees(text: str) -> None:
     assert list(find_patches(ast.walk(ast.parse(text))))
-
-
-def loaded_by(program: str) -> set[str]:
-    """The modules that a fresh interpreter holds at the end of a program."""
-    ending = "\nimport sys; print('\\n' + ' '.join(sorted(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", program + ending], capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0, done.stderr
-    return set(done.stdout.splitlines()[-1].split())
 
 
 def run_as(*arguments: str) -> str:

@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 from time import monotonic
 
 from tests.hosts.accidents import Job
+from tests.hosts.bad_steps import train_with_bad_step
+from tests.hosts.harmed_jobs import ACCIDENTS, HOSTS, SLEEP_S, harm_two_hosts
 from tests.hosts.hosts import Hosts
-from tests.hosts.test_accidents import train_with_bad_step
-from tests.hosts.test_many_accidents import ACCIDENTS, HOSTS, SLEEP_S, harm_two_hosts
-from tests.hosts.test_no_center import lose_each_host
+from tests.hosts.lost_hosts import lose_each_host
 
 EPOCHS, STEPS, RATE = 30, 200, 0.02
 LAST_ACCIDENT_STEP = 0.85 * EPOCHS * STEPS

@@ -15,7 +15,7 @@ import torch
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS
 from decentral.experiment.run import simulate
-from tests.algorithms.contract.test_experiment import prepared
+from tests.algorithms.contract.small_experiments import prepared
 
 EXPERIMENT: dict[str, Any] = {
     "data": {"name": "quadratics", "dimension": 20},

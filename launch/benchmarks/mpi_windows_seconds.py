@@ -26,7 +26,7 @@ from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.runtime.drivers.test_rank import gradient
+from tests.runtime.drivers.rank_drivers import gradient
 
 NAP_S = 1e-4
 MPI = {"messages": 0, "windows": 2}

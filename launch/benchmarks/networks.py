@@ -22,7 +22,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.planning.stream_plans import agree_on_plan
 from decentral.topology.auto.planner import arrange_groups
 from decentral.topology.auto.request import Request
-from tests.topology.test_auto import probe_sites
+from tests.topology.probes import probe_sites
 
 LAB = Path(__file__).parents[2] / "launch" / "netlab"
 EXPERIMENT = """

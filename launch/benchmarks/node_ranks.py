@@ -11,7 +11,7 @@ import pytest
 from transformers import pipeline
 
 from tests.hosts.hosts import Hosts
-from tests.hosts.test_nodes import LOOPS, STREAMING, fine_tune_and_resume, train_each_kind_of_node
+from tests.hosts.node_jobs import LOOPS, STREAMING, fine_tune_and_resume, train_each_kind_of_node
 
 SEEDS, STEPS = 4, 150
 SHOWN = "loss", "sent", "bytes_sent", "state", "bits", "pass_steps"

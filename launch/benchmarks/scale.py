@@ -37,7 +37,7 @@ from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from tests.runtime.transport.media.slow_death import count_sent_bytes, list_connections
-from tests.runtime.transport.survival.test_round_agreement import count_notices as count_proposals
+from tests.runtime.transport.survival.notices import count_notices as count_proposals
 
 QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
 Figures = dict[str, float]

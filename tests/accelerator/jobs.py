@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from tests.docs.test_commands import type_commands
+from tests.docs.shell import type_commands
 from tests.integrations.trainers.ranks import ROOT
 
 LAUNCHERS = {

@@ -124,7 +124,7 @@ def train_and_resume(arguments: dict) -> Tensor:
 
 def train_by_every_method() -> None:
     from decentral.config.registry import METHODS, class_of
-    from tests.integrations.loop.test_whole_registry import REFUSALS, choose_settings
+    from tests.integrations.loop.registry_script import REFUSALS, choose_settings
 
     decentral.init(timeout_s=60)
     choose_gpu()

@@ -9,11 +9,12 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments import rank_agreement
 from decentral.interface import double_precision
-from tests.experiment.checkpoint import test_resume
-from tests.experiment.checkpoint.test_resume import VARIATIONS, Place, models
+from tests.experiment.checkpoint import runs
+from tests.experiment.checkpoint.runs import VARIATIONS, Place, models
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
-from tests.integrations.loop import test_against_simulator as wrapped
-from tests.integrations.loop import test_survival
+from tests.integrations.loop import ordinary_loops as wrapped
+from tests.integrations.loop import surviving_loops
+from tests.integrations.loop.methods import OWNING
 
 pytestmark = [pytest.mark.stand_in, pytest.mark.filterwarnings("ignore::UserWarning")]  # tests on the CPU assert them
 
@@ -31,7 +32,7 @@ def _one_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("name", IN_LOOPS)
 def test_a_wrapped_loop_has_the_models_of_the_cpu(name: str, tmp_path: Path) -> None:
     algorithm = IN_LOOPS[name]
-    optimizer = wrapped.BARE if algorithm in wrapped.OWNING.values() else wrapped.DIGITS["optimizer"]
+    optimizer = wrapped.BARE if algorithm in OWNING.values() else wrapped.DIGITS["optimizer"]
     topology = "tree" if algorithm["name"] == "relay-sgd" else "ring"
     model = {"name": "mlp", "hidden": [33]}  # some parameters have an odd size
     ready = wrapped.prepared(tmp_path, algorithm, optimizer=optimizer, topology=topology, model=model)
@@ -40,12 +41,12 @@ def test_a_wrapped_loop_has_the_models_of_the_cpu(name: str, tmp_path: Path) -> 
     torch.testing.assert_close(on_gpu, on_cpu, rtol=0, atol=1e-6 if name in ("power-gossip", "powersgd") else 0)
 
 
-@pytest.mark.parametrize("name", test_survival.SURVIVING)
+@pytest.mark.parametrize("name", surviving_loops.SURVIVING)
 def test_a_wrapped_loop_survives(name: str) -> None:
-    test_survival.check_survival(name, "cuda", "gloo")
+    surviving_loops.check_survival(name, "cuda", "gloo")
 
 
-@pytest.mark.parametrize("name", [name for name in VARIATIONS if name not in test_resume.OPTIONS])
+@pytest.mark.parametrize("name", [name for name in VARIATIONS if name not in runs.OPTIONS])
 def test_a_simulation_resumes_and_has_the_models_of_the_cpu(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS[name] | EIGHT_ROUNDS, device="cuda")
     whole = models(place.simulate("run"))

@@ -12,8 +12,8 @@ from torch.nn.utils import parameters_to_vector
 import decentral
 from tests.accelerator.jobs import count_ranks, run_job
 from tests.accelerator.stand_in.records import IS_ON_STAND_IN, read_records
-from tests.data.test_cifar import write_binary
-from tests.experiment.checkpoint.test_resume import metrics
+from tests.data.cifar_files import write_binary
+from tests.experiment.checkpoint.runs import metrics
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = [pytest.mark.gpu, IGNORE_NOTICES_OF_METHODS]

@@ -21,12 +21,12 @@ from decentral.integrations.loop.session import Session
 from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
+from tests.experiment.checkpoint.runs import VARIATIONS, Place
 from tests.experiment.local_training import cases
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, TARGETS, ignore
 from tests.integrations.loop.conftest import session  # noqa: F401
-from tests.integrations.loop.test_against_simulator import GROUPED, MORE
+from tests.integrations.loop.ordinary_loops import GROUPED, MORE
 
 IMAGES = torch.randn(4, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 

@@ -9,7 +9,7 @@ import pytest
 from tests.accelerator import script_cases
 from tests.accelerator.jobs import count_ranks, run_job
 from tests.accelerator.stand_in.records import IS_ON_STAND_IN, read_records
-from tests.docs.test_commands import BLOCK
+from tests.docs.shell import BLOCK
 from tests.integrations.trainers.ranks import ROOT
 
 CASES = f"-m {script_cases.__name__}"

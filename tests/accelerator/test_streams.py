@@ -14,13 +14,13 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.streams import CommStream
 from decentral.topology.topology import Topology
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
+from tests.algorithms.contract.cases import ALL, CASES, ROUNDS, Case, built, common_start, few
+from tests.algorithms.contract.fixed_schedules import SCHEDULES
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import play
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import ALL, CASES, ROUNDS, Case, built, common_start, few
-from tests.algorithms.contract.test_fixed_schedule import SCHEDULES
-from tests.runtime.drivers.test_driver import no_gradient
+from tests.runtime.drivers.answers import no_gradient
 
 QUICK = {"gradient-tracking awc", "choco atc top-k"}
 

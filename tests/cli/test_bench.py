@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands import finished
 from tests.cli.conftest import Result
-from tests.cli.test_processes import finished
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_processes import finished
+from tests.cli.commands import finished
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.setup.consensus_steps import CONSENSUS_STEPS_FILE
+from tests.cli.commands import finished
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished
 
 CHOCO = ("-s", "algorithm={name: choco, compression: {name: top-k, fraction: 0.5}}", "-s", "baselines=[]")
 

@@ -14,7 +14,7 @@ import torch
 
 from decentral.errors import ConfigError, find_memory_error
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.cli.test_processes import start, wait_for
+from tests.cli.commands import start, wait_for
 from tests.support.forking.process_tree import list_alive, list_children, wait_until_gone
 
 LONG = ("-s", "nodes=2", "-s", "rounds=1000000", "-s", "evaluate_every=100", "--out", "run")

@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 from decentral.experiment.checkpoint.store import CheckpointStore, checkpoint_name
-from tests.cli.test_processes import ranks, wait_for
+from tests.cli.commands import ranks, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands import wait_for
 from tests.cli.conftest import Command
-from tests.cli.test_processes import wait_for
 from tests.support.forking.process_tree import list_alive, wait_until_gone
 from tests.support.mpirun import command, environment, mpirun
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from decentral.cli.new import COMMANDS
+from tests.cli.commands import finished
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished
 
 
 def test_it_tells_what_it_wrote_and_what_to_type_next(decentral: Command, tmp_path: Path) -> None:

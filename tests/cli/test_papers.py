@@ -10,7 +10,7 @@ from scipy.io import mmwrite
 
 import decentral
 from decentral.experiment.sweep.cells import list_cells
-from tests.data.test_cifar import records
+from tests.data.cifar_files import records
 from tests.experiment.notices import BATCH_NORM, ignore
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore::decentral.errors.Notice")]

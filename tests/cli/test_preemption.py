@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
+from tests.cli.commands import finished, job, ranks, start, wait_for
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished, job, ranks, start, wait_for
 from tests.support.forking.process_tree import list_alive, list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

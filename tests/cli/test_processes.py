@@ -3,12 +3,10 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 
@@ -16,12 +14,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.cli.commands import finished, job, ranks, wait_for
 from tests.cli.conftest import Command
-from tests.support.forking.process_tree import find_process, list_alive, list_children, wait_until_gone
+from tests.support.forking.process_tree import find_process, list_alive, wait_until_gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
-Process = subprocess.Popen[str]
 
 RESULT_KEYS = {
     "name",
@@ -33,68 +31,6 @@ RESULT_KEYS = {
     "speedup_vs_ddp",
     "per_seed",
 }
-
-
-def start(folder: Path, *arguments: str, **environment: str) -> Process:
-    """`python -m decentral ARGUMENTS` in a folder, in a process group of its own."""
-    clean = {key: value for key, value in os.environ.items() if key not in ("RANK", "WORLD_SIZE")}
-    return subprocess.Popen(
-        [sys.executable, "-m", "decentral", *arguments],
-        cwd=folder,
-        env=clean | {"OMP_NUM_THREADS": "1"} | environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
-
-
-def finished(folder: Path, *arguments: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr of a command that ends by itself."""
-    process = start(folder, *arguments)
-    out, err = process.communicate(timeout=150)
-    return process.returncode, out, err
-
-
-@contextmanager
-def ranks(folder: Path, count: int, *arguments: str) -> Iterator[list[Process]]:
-    """Ranks without a launcher, as a scheduler would start them: nobody ends the others when one dies."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    where = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    processes = [start(folder, *arguments, RANK=str(rank), **where) for rank in range(count)]
-    try:
-        yield processes
-    finally:
-        for process in processes:
-            process.kill()
-            process.communicate()
-
-
-def wait_for(path: Path, lines: int, processes: Sequence[Process]) -> None:
-    """Until a file has so many lines; fails where a process ends before."""
-    while not path.exists() or len(path.read_text().splitlines()) < lines:
-        for process in processes:
-            assert process.poll() is None, process.communicate()
-        time.sleep(0.05)
-
-
-@contextmanager
-def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
-    """A training job that would go on for ever, once it trains: our launcher, and its two ranks' process numbers."""
-    process = start(folder, *arguments, "-s", "rounds=1000000", "-s", "nodes=2", "--out", "run")
-    nodes: list[int] = []
-    try:
-        wait_for(folder / "run" / "metrics.jsonl", 2, [process])
-        nodes = list_children(process.pid)
-        assert len(nodes) == 2
-        yield process, nodes
-    finally:
-        for pid in [process.pid, *nodes]:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        process.communicate()
 
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")

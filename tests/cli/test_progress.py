@@ -4,7 +4,7 @@ import pytest
 
 from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.results.comparison import Evaluation
-from tests.experiment.report.test_page import Sketch
+from tests.experiment.report.sketches import Sketch
 
 
 class Clock:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.cli.test_returning_processes import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
+from tests.cli.paced_jobs import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
 from tests.support.forking.process_tree import find_process
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]

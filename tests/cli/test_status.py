@@ -17,7 +17,7 @@ from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
 from tests.cli.conftest import Command
 from tests.hosts.jobs import wait_until
-from tests.integrations.loop.test_supervised_script import start
+from tests.integrations.loop.launchers import start
 
 TRAINING = Report(
     "here", 1, Activity.TRAINING, 0.1, 90, job_step=100, steps_per_s=20.0, neighbors=[1], lost_neighbors=[2]

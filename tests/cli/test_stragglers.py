@@ -13,8 +13,8 @@ from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import check_transport_support, prepare_all, prepare_main_method
 from decentral.experiment.setup.stragglers import find_cpu_share
 from decentral.runtime.cpu_share import CgroupLocation
+from tests.cli.commands import finished
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished
 
 FILE = """\
 nodes: 4

@@ -1,32 +1,19 @@
 """`decentral supervise` with ranks that need no torch: its arguments, its lines and its exit codes."""
 
-import logging
-import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from decentral.runtime.launch.supervision import independent_ranks
 from tests.cli.conftest import Command
+from tests.cli.signal_handlers import restore_process as restore_process
 
 pytestmark = pytest.mark.timeout(60)
-CAUGHT = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1
 RECORD = """\
 import os, sys
 with open(f"rank-{os.environ['RANK']}", "w") as file:
     print(os.environ["WORLD_SIZE"], os.environ["DECENTRAL_SECRET"], *sys.argv[1:], file=file)
 """
-
-
-@pytest.fixture(autouse=True)
-def restore_process() -> Iterator[None]:
-    """Undo what a supervisor changes in its process."""
-    handlers = {number: signal.getsignal(number) for number in CAUGHT}
-    yield
-    logging.disable(logging.NOTSET)
-    for number, handler in handlers.items():
-        signal.signal(number, handler)
 
 
 @pytest.fixture(autouse=True)

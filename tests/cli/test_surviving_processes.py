@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.test_processes import finished, ranks
+from tests.cli.commands import finished, ranks
 from tests.support.forking.process_tree import list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

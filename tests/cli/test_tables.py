@@ -11,7 +11,7 @@ from rich.text import Text
 from decentral.cli import bench, bench_compress, predicted_steps, trace
 from decentral.experiment.tracing.summary import RankSummary, TraceSummary
 from tests.cli.conftest import SMALL, Command
-from tests.experiment.report.test_page import EVERY, Sketch, Terminal, write_comparison
+from tests.experiment.report.sketches import EVERY, Sketch, Terminal, write_comparison
 
 LONG = "gossip with a label of many words, adapt-while-communicate"
 TIMED: dict[str, Any] = {"median_ms": 1234.5, "min_ms": 1200.25, "max_ms": 2345.75}

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands import finished, ranks, wait_for
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished, ranks, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

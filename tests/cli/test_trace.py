@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,17 +14,13 @@ from decentral.cli.trace import parse_trace_rounds
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.ranks import trace_options
 from decentral.runtime.timeline import DEFAULT_ROUNDS
+from tests.cli.commands import finished
 from tests.cli.conftest import Command
-from tests.cli.test_processes import finished
+from tests.cli.trace_events import events
 
 
 def models(run: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted((run / "models").iterdir())]
-
-
-def events(file: Path) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(file.read_text())["traceEvents"]
-    return found
 
 
 @pytest.mark.long

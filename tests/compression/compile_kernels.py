@@ -17,9 +17,9 @@ from triton.compiler import ASTSource
 from decentral.compression import Space, build_compressor, compressor
 from decentral.compression.fusion import fused_pass
 from decentral.compression.kernels import casting, launch, passes, quantized, resets, sign, sparse
+from tests.compression.block_vectors import WIDTHS
 from tests.compression.entries import KEY, drawn
-from tests.compression.test_block_levels import WIDTHS
-from tests.compression.test_fused_pass import run_all_operations
+from tests.compression.fused_operations import run_all_operations
 
 SUBJECTS = [
     {"name": "none"},

@@ -5,14 +5,8 @@ import pytest
 import torch
 
 from decentral.compression.block_levels import BlockLevels
+from tests.compression.block_vectors import DTYPES, WIDTHS, draw
 from tests.compression.reference import round_by_blocks
-
-WIDTHS = (16, 8, 4, 2, 1)
-DTYPES = [torch.float32, pytest.param(torch.float64, marks=pytest.mark.long)]
-
-
-def draw(size: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    return torch.from_numpy(np.random.default_rng(size).standard_t(3, size)).to(dtype)
 
 
 def encode(levels: BlockLevels, values: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:

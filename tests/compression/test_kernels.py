@@ -35,10 +35,10 @@ from decentral.errors import DivergedError
 from decentral.interface.resets import Resets
 from tests.algorithms.contract.problems import flat, graph
 from tests.algorithms.contract.runs import sgd, simulate
+from tests.compression.block_vectors import WIDTHS
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
-from tests.compression.test_block_levels import WIDTHS
-from tests.compression.test_fused_pass import draw_awkward, run_all_operations
-from tests.compression.test_remainders import check_both_passes
+from tests.compression.fused_operations import draw_awkward, run_all_operations
+from tests.compression.remainder_checks import check_both_passes
 from tests.support.combinations import for_each
 
 pytestmark = [

@@ -8,10 +8,10 @@ from torch import Tensor
 from decentral.compression.fusion.fused_pass import begin_pass, decode_message
 from decentral.compression.stream_code import StreamCode
 from decentral.compression.stream_code_table import CODES
+from tests.algorithms.contract.fixed_schedules import build_method, pace
 from tests.algorithms.contract.problems import Quadratics
 from tests.algorithms.contract.runs import simulate
-from tests.algorithms.contract.test_fixed_schedule import build_method, pace
-from tests.compression.test_block_levels import draw
+from tests.compression.block_vectors import draw
 from tests.topology.topologies import named
 
 every_code = pytest.mark.parametrize("bits", CODES)

@@ -14,7 +14,7 @@ from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.earlier_tables import TABLES
 from tests.data.files import fault
 from tests.experiment.notices import COLUMNS, TARGETS, ignore
-from tests.released.test_4489214 import RELEASED
+from tests.released.wrapped_states import RELEASED
 
 DTYPES = "float32", "float64"
 FINGERPRINTS = {

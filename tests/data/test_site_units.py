@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from sklearn import datasets
 
 from decentral.data.encoding import UnitWarning
-from tests.data.test_sites import meet, open_sites, write_sites
+from tests.data.site_tables import meet, open_sites, write_sites
 from tests.experiment.notices import COLUMNS, ignore
 
 

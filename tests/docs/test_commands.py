@@ -4,20 +4,14 @@ A comment before a block of commands changes what is expected: `<!-- not tested:
 `<!-- exit code N -->` is for commands that end with another code than 0.
 """
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.docs.test_manual import PAGES, ROOT
-from tests.support.mpirun import environment
+from tests.docs.pages import PAGES, ROOT
+from tests.docs.shell import BLOCK, copy_checkout, type_commands
 
-BLOCK = re.compile(
-    r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```\n(?:\n```text\n(decentral: .*?)^```)?", re.DOTALL | re.MULTILINE
-)
 # Commands that install, need root or a cluster, or have a placeholder for the reader's own hosts and folders.
 ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|RUN\b).*\n", re.MULTILINE)
 ALARM = re.compile(r"nothing like it|node \d+ (differs|is refused):")
@@ -52,28 +46,6 @@ def read_with_shorter_runs(page: Path) -> str:
         assert long in text, f"{page.name} no longer has {long!r}: change SHORTER"
         text = text.replace(long, short)
     return text
-
-
-def copy_checkout(folder: Path) -> None:
-    """Link what lies in a checkout, and the virtual environment of this process."""
-    for entry in ROOT.iterdir():
-        if entry.name not in {".git", ".venv", "runs", "bench"}:
-            (folder / entry.name).symlink_to(entry)
-    (folder / ".venv").symlink_to(sys.prefix)
-
-
-def type_commands(commands: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    """Run them in bash, which stops at the first that fails."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    return subprocess.run(
-        ["bash", "-e", "-c", commands],
-        cwd=folder,
-        env={**environment(), "PATH": path},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-    )
 
 
 @pytest.mark.long

@@ -16,17 +16,10 @@ from nbclient import NotebookClient
 from decentral.config.loading import load_experiment
 from decentral.errors import Notice
 from docs.generators import api_page, reference
+from tests.docs.pages import DOCS, PAGES, ROOT, blocks
 from tests.support.combinations import for_each
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 every_page = for_each(page=PAGES)
-
-
-def blocks(page: Path, language: str) -> list[str]:
-    """The fenced code blocks of a language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
 @cache

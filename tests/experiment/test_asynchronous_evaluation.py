@@ -28,8 +28,8 @@ from decentral.runtime.coordination.evaluations import Board, Post, may_stop
 from decentral.runtime.transport.store.errors import StoreError
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
-from tests.algorithms.laws.test_paused_node import ASYNCHRONOUS
-from tests.experiment.checkpoint.test_resume import Place
+from tests.algorithms.laws.paused_runs import ASYNCHRONOUS
+from tests.experiment.checkpoint.runs import Place
 from tests.experiment.notices import OF_SOME_METHODS, ignore
 from tests.support.combinations import for_each
 from tests.support.event_log import EventLog

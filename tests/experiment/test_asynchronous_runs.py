@@ -17,7 +17,7 @@ from decentral.experiment.setup.gradient_times import build_intervals, build_tim
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE, build_virtual_time
 from decentral.experiment.training.objective import flat_parameters
-from tests.algorithms.contract.test_experiment import DIGITS, prepared
+from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.support.combinations import for_each
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01, "rate_bit_s": 1e6}

@@ -19,7 +19,7 @@ from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime import stragglers
 from decentral.runtime.timeline import Timeline
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.checkpoint.test_resume import NODES, Place
+from tests.experiment.checkpoint.runs import NODES, Place
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*BatchNorm")
 

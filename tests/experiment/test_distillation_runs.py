@@ -15,8 +15,8 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.task import build_task
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from tests.algorithms.contract.test_distillation import FEDDF, TRUST
-from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.algorithms.contract.distillation_cases import FEDDF, TRUST
+from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
 from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
 from tests.support.own_modules import forget_modules_of
 

@@ -11,7 +11,7 @@ from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
-from tests.algorithms.contract.test_experiment import DIGITS, prepared
+from tests.algorithms.contract.small_experiments import DIGITS, prepared
 
 HUB: dict[str, Any] = {
     "nodes": 5,

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 from decentral.errors import ConfigError, Notice
 from decentral.runtime import pieces, stored_vectors
 from decentral.runtime.stored_vectors import page_out, store_copy
-from tests.experiment.checkpoint.test_resume import Place, metrics
+from tests.experiment.checkpoint.runs import Place, metrics
 from tests.experiment.notices import LATER_CHECKPOINTS, STREAMING, ignore
-from tests.integrations.loop.model.test_pieces import make_small
+from tests.integrations.loop.model.small_pieces import make_small
 
 LARGE_BYTES = 512
 """A fifth of the model."""

@@ -16,7 +16,7 @@ from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import create_run_folder, move_run_aside, read_metrics
 from decentral.experiment.scoring.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
 from decentral.experiment.setup.preparation import prepare_main_method
-from tests.experiment.checkpoint.test_resume import Place, models
+from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.notices import ALL_SAMPLES, NO_EPSILON, NOTHING_LEFT, ignore
 
 

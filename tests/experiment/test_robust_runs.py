@@ -19,9 +19,9 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.experiment.checkpoint.test_resume import TREE, Place, assert_same, metrics, models
-from tests.experiment.training.test_averaged_model import scored
-from tests.integrations.loop.test_against_simulator import in_ordinary_loops, same
+from tests.experiment.checkpoint.runs import TREE, Place, assert_same, metrics, models
+from tests.experiment.training.model_scores import scored
+from tests.integrations.loop.ordinary_loops import in_ordinary_loops, same
 from tests.support.combinations import for_each
 
 TRIMMED = {"name": "robust", "of": "dsgd", "aggregation": "trimmed-mean"}

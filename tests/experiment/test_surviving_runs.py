@@ -17,8 +17,8 @@ from decentral.experiment.results.run_folder import MetricsWriter
 from decentral.experiment.run import _skip_failed_evaluations
 from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.experiment.results.test_summary import row
-from tests.experiment.scoring.test_diagnostics import evaluated, prepared, scattered
+from tests.experiment.results.metric_rows import row
+from tests.experiment.scoring.diagnosed_runs import evaluated, prepared, scattered
 from tests.support.event_log import EventLog
 
 

@@ -21,7 +21,7 @@ from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
-from tests.algorithms.contract.test_experiment import DIGITS, prepared
+from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.experiment.notices import STARVING_DECAY, ignore
 
 WALK: dict[str, Any] = {

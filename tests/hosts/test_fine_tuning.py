@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_commands import copy_checkout, type_commands
-from tests.docs.test_manual import ROOT, blocks
+from tests.docs.pages import ROOT, blocks
+from tests.docs.shell import copy_checkout, type_commands
 from tests.hosts.small_gpt2 import save_small_gpt2
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.docs.test_manual import ROOT
+from tests.docs.pages import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 ROUNDS = 20_000

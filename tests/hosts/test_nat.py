@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_manual import ROOT, blocks
+from tests.docs.pages import ROOT, blocks
 from tests.hosts.hosts import Hosts
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, ring, write_job
 

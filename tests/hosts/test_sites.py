@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file
 
 from decentral import load_encoding
-from tests.data.test_sites import draw_sites, write_rows
-from tests.docs.test_manual import ROOT, blocks
+from tests.data.site_tables import draw_sites, write_rows
+from tests.docs.pages import ROOT, blocks
 from tests.hosts.hosts import Command, Hosts
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]

@@ -15,9 +15,9 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.conftest import _one_thread  # noqa: F401
-from tests.integrations.loop.test_against_simulator import prepared
+from tests.integrations.loop.ordinary_loops import prepared
 from tests.optim.cases import CASES
-from tests.optim.test_torch_behavior import build, differentiate, draw, flat
+from tests.optim.small_problem import build, differentiate, draw, flat
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -20,7 +20,7 @@ from decentral.experiment.training.optimizer import (
 )
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.synonyms import SHORT_OPTIMIZERS, simplify_name
-from tests.experiment.checkpoint.test_resume import Place
+from tests.experiment.checkpoint.runs import Place
 
 
 def load(section: Any) -> TorchOptimizerFactory:

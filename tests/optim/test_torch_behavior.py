@@ -8,45 +8,15 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, SGD, Optimizer
+from torch.optim import LBFGS, SGD
 from torch.optim.lr_scheduler import LambdaLR
 
-from decentral import config, optim
-from decentral.experiment.training.optimizer import build_optimizer_factory
+from decentral import optim
 from tests.optim.cases import CASES
+from tests.optim.small_problem import build, differentiate, draw, flat, train
 from tests.support.combinations import for_each
 
 each_case = for_each(case=CASES)
-
-INPUTS = torch.arange(80.0).square().sin().view(10, 2, 4)
-
-
-def build(case: str, parameters: Any, **changes: Any) -> Optimizer:
-    factory = build_optimizer_factory(config.Optimizer(**CASES[case] | changes), 1)
-    return factory.constructor(parameters, **factory.options)
-
-
-def draw(seed: int = 0) -> nn.Sequential:
-    torch.default_generator.manual_seed(seed)  # torch.manual_seed formats a traceback for each kind of GPU
-    return nn.Sequential(nn.Conv1d(2, 4, 3), nn.Flatten(), nn.Tanh(), nn.Linear(8, 3))
-
-
-def differentiate(model: nn.Module) -> Tensor:
-    model.zero_grad()
-    loss = (model(INPUTS.to(next(model.parameters()))) - 1).square().mean()
-    loss.backward()
-    return loss
-
-
-def flat(model: nn.Module) -> Tensor:
-    return nn.utils.parameters_to_vector(model.parameters()).detach()
-
-
-def train(model: nn.Module, optimizer: Optimizer, steps: int = 7) -> Tensor:
-    for _ in range(steps):
-        differentiate(model)
-        optimizer.step()
-    return flat(model)
 
 
 @cache

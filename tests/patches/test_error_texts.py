@@ -19,7 +19,7 @@ from decentral.patches.error_texts import (
     is_random_draw_in_vmap,
 )
 from decentral.patches.gloo_groups import INSTANT, receive_nothing
-from tests.patches.test_gloo_groups import connect_pair
+from tests.patches.gloo_pair import connect_pair
 
 LOOPBACK = "127.0.0.1"
 PATIENCE = timedelta(seconds=20)

@@ -1,30 +1,17 @@
 """gloo still takes its device and timeout from the options, closes after a timeout, and names its threads."""
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed import HashStore, ProcessGroupGloo
+from torch.distributed import ProcessGroupGloo
 
 from decentral.patches import gloo_groups
-from decentral.patches.gloo_groups import abort_cpu_backend, abort_gloo_group, build_gloo_options, is_gloo_thread
-
-
-def connect_pair() -> list[Any]:
-    """Return both ends of a gloo group."""
-    store = HashStore()
-
-    def connect(rank: int) -> Any:
-        options = build_gloo_options(ProcessGroupGloo.create_device(hostname="127.0.0.1"), 30.0)
-        return ProcessGroupGloo(store, rank, 2, options)
-
-    with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(connect, range(2)))
+from decentral.patches.gloo_groups import abort_cpu_backend, abort_gloo_group, is_gloo_thread
+from tests.patches.gloo_pair import connect_pair
 
 
 def test_the_group_has_its_options() -> None:

@@ -15,13 +15,13 @@ from decentral.runtime.launch.checks.doctor import shared_memory_finding
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import memory_files
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import CASES, OPTIMIZERS, built, common_start
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import Run, play, same, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import CASES, OPTIMIZERS, built, common_start
-from tests.cli.test_returning_processes import TRAIN, Jobs
-from tests.cli.test_returning_processes import jobs as jobs
+from tests.cli.paced_jobs import TRAIN, Jobs
+from tests.cli.paced_jobs import jobs as jobs
 from tests.platforms.stand_ins import ABSENT_IN_CONDA, imitate_conda, imitate_in_children, imitate_macos
 
 ROOT = Path(__file__).parents[2]

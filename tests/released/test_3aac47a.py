@@ -18,14 +18,11 @@ from decentral.algorithms.algorithm import Algorithm, State, buffer
 from decentral.api.results import RunResult
 from decentral.peer import Peer
 from tests.cli.conftest import Command
+from tests.released.evaluations import last_evaluation
 
 RELEASED = Path(__file__).parent / "3aac47a"
 GLOO_GREETING = re.compile(r"(\[Gloo\] Rank|is connected to|peer ranks\.|Expected number of [a-z ]+:|[\d ])*")
 """A line of what gloo prints in torch 2.8, where the ranks write its pieces into each other."""
-
-
-def last_evaluation(run: Path) -> dict[str, Any]:
-    return json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])
 
 
 @pytest.mark.parametrize("name", ["run-dsgd", "run-qg-dsgdm", "run-choco", "run-sa-srrw"])

@@ -8,9 +8,9 @@ import pytest
 
 from decentral.api.results import RunResult
 from tests.cli.conftest import Command
-from tests.released.test_3aac47a import last_evaluation
+from tests.released.evaluations import last_evaluation
+from tests.released.wrapped_states import RELEASED
 
-RELEASED = Path(__file__).parent / "4489214"
 RUNS = sorted(folder.name for folder in RELEASED.glob("run-*"))
 
 

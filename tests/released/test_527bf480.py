@@ -12,8 +12,8 @@ import yaml
 from decentral.experiment.api.results import RunResult
 from decentral.topology.auto.plan import Plan
 from tests.cli.conftest import Command
-from tests.integrations.loop.test_supervised_script import SUPERVISE, run
-from tests.released.test_3aac47a import last_evaluation
+from tests.integrations.loop.launchers import SUPERVISE, run
+from tests.released.evaluations import last_evaluation
 
 RELEASED = Path(__file__).parent / "527bf480"
 RUNS = ["run-overlapped", "run-powersgd", "run-ranks", "run-streaming"]

@@ -12,7 +12,7 @@ import yaml
 from decentral.experiment.api.results import RunResult
 from decentral.topology.auto.plan import Plan
 from tests.cli.conftest import Command
-from tests.released.test_3aac47a import last_evaluation
+from tests.released.evaluations import last_evaluation
 
 RELEASED = Path(__file__).parent / "d10f0dc2"
 RUNS = ["run-combined", "run-scheduled", "run-streaming", "run-streaming-diloco"]

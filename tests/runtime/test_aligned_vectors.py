@@ -22,7 +22,7 @@ from decentral.interface.alignment import ALIGNMENT, clone_vector
 from decentral.runtime import parameter_views
 from decentral.runtime.parameter_views import ParameterViews
 from tests.algorithms.laws.methods import build_settings, prepare_run
-from tests.experiment.checkpoint.test_resume import Place, models
+from tests.experiment.checkpoint.runs import Place, models
 from tests.integrations.loop.every_method import CASES, Loop, in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.support.combinations import for_each_row

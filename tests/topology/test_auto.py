@@ -11,12 +11,12 @@ import pytest
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.runtime.launch.rendezvous.link_probes import choose_pairs
 from decentral.topology import gallery
 from decentral.topology.auto.drift import HELD_SHARE, estimate_drift_s
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups, find_groups
 from tests.support.combinations import for_each_row
+from tests.topology.probes import probe_sites
 
 
 def load(nodes: int, folder: Path = Path(), given: nx.Graph | None = None, **options: Any) -> Plan:
@@ -96,14 +96,6 @@ def test_a_small_site_beside_a_large_one_keeps_few_connections() -> None:
     is_far = np.arange(90) < 3
     rates = np.where(is_far[:, None] == is_far, 1e9, 1e7)
     assert max(degree for _, degree in arrange_groups(Links(rates, 0 * rates, "")).build_graph().degree) <= 28
-
-
-def probe_sites(nodes: int, sites: int) -> Links:
-    """Return what the probes of a large job find, whose ranks are numbered site by site."""
-    rates = np.full((nodes, nodes), nan)
-    for i, j in choose_pairs(nodes):
-        rates[i, j] = rates[j, i] = 1e9 if i * sites // nodes == j * sites // nodes else 2e7
-    return Links(rates, np.zeros_like(rates), "probes")
 
 
 @pytest.mark.parametrize("nodes", [96, pytest.param(1000, marks=pytest.mark.long)])

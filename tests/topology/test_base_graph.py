@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from decentral.topology.stochastic_matrices import Floats
-from tests.topology.test_scheduled_families import load, neighbors, off_mean, turns
+from tests.topology.schedules import load, neighbors, off_mean, turns
 
 
 @cache

@@ -6,10 +6,10 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 from tests.support.combinations import for_each, for_each_row
+from tests.topology.gallery_files import load
 
 AT = ("topology",)
 SIZES = (1, 2, 3, 4, 8, 9, 16, 31, 32)
@@ -27,12 +27,6 @@ NOT_FOR: dict[str, set[int]] = {
     "torus": {31},
 }
 """The sizes that a graph does not come in."""
-
-
-def load(name, nodes, folder=Path(), weights="metropolis", **options):
-    return gallery.load(
-        validate_sections(topology={"name": name, "weights": weights, **options}).topology, nodes, folder
-    )
 
 
 def refused(name, nodes=8, folder=Path(), weights="metropolis", **options):

@@ -10,7 +10,7 @@ from decentral.errors import ConfigError
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.topology import Topology
 from tests.support.combinations import for_each, for_each_row
-from tests.topology.test_mixing import assert_doubly_stochastic, connected_graphs
+from tests.topology.mixing_checks import assert_doubly_stochastic, connected_graphs
 from tests.topology.topologies import named, of
 
 

@@ -1,36 +1,17 @@
 """Schedules of the gallery: what the papers promise of each, by the matrices that the files lead to."""
 
-from functools import reduce
 from itertools import pairwise
 from math import ceil, log
-from pathlib import Path
 from typing import Any
 
 import networkx as nx
 import numpy as np
 import pytest
 
-from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.topology import gallery
 from decentral.topology.stochastic_matrices import Floats
-from decentral.topology.topology import Topology
 from tests.support.combinations import for_each, for_each_row
-
-
-def load(name: str, nodes: int, **options: Any) -> Topology:
-    return gallery.load(validate_sections(topology={"name": name, **options}).topology, nodes, Path())
-
-
-def turns(topology: Topology, drawn: int = 6) -> list[Floats]:
-    return [topology.schedule.matrix(turn).to_dense() for turn in range(topology.schedule.period or drawn)]
-
-
-def off_mean(topology: Topology) -> Floats:
-    """The product of a period, less J."""
-    n = topology.nodes
-    return reduce(lambda before, W: W @ before, turns(topology), np.eye(n)) - 1 / n
-
+from tests.topology.schedules import load, neighbors, off_mean, turns
 
 FAMILIES: dict[str, list[tuple[dict[str, Any], str]]] = {
     "base_k": [({"k": k}, "symmetric") for k in (1, 2, 3)],
@@ -61,10 +42,6 @@ def test_every_matrix_is_what_it_claims(name: str, options: dict[str, Any], kind
     for turn in range(3):
         for i, j in zip(*np.nonzero(topology.schedule.matrix(turn).to_dense()), strict=True):
             assert i == j or j in topology.neighbors(int(i))
-
-
-def neighbors(W: Floats) -> int:
-    return int(((W - np.diag(W.diagonal())) > 0).sum(axis=1).max(initial=0))
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])

@@ -31,7 +31,7 @@ from decentral.experiment.results.run_folder import create_run_folder
 from decentral.runtime.launch.launchers.detection import STARTED_BY
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
-from tests.cli.test_processes import start
+from tests.cli.commands import start
 
 NODES, TOKENS, ROUNDS, VISITS = 8, 3, 12, 10
 VISIT_S = 0.004

@@ -16,13 +16,13 @@ from decentral.interface.fused import warm_up
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.asynchronous_cases import CONSERVING, method
 from tests.algorithms.contract.free_runs import Steps
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, flat, graph, pushing
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import peer_at
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_asynchronous import CONSERVING, method
 
 pytestmark = pytest.mark.timeout(60)
 

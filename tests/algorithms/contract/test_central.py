@@ -15,11 +15,11 @@ from decentral.errors import ConfigError, DivergedError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, LossAndGradient
+from tests.algorithms.contract.cases import CASES, built, common_start
 from tests.algorithms.contract.oracle import Equations, Matrix, Sgd
 from tests.algorithms.contract.oracle_central import Compress, ec_sgd_diana, econtrol, ef14, ef21_sgdm, powersgd
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics, graph
 from tests.algorithms.contract.runs import Recorder, Run, same, sgd, simulate
-from tests.algorithms.contract.test_algorithms import CASES, built, common_start
 
 NODES, SIZE = 8, 20
 LINEAR = {"name": "random-k", "k": 3}

@@ -1,7 +1,5 @@
 """Gossip over public copies: what it reduces to, that copies are equal at both ends, and that the mean stays."""
 
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,40 +9,20 @@ import torch
 from decentral.algorithms.compressed.choco import Choco
 from decentral.algorithms.compressed.public_copy import EdgeCopies, PublicCopy
 from decentral.algorithms.gossip.dsgd import DSGD
-from decentral.compression import Space, build_compressor
-from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.peer import Peer
-from decentral.topology import gallery
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.compressed_cases import CHANGING, CONTRACTIVE, changing
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.oracle_compressed import largest
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
 from tests.algorithms.contract.ranks import on_ranks, spread_over_wires
 from tests.algorithms.contract.runs import Run, play, same, sgd, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.compression.entries import ENTRIES
 
 pytestmark = pytest.mark.timeout(90)
 
 TOP_3 = {"name": "top-k", "k": 3}
-CONTRACTIVE = {
-    name: section
-    for name, section in ENTRIES.items()
-    if build_compressor(section, Space(DIMENSION, torch.float64, LAYOUTS["many blocks"])).contraction is not None
-}
-CHANGING: dict[str, tuple[int, dict[str, Any]]] = {
-    "matchings-6": (6, {"name": "ring", "schedule": "matchings"}),
-    "random-matchings-5": (5, {"name": "ring", "schedule": "random-matchings"}),
-    "matcha-8": (8, {"name": "ring", "schedule": {"name": "matcha", "budget": 0.5}}),
-}
-
-
-@cache
-def changing(name: str) -> Topology:
-    """One of CHANGING."""
-    nodes, section = CHANGING[name]
-    return gallery.load(validate_sections(topology=section).topology, nodes, Path())
 
 
 def still(nodes: int) -> Quadratics:

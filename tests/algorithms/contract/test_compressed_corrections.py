@@ -25,10 +25,10 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle, oracle_compressed
+from tests.algorithms.contract.cases import common_start
+from tests.algorithms.contract.compressed_cases import CONTRACTIVE, changing
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
 from tests.algorithms.contract.runs import Recorder, Run, sgd, simulate
-from tests.algorithms.contract.test_algorithms import common_start
-from tests.algorithms.contract.test_compressed import CONTRACTIVE, changing
 from tests.compression.entries import ENTRIES
 
 pytestmark = pytest.mark.timeout(90)

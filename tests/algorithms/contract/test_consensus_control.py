@@ -27,12 +27,12 @@ from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.launch.world import World
 from decentral.topology.extra_gossip import ExtraGossip
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import common_start
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, dense, graph, shipped
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.runs import Run, peer_at, play, same, sgd, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import common_start
 
 ROUNDS = 30
 LOCAL = sgd(0.05, weight_decay=0.1)

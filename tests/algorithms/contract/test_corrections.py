@@ -24,11 +24,11 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Block
 from decentral.topology.lazy_mixing import make_lazy
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import CASES, Case, built, common_start
 from tests.algorithms.contract.drift import BUFFERED, drift
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import DIMENSION, LOLLIPOP, Quadratics, alone, dense, flat, graph
 from tests.algorithms.contract.runs import Recorder, same, sgd, simulate
-from tests.algorithms.contract.test_algorithms import CASES, Case, built, common_start
 
 orders = get_args(TrackingOrder)
 TRACKING: dict[str, Algorithm] = {

@@ -14,7 +14,7 @@ from decentral.topology.walks.walk_steps import STAY, propose
 from tests.algorithms.contract.problems import LOLLIPOP, Quadratics, graph
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import Run, play, simulate
-from tests.algorithms.contract.test_tokens import SEED, method, on_a_rank, start, tokens_of, walked
+from tests.algorithms.contract.token_runs import SEED, method, on_a_rank, start, tokens_of, walked
 
 WALKS: dict[str, tuple[str, dict[str, Any]]] = {
     "srrw": ("mcgd", {"kernel": "srrw", "alpha": 4.0}),

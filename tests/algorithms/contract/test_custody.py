@@ -47,8 +47,8 @@ from tests.algorithms.contract.survivors import (
     static,
     surviving,
 )
-from tests.runtime.drivers.test_rank import surviving as surviving_rank
-from tests.runtime.transport.survival.test_surviving_messages import die
+from tests.runtime.drivers.rank_drivers import surviving as surviving_rank
+from tests.runtime.transport.survival.deaths import die
 
 RING = static(nx.Graph([*nx.cycle_graph(6).edges, (0, 3)]))
 KARATE = static(nx.karate_club_graph())

@@ -1,6 +1,5 @@
 """Asynchronous methods over cuts, at which all come to rest: what goes on is what would have, and nothing is lost."""
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -9,14 +8,8 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
-from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.simulator import SimulatedLink, VirtualTime
-from decentral.topology.topology import Topology
-from tests.algorithms.contract.free_runs import Steps, even, logged, play_freely
-from tests.algorithms.contract.oracle import Matrix
-from tests.algorithms.contract.problems import DIMENSION, Quadratics, flat, graph, pushing
-from tests.algorithms.contract.test_asynchronous import (
+from tests.algorithms.contract.asynchronous_cases import (
     CONSERVING,
     MOMENTUM,
     SIBLINGS,
@@ -25,26 +18,11 @@ from tests.algorithms.contract.test_asynchronous import (
     method,
     uneven,
 )
-from tests.algorithms.contract.test_hub import EVERYONE, star
-from tests.algorithms.contract.test_hub import method as hub_method
-
-
-def in_segments(
-    algorithm: AsynchronousMethod,
-    topology: Topology,
-    gradients: Sequence[GradientFunction],
-    starts: Matrix,
-    time: VirtualTime,
-    goals: Sequence[int],
-) -> tuple[Steps, float]:
-    """A run that is cut once all nodes have made so many steps, and so on; and its seconds."""
-    run, driver = play_freely(algorithm, topology, gradients, starts, time, rounds=goals[0])
-    for run.rounds in goals[1:]:
-        for peer, state in zip(run.peers, run.states, strict=True):
-            peer.round = run.made[peer.node]
-            algorithm.resume(state, peer)
-        driver.run_asynchronous(run)
-    return run, driver.read_clock()
+from tests.algorithms.contract.free_runs import even, logged, play_freely
+from tests.algorithms.contract.hub_cases import EVERYONE, star
+from tests.algorithms.contract.hub_cases import method as hub_method
+from tests.algorithms.contract.problems import DIMENSION, Quadratics, flat, graph, pushing
+from tests.algorithms.contract.segments import in_segments
 
 
 @pytest.mark.parametrize("which", SIBLINGS)

@@ -16,8 +16,9 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.algorithms.contract import oracle_distillation as oracle
+from tests.algorithms.contract.distillation_cases import FEDDF, TRUST
 from tests.algorithms.contract.ranks import spread_over_wires
-from tests.algorithms.contract.test_experiment import NODES, on_processes, prepared, simulated
+from tests.algorithms.contract.small_experiments import NODES, on_processes, prepared, simulated
 
 ROUNDS, LR, UNLABELED = 7, 0.1, 40
 TREE: dict[str, Any] = {
@@ -32,8 +33,6 @@ TREE: dict[str, Any] = {
     "optimizer": {"lr": LR},
     "topology": "ring",
 }
-TRUST = {"name": "trust-distillation", "every": 3, "batch_size": 16}
-FEDDF = {"name": "feddf", "every": 3, "batch_size": 16, "steps": 4}
 CASES: dict[str, dict[str, Any]] = {
     "alone": {"algorithm": "alone"},
     "trust-distillation": {"algorithm": TRUST},

@@ -1,7 +1,6 @@
 """Streams on a fixed schedule: their equations, the same bits on all drivers, and exchanges that outlive a round."""
 
 from collections import Counter
-from dataclasses import dataclass
 from itertools import product
 from typing import Any
 
@@ -9,61 +8,25 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
 from decentral.algorithms.mixers.streams.groups import build_streams
 from decentral.config.registry import class_of
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Block
 from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.simulator import SimulatedLink, VirtualTime
 from decentral.runtime.simulator.exchanges import ExchangeSimulator
-from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle
 from tests.algorithms.contract.directed import in_lockstep, on_a_rank
-from tests.algorithms.contract.oracle_streams import Stream, scheduled_streams
+from tests.algorithms.contract.faulty_runs import LAST_FAULT, Faults, draw_graph, parts_of, run_with_faults
+from tests.algorithms.contract.fixed_schedules import LAYOUT, LR, SCHEDULES, Schedule, build_method, pace
+from tests.algorithms.contract.oracle_streams import scheduled_streams
 from tests.algorithms.contract.outages import Outages
-from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, Quadratics, flat
+from tests.algorithms.contract.problems import DIMENSION, Quadratics, flat
 from tests.algorithms.contract.ranks import on_ranks, spread_over_wires
 from tests.algorithms.contract.runs import peer_at, play, same, sgd, simulate
-from tests.algorithms.contract.test_survival import LAST_FAULT, Faults, draw_graph, parts_of, run_with_faults
 from tests.topology.topologies import named
-
-LR, LAYOUT = 0.05, LAYOUTS["one block"]
-
-
-def build_method(topology: Topology, overlaps: bool = False, **options: Any) -> Algorithm:
-    order: Any = "adapt-while-communicate" if overlaps else "adapt-then-combine"
-    return DSGD(local=sgd(LR), order=order, mixer={"name": "scheduled-streams", **options}).for_topology(topology)
-
-
-@dataclass(frozen=True)
-class Schedule:
-    """Streams of four nodes, and the options that they share with the oracle."""
-
-    graph: str
-    streams: list[Stream]
-    options: dict[str, Any]
-
-    def build(self) -> tuple[Algorithm, Topology]:
-        topology, groups = named(self.graph, 4), [{"nodes": nodes, "bits": bits} for nodes, bits, _ in self.streams]
-        return build_method(topology, groups=groups, **self.options), topology
-
-
-def pace(fragment: int, fragments_per_step: float, delay: int, **options: Any) -> dict[str, Any]:
-    return {"fragment": fragment, "fragments_per_step": fragments_per_step, "delay": delay, **options}
-
-
-SCHEDULES = {
-    "overlapping": Schedule(
-        "complete", [([0, 1, 2], 16, 0), ([3], 16, 0), ([1, 2, 3], 4, 1)], pace(2, 0.75, 3, outer_momentum=0.5)
-    ),
-    "all": Schedule("complete", [([0, 1, 2, 3], 16, 0)], pace(1, 2, 4, outer_momentum=0.6, outer_lr=0.7)),
-    "at once": Schedule("complete", [([0, 1, 2, 3], 2, 0)], pace(5, 3, 0, overlaps=True)),
-    "edges": Schedule("path", [([0, 1], 8, 0), ([1, 2], 1, 1), ([2, 3], 16, 0)], pace(3, 1, 1, overlaps=True)),
-}
 
 
 @pytest.mark.parametrize("case", SCHEDULES.values(), ids=SCHEDULES)

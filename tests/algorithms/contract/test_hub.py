@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from math import pi, sin
 from typing import Any
 
@@ -22,34 +22,13 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, VirtualTime
 from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle_hub as oracle
+from tests.algorithms.contract.asynchronous_cases import orders, uneven
 from tests.algorithms.contract.free_runs import Steps, even, play_freely
-from tests.algorithms.contract.oracle import Matrix
-from tests.algorithms.contract.problems import DIMENSION, Quadratics, graph, shipped
+from tests.algorithms.contract.hub_cases import DECAY, EVERYONE, LR, common_start, delays, method, star
+from tests.algorithms.contract.problems import DIMENSION, Quadratics, graph
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import play, sgd, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_asynchronous import orders, uneven
-
-LR, DECAY = 0.03, 0.1
-
-
-def method(name: str, lr: float = LR, **options: Any) -> HubMethod:
-    rate = options.pop("sgd", {})
-    return HUB_METHODS[name](local=sgd(lr, **rate), **options)
-
-
-@cache
-def star(others: int) -> Topology:
-    return shipped("star", others + 1)
-
-
-def common_start(others: int) -> Matrix:
-    return np.repeat(np.random.default_rng(1).standard_normal((1, DIMENSION)), others + 1, axis=0)
-
-
-def delays(run: Steps) -> list[int]:
-    """The histogram of delays at the hub."""
-    return run.algorithm.staleness(run.states[0])
 
 
 def serve(algorithm: HubMethod, problem: Quadratics, time: VirtualTime, **until: Any) -> Steps:
@@ -358,19 +337,6 @@ def test_who_gets_the_jobs() -> None:
     assert abs(shares["random"]) < 0.25
 
 
-EVERYONE: dict[str, dict[str, Any]] = {
-    "async-sgd": {"rule": "koloskova"},
-    "async-sgd bounded": {"max_delay": 5},
-    "async-sgd random": {"assign": "random", "concurrency": 7, "wait_for": 3},
-    "async-sgd shuffled bounded": {"assign": "shuffled", "max_delay": 5},
-    "ringmaster": {"drop_after": 2},
-    "dc-asgd": {"adaptive": True},
-    "fedasync": {"every": 2, "proximal": 0.5},
-    "fedbuff": {"every": 2, "buffer": 3, "max_delay": 2},
-    "fedbuff random": {"every": 1, "buffer": 4, "assign": "random", "wait_for": 2},
-    "fedfix": {"every": 2, "every_s": 1.7},
-    "fedfix shuffled": {"every": 1, "every_s": 0.4, "assign": "shuffled"},
-}
 SCHEDULES = st.fixed_dictionaries(
     {
         "seed": st.integers(0, 2**20),

@@ -10,11 +10,11 @@ from torch import Tensor
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.free_runs import Steps
+from tests.algorithms.contract.hub_cases import EVERYONE, common_start, delays, method, star
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import peer_at
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_hub import EVERYONE, common_start, delays, method, star
 
 pytestmark = pytest.mark.timeout(60)
 

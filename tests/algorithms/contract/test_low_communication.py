@@ -25,11 +25,11 @@ from decentral.interface.peer import Block, LossAndGradient, Peer
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import common_start
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.oracle_compressed import largest
 from tests.algorithms.contract.problems import DIMENSION, Quadratics, alone, graph
 from tests.algorithms.contract.runs import Run, sgd, simulate
-from tests.algorithms.contract.test_algorithms import common_start
 from tests.topology.topologies import named, random_matchings
 
 WHOLE = Topology.static("complete", nx.complete_graph(8), "uniform")

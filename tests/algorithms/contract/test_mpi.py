@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.algorithms.contract.test_tokens import REAL
+from tests.algorithms.contract.token_runs import REAL
 from tests.algorithms.contract.under_mpi import further_variations, variations
 from tests.support.mpirun import mpirun
 

@@ -12,7 +12,7 @@ from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, PASS_OUTER_MO
 from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
-from tests.topology.test_gallery import load
+from tests.topology.gallery_files import load
 
 NODES = {"fat_tree": 16, "florentine": 15, "karate": 34, "les_miserables": 77}
 

@@ -12,9 +12,9 @@ from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.experiment.run import simulate as simulate_run
 from decentral.integrations.loop.session import Session
+from tests.algorithms.contract.largest_entries import keep_largest
 from tests.algorithms.contract.problems import Quadratics, shipped
 from tests.algorithms.contract.runs import sgd, simulate
-from tests.algorithms.contract.test_parts import keep_largest
 from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.integrations.loop.every_method import Loop, in_sessions
 

@@ -17,6 +17,7 @@ from decentral.algorithms.tokens.random_walk_sgd import RandomWalkSGD
 from decentral.config.registry import METHODS, class_of
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import LossAndGradient, Payload, Peer
+from tests.algorithms.contract.largest_entries import keep_largest
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import DIMENSION, Quadratics, dense, shipped
 from tests.algorithms.contract.runs import sgd, simulate
@@ -28,10 +29,6 @@ START = np.tile(PROBLEM.starts()[0], (RING.nodes, 1))
 
 def train(method: Any) -> Matrix:
     return simulate(method.for_topology(RING), RING, PROBLEM.answers(), START, ROUNDS).final
-
-
-def keep_largest(rows: Matrix, count: int) -> Matrix:
-    return np.where(abs(rows) >= np.sort(abs(rows))[:, -count, None], rows, 0.0)
 
 
 @pytest.mark.parametrize("every", [1, 3])

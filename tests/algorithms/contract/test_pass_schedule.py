@@ -18,11 +18,11 @@ from decentral.topology.auto.plan import Plan, PlannedGroup
 from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle
 from tests.algorithms.contract.directed import in_lockstep, on_a_rank
+from tests.algorithms.contract.faulty_runs import LAST_FAULT, Faults, draw_graph, parts_of, run_with_faults
 from tests.algorithms.contract.oracle_streams import Stream, whole_passes
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, Quadratics, flat
 from tests.algorithms.contract.ranks import on_ranks, spread_over_wires
 from tests.algorithms.contract.runs import peer_at, same, sgd, simulate
-from tests.algorithms.contract.test_survival import LAST_FAULT, Faults, draw_graph, parts_of, run_with_faults
 from tests.topology.topologies import named
 
 LR = 0.05

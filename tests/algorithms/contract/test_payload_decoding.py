@@ -11,9 +11,9 @@ import torch
 from decentral.algorithms import ALGORITHMS
 from decentral.compression import Compressor
 from decentral.interface.peer import Computation, Mix, Payload, Peer
+from tests.algorithms.contract.cases import CASES, HALF, SHARED
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, Quadratics
 from tests.algorithms.contract.runs import peer_at, sgd
-from tests.algorithms.contract.test_algorithms import CASES, HALF, SHARED
 from tests.compression.entries import DTYPES, ENTRIES, KEY, LAYOUT, SIZE, decoded, drawn, made
 from tests.topology.topologies import named
 

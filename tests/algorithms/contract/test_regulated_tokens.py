@@ -15,7 +15,7 @@ from decentral.topology.walks import token_population
 from tests.algorithms.contract.problems import Quadratics, graph
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import Run, play, same, simulate
-from tests.algorithms.contract.test_tokens import method, on_a_rank, peers_of, start, tokens_of
+from tests.algorithms.contract.token_runs import method, on_a_rank, peers_of, start, tokens_of
 
 LIVELY: dict[str, Any] = {"tokens": 5, "fork_below": 2.2, "drop_above": 3.5, "loss": 0.02}
 

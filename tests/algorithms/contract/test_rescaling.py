@@ -12,9 +12,9 @@ from decentral.algorithms import ALGORITHMS
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.interface.optimizer import TorchOptimizerFactory
 from tests.algorithms.contract import oracle
+from tests.algorithms.contract.cases import CASES, Case, built, common_start
 from tests.algorithms.contract.problems import LOLLIPOP, Quadratics, graph
 from tests.algorithms.contract.runs import simulate
-from tests.algorithms.contract.test_algorithms import CASES, Case, built, common_start
 
 RATES = [0.0005] * 2 + [0.001 * (k + 1) for k in range(4)] + [0.03] * 3
 RESCALING = [

@@ -20,11 +20,11 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_algorithm
 from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle, oracle_robust
+from tests.algorithms.contract.cases import dry
 from tests.algorithms.contract.problems import Quadratics, dense, flat, graph, shipped
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.runs import Run, play, same, sgd, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import dry
 from tests.support.combinations import for_each
 
 NAMES = ("nearest-neighbors", "clipping", "trimmed-mean", "geometric-median", "krum", "multi-krum", "median")

@@ -15,7 +15,7 @@ from tests.algorithms.contract import oracle_tokens as oracle
 from tests.algorithms.contract.problems import DIMENSION, LOLLIPOP, Quadratics, graph
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.runs import Run, play, same, simulate
-from tests.algorithms.contract.test_tokens import (
+from tests.algorithms.contract.token_runs import (
     LR,
     assert_it_goes_on,
     gradients,

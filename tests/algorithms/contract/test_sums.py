@@ -20,6 +20,7 @@ from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import common_start
 from tests.algorithms.contract.directed import directed
 from tests.algorithms.contract.oracle import Matrix, Sgd
 from tests.algorithms.contract.oracle_sums import relay
@@ -27,7 +28,6 @@ from tests.algorithms.contract.problems import DIMENSION, LAYOUTS, Quadratics, f
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.runs import Recorder, Run, play, same, sgd, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import common_start
 
 every_form = pytest.mark.parametrize("form", get_args(Form))
 

@@ -13,11 +13,11 @@ from decentral.interface.algorithm import Algorithm
 from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.topology import Topology
 from tests.algorithms.contract import oracle
+from tests.algorithms.contract.cases import CASES, built, common_start
 from tests.algorithms.contract.directed import directed
 from tests.algorithms.contract.oracle import Equations, Gradients, Matrix, Sgd
 from tests.algorithms.contract.problems import Quadratics, shipped
 from tests.algorithms.contract.runs import sgd, simulate
-from tests.algorithms.contract.test_algorithms import CASES, built, common_start
 
 FIXED = {
     "d2": "changes from turn to turn, and D2 needs the same in all",

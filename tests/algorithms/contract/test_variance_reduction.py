@@ -14,12 +14,12 @@ from decentral.algorithms.tracking.gradient_tracking import TrackingOrder
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import FullGradient, LossAndGradient
 from decentral.runtime.drivers.driver import GradientFunction
-from tests.algorithms.contract import oracle_variance, test_survival
+from tests.algorithms.contract import faulty_runs, oracle_variance
+from tests.algorithms.contract.cases import CASES, HALF
 from tests.algorithms.contract.oracle import Matrix, Sgd
 from tests.algorithms.contract.oracle_compressed import referenced
 from tests.algorithms.contract.problems import DIMENSION, Quadratics, alone, dense, shipped
 from tests.algorithms.contract.runs import sgd, simulate
-from tests.algorithms.contract.test_algorithms import CASES, HALF
 from tests.support.combinations import for_each
 
 NODES, SAMPLES, BATCH, LR = 5, 40, 2, 0.02
@@ -151,10 +151,10 @@ def test_compression_costs_no_more_rounds_up_to_a_factor() -> None:
 @for_each(name=["gt-hsgd", "lead-lsvrg"])
 def test_estimates_stay_exact_through_failures(name: str) -> None:
     """Without noise, the survivors' mean moves by their mean gradient, also after a node has come back."""
-    test_survival.check_faults(name, replace(CASES[name][""], mean=True), seed=21)
+    faulty_runs.check_faults(name, replace(CASES[name][""], mean=True), seed=21)
 
 
 @pytest.mark.long
 @for_each(name=["gt-hsgd", "lead-lsvrg"])
 def test_survivors_reach_their_optimum(name: str) -> None:
-    test_survival.test_exact_methods_reach_the_optimum_of_the_survivors(name, CASES[name][""])
+    faulty_runs.check_optimum_of_survivors(name, CASES[name][""])

@@ -22,12 +22,8 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
-from tests.algorithms.contract import test_tokens
-from tests.algorithms.contract.directed import COLUMN, DOUBLY, Addressed, Push, directed, in_lockstep, on_a_rank, plain
-from tests.algorithms.contract.problems import LAYOUTS, shipped
-from tests.algorithms.contract.runs import Run, same
-from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import (
+from tests.algorithms.contract import token_runs
+from tests.algorithms.contract.cases import (
     CASES,
     LAST_LAYOUT,
     OPTIMIZERS,
@@ -37,9 +33,13 @@ from tests.algorithms.contract.test_algorithms import (
     run_one,
     simulate_few,
 )
-from tests.algorithms.contract.test_fixed_schedule import SCHEDULES
-from tests.runtime.drivers.test_asynchronous import answered, summed
-from tests.runtime.drivers.test_rank import gradient
+from tests.algorithms.contract.directed import COLUMN, DOUBLY, Addressed, Push, directed, in_lockstep, on_a_rank, plain
+from tests.algorithms.contract.fixed_schedules import SCHEDULES
+from tests.algorithms.contract.problems import LAYOUTS, shipped
+from tests.algorithms.contract.runs import Run, same
+from tests.algorithms.contract.stepped_rank import build_rank
+from tests.runtime.drivers.rank_drivers import gradient
+from tests.runtime.drivers.scripted_steps import answered, summed
 
 NODES = 4
 
@@ -114,10 +114,10 @@ def main(out: Path) -> None:
     for epoch, (topology, algorithm) in enumerate(further_variations(), start=len(found) + 1):
         run = on_a_rank(world, algorithm, topology, epoch=epoch)
         found.append([f"{topology.name} {algorithm}", alike(run, in_lockstep(algorithm, topology), world.rank)])
-    for epoch, (what, (name, settings)) in enumerate(test_tokens.REAL.items(), start=len(found) + 1):
-        walking = test_tokens.method(name, "path-4", **settings)
-        run = test_tokens.on_a_rank(world, walking, "path-4", test_tokens.ROUNDS, epoch)
-        found.append([what, alike(run, test_tokens.in_lockstep(walking), world.rank)])
+    for epoch, (what, (name, settings)) in enumerate(token_runs.REAL.items(), start=len(found) + 1):
+        walking = token_runs.method(name, "path-4", **settings)
+        run = token_runs.on_a_rank(world, walking, "path-4", token_runs.ROUNDS, epoch)
+        found.append([what, alike(run, token_runs.in_lockstep(walking), world.rank)])
     for epoch, (freely, pushed) in enumerate(((summed, 0), (summed, 1 << 14), (answered, 0)), start=len(found) + 1):
         through = "windows" if pushed else "messages"
         found.append([f"free run, {freely.__name__}, {through}", is_whole(world, freely, epoch, pushed)])

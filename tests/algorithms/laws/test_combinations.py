@@ -19,10 +19,9 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.interface.guarantees import Guarantee
-from tests.algorithms.laws import test_equal_models as equal_models
-from tests.algorithms.laws import test_half_precision as half_precision
-from tests.algorithms.laws import test_paused_node as paused_node
-from tests.algorithms.laws import test_rising_rate as rising_rate
+from tests.algorithms.laws import equal_models, half_precision
+from tests.algorithms.laws import paused_runs as paused_node
+from tests.algorithms.laws import rising_rates as rising_rate
 from tests.algorithms.laws.combinations import (
     WITH_ANY_MIXER,
     Section,
@@ -33,12 +32,12 @@ from tests.algorithms.laws.combinations import (
     prepare_or_refuse,
 )
 from tests.algorithms.laws.methods import build_settings, prepare_run
-from tests.experiment.checkpoint.test_asynchronous_resume import stopped
-from tests.experiment.checkpoint.test_resume import Place, metrics
+from tests.experiment.checkpoint.asynchronous_runs import stopped
+from tests.experiment.checkpoint.runs import Place, metrics
 from tests.integrations.loop.every_method import in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.state.test_saved_state import write_and_read
-from tests.integrations.loop.test_whole_registry import ROUNDS, SAVED_AT, WIRE, Script
+from tests.integrations.loop.registry_script import ROUNDS, SAVED_AT, WIRE, Script
+from tests.integrations.loop.state.round_trip import write_and_read
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,

@@ -5,17 +5,15 @@ methods that normalize the change of the model, such as qg-dadam, took full step
 weight decay shrank it too.
 """
 
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
 
 from decentral.config.registry import class_of
 from decentral.errors import Notice
-from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
+from tests.algorithms.laws.equal_models import Net, choose_optimizer, list_moved, train_in_experiment
 from tests.algorithms.laws.methods import (
     IN_OWN_LOOPS,
     build_settings,
@@ -23,7 +21,7 @@ from tests.algorithms.laws.methods import (
     prepare_run,
     run_in_sessions,
 )
-from tests.experiment.checkpoint.test_resume import VARIATIONS
+from tests.experiment.checkpoint.runs import VARIATIONS
 from tests.experiment.local_training.methods import SIMULATED
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
@@ -61,43 +59,6 @@ FURTHER: dict[str, dict[str, Any]] = {
     "star in float64": {"algorithm": {"name": "qg-dadam"}, "topology": "star", "nodes": 7, "dtype": "float64"},
 }
 """Options that mix by other code than a method's default."""
-
-
-class Net(nn.Module):
-    """A classifier of digits with a layer that it does not use; with `gain` 0, all its gradients are zeros."""
-
-    def __init__(self, gain: float = 1.0) -> None:
-        super().__init__()
-        self.gain, self.unused, self.used = gain, nn.Linear(30, 10), nn.Linear(64, 10)
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return self.gain * self.used(inputs.flatten(1))
-
-
-def build_net(gain: float) -> nn.Module:
-    return Net(gain)
-
-
-def choose_optimizer(algorithm: Any, gain: float) -> tuple[str, dict[str, float]]:
-    """Adam blows rounding noise up, and weight decay acts on every parameter that has a gradient."""
-    name = algorithm if isinstance(algorithm, str) else algorithm.get("of", algorithm["name"])
-    takes_adam = not class_of(name).replaces_optimizer
-    return "AdamW" if takes_adam else "SGD", {"lr": 0.01, "weight_decay": 0.1 * gain}
-
-
-def list_moved(first: dict[str, Tensor], models: Iterable[dict[str, Tensor]]) -> set[str]:
-    """Return the layers that differ from the first model in any of the models."""
-    return {key.split(".")[0] for model in models for key in first if not torch.equal(model[key], first[key])}
-
-
-def train_in_experiment(name: str, gain: float, **settings: Any) -> set[str]:
-    optimizer, options = choose_optimizer(build_settings(name, **settings)["algorithm"], gain)
-    settings |= {"model": {"name": f"{__name__}:build_net", "gain": gain}}
-    run = prepare_run(build_settings(name, **settings | {"optimizer": {"name": f"torch.optim.{optimizer}", **options}}))
-    rows: list[Any] = []
-    modules = simulate(run, rows.append)
-    first, averaged = run.task.initial_model.state_dict(), [modules.averaged_model] if modules.averaged_model else []
-    return list_moved(first, [*(module.state_dict() for module in modules.values()), *averaged])
 
 
 def train_in_own_loop(session: Session, name: str, gain: float) -> set[str]:

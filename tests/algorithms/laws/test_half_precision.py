@@ -5,56 +5,23 @@ Release 4489214 mixed them in their own dtype. That rounded away the step of one
 such parameters: they convert every model to float32 or float64.
 """
 
-from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
-from typing import Any, NamedTuple
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentral.integrations.loop.session import Session
-from tests.algorithms.laws.methods import IN_OWN_LOOPS, NODES, build_wrap_arguments, run_in_sessions
+from tests.algorithms.laws.half_precision import GAP, SIZE, STARTS, Loop, draw_rare_steps
+from tests.algorithms.laws.methods import IN_OWN_LOOPS, build_wrap_arguments, run_in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
-GAP = 2.0**-7
-"""Between two numbers near each of STARTS."""
-STARTS = {torch.bfloat16: 1.5, torch.float16: 12.0}
-SIZE = 1024
 
 EXCEPTIONS: dict[str, str] = {}
 """Methods that lose training, each with the reason."""
-
-
-class Loop(NamedTuple):
-    """A wrapped linear model, whose gradient is its input."""
-
-    session: Session
-    model: nn.Linear
-    optimizer: torch.optim.Optimizer
-
-    @classmethod
-    def wrap(cls, session: Session, weights: Tensor, build: Callable[..., Any], **arguments: Any) -> "Loop":
-        model = nn.Linear(len(weights), 1, bias=False, dtype=weights.dtype)
-        model.weight.data.copy_(weights)
-        return cls(session, model, session.wrap(model, build(model.parameters()), **arguments)[1])
-
-    def train(self, steps: range, draw: Callable[..., Tensor]) -> Tensor:
-        """Step with gradients that `draw` returns; return the weights."""
-        for step in steps:
-            generator = torch.Generator().manual_seed(NODES * step + self.session.world.rank)
-            self.optimizer.zero_grad()
-            self.model(draw(self.model.in_features, generator=generator).to(self.model.weight.dtype)).backward()
-            self.optimizer.step()
-        return self.model.weight.detach()[0].clone()
-
-
-def draw_rare_steps(size: int, generator: torch.Generator) -> Tensor:
-    """With the rate GAP, a node alone loses nothing of these; a third of one is lost in rounding."""
-    return torch.rand(size, generator=generator) < 0.15
 
 
 def draw_noisy_steps(size: int, generator: torch.Generator) -> Tensor:

@@ -16,7 +16,7 @@ from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import NODES, build_settings
-from tests.data.test_sites import write_sites
+from tests.data.site_tables import write_sites
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 

@@ -9,11 +9,10 @@ than dsgd at any rate: they must be no worse than they are at a constant rate wi
 the full rate.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from math import cos, inf, pi
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import pytest
@@ -23,28 +22,21 @@ from torch import nn
 from decentral.algorithms import ROBUST_METHODS
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.config.registry import METHODS, class_of
-from decentral.errors import DivergedError
-from decentral.experiment.results.comparison import Evaluation
-from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
-from decentral.optim.schedules import Schedule
 from tests.algorithms.laws.methods import (
     IN_OWN_LOOPS,
     build_settings,
     build_wrap_arguments,
-    prepare_run,
     run_in_sessions,
 )
+from tests.algorithms.laws.rising_rates import JUMPS, is_harmed, train_in_experiment
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
 EXCEPTIONS = {"ddp": "it is not simulated; its steps are those of torch's optimizer, as allreduce's are"}
 
-MARGIN = 1.1
-"""Factor on a loss, for minibatches that meet other rates."""
 
-JUMPS = [0] * 2 + [1] * 6 + [0] * 4 + [1] * 4 + [1e-5] * 2 + [1] * 4
 COSINE = [(1 + cos(pi * t / 12)) / 2 for t in range(12)]
 WARM_UP = [0, 0.25, 0.5, 0.75, 1, 1]
 CYCLES = [*COSINE[::-1], *COSINE, 0, *COSINE[::-1], *COSINE, *COSINE[:3], *WARM_UP * 2, *[0, 1] * 2, 1, 1, 1, 1]
@@ -62,25 +54,6 @@ SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), 
 SAFEGUARDS["econtrol"] = "by_peak_rate"
 WITHOUT_OWN_LOOP = [name for name in METHODS if name not in IN_OWN_LOOPS]
 """The other methods meet JUMPS in their own loops."""
-
-
-def train_in_experiment(name: str, factors: Sequence[float], folder: Path, **settings: Any) -> float:
-    """Return the last test loss of the worst model."""
-    Schedule(tuple(factors)).save(file := folder / "factors.txt")
-    optimizer = {"lr": 0.01 if name == "qg-dadam" else 0.1, "schedule": str(file)}
-    settings = {"nodes": 6, "model": "linear", "rounds": len(factors), "evaluate_every": len(factors)} | settings
-    evaluations: list[Evaluation] = []
-    try:
-        simulate(prepare_run(build_settings(name, optimizer=optimizer, **settings)), evaluations.append)
-    except DivergedError:
-        return inf
-    return max(inf if loss is None else loss for loss in evaluations[-1].node_test_loss)
-
-
-def is_harmed(train: Callable[[Sequence[float]], float], factors: Sequence[float], dsgd_loss: float) -> bool:
-    loss = train(factors)
-    constant_rates = [1.0] * round(sum(factors)), [fmean(factors)] * len(factors)
-    return not (loss <= MARGIN * dsgd_loss or any(loss <= MARGIN * train(rates) < inf for rates in constant_rates))
 
 
 @pytest.mark.parametrize(

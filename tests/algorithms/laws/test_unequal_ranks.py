@@ -27,7 +27,7 @@ from tests.algorithms.laws.wrapped_cases import (
 )
 from tests.integrations.loop.every_method import Loop
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.state.test_saved_state import write_and_read
+from tests.integrations.loop.state.round_trip import write_and_read
 from tests.support.event_log import EventLog
 
 ASYNCHRONOUS = [name for name in CASES if is_asynchronous(name)]

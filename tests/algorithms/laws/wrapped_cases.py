@@ -14,7 +14,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.coordination.meeting import Place
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import Loop, in_sessions
-from tests.integrations.loop.test_whole_registry import ELSEWHERE, REFUSALS
+from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
 
 NODES = 3
 LEFT_OUT = REFUSALS | ELSEWHERE | {"gt-hsgd": "repeats each minibatch, which needs a closure"}

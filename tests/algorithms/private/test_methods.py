@@ -13,30 +13,20 @@ from decentral import config
 from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.clipped_sum import ClippedSum, compute_sample_gradients
 from decentral.algorithms.private.random_source import RandomSource
-from decentral.data.dataset import half_mean_squared_error
-from decentral.data.minibatches import Batches
 from decentral.data.text import next_character_loss
 from decentral.experiment.training.models import build_model
-from decentral.experiment.training.objective import Objective, flat_parameters
+from decentral.experiment.training.objective import flat_parameters
 from decentral.interface.local_problem import Batch
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.mixing import Row
 from tests.algorithms.contract.runs import sgd
+from tests.algorithms.private.objectives import SOURCE, build_objective
 from tests.support.combinations import for_each
 
 D, LR, ROUNDS, SIZES, BATCHES = 5, 0.3, 7, (9, 12, 20), (1, 6, 4)
 RNG = np.random.default_rng(0)
 DATA = [(RNG.standard_normal((size, D)), RNG.standard_normal(size)) for size in SIZES]
-SOURCE = RandomSource(b"test")
-
-
-def build_objective(inputs: Any, targets: Any, module: nn.Module | None = None) -> Objective:
-    a, b = torch.as_tensor(inputs), torch.as_tensor(targets)
-    module = module or nn.Linear(a.shape[1], 1, bias=False)
-    objective = Objective(module.double(), half_mean_squared_error, Batches(a, b, 2, 0, 0), samples=lambda: (a, b))
-    objective.pass_size = 8
-    return objective
 
 
 def train(name: str, rounds: int = ROUNDS, data: Any = DATA, batches: Any = BATCHES, **options: Any) -> Any:

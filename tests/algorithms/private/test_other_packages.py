@@ -8,7 +8,7 @@ from decentral.algorithms.private.accountant import Adjacency, Release, compute_
 from decentral.algorithms.private.clipped_sum import ClippedSum
 from decentral.data.dataset import half_mean_squared_error
 from decentral.experiment.training.objective import flat_parameters
-from tests.algorithms.private.test_methods import SOURCE, build_objective
+from tests.algorithms.private.objectives import SOURCE, build_objective
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 DELTA = 1e-5

@@ -5,7 +5,7 @@ import subprocess
 from decentral.experiment.chaos.invariants import find_left_processes, find_one_sided_exchanges, find_wrong_results
 from decentral.experiment.results.comparison import TokenLocation
 from decentral.runtime.transport.survival.edges import LinkRecord
-from tests.experiment.results.test_summary import row
+from tests.experiment.results.metric_rows import row
 
 
 def test_an_exchange_at_one_end_counts_only_if_both_ends_keep_their_models() -> None:

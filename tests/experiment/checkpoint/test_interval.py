@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.experiment.checkpoint.test_asynchronous_resume import STEPS, VARIATIONS
-from tests.experiment.checkpoint.test_resume import Place, models
+from tests.experiment.checkpoint.asynchronous_runs import STEPS, VARIATIONS
+from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.notices import BIASED, ignore
 
 

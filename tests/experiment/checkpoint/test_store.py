@@ -13,7 +13,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.experiment.checkpoint.test_resume import NODES, Place, metrics, models
+from tests.experiment.checkpoint.runs import NODES, Place, metrics, models
 from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 
 

@@ -16,7 +16,7 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
-from tests.experiment.checkpoint.test_resume import NODES, Place
+from tests.experiment.checkpoint.runs import NODES, Place
 from tests.experiment.notices import STREAMING, ignore
 from tests.support.event_log import EventLog
 

@@ -5,7 +5,7 @@ import torch
 
 from decentral.errors import Notice
 from decentral.experiment.exporting.export import RunModels, select_model
-from tests.experiment.results.test_summary import row
+from tests.experiment.results.metric_rows import row
 
 
 def source(round: int, accuracies: list[float | None]) -> RunModels:

@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
-from tests.experiment.checkpoint.test_resume import Place
+from tests.experiment.checkpoint.runs import Place
+from tests.experiment.local_training.batch_size_runs import AGREED, BASE, DIVE, FOLLOWS
+from tests.experiment.local_training.data_orders import ORDERS, PACED
+from tests.experiment.local_training.matching_sections import DRIFTING, MIXING
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
-from tests.experiment.local_training.test_batch_sizes import AGREED, BASE, DIVE, FOLLOWS
-from tests.experiment.local_training.test_data_order import ORDERS, PACED
-from tests.experiment.local_training.test_regularizers import REGULARIZERS
-from tests.experiment.local_training.test_sparsity import SECTIONS
-from tests.experiment.local_training.test_weight_matching import DRIFTING, MIXING
+from tests.experiment.local_training.regularizer_sections import REGULARIZERS
+from tests.experiment.local_training.sparse_runs import SECTIONS
 from tests.optim.cases import CASES as OPTIMIZERS
 
 CHOCO = {"name": "choco", "compression": "top-k", "consensus_step": 0.2}

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 from decentral.algorithms import HUB_METHODS
 from decentral.config.registry import METHODS, class_of
-from tests.experiment.checkpoint.test_resume import VARIATIONS, methods_of
+from tests.experiment.checkpoint.runs import VARIATIONS, methods_of
 
 T = TypeVar("T")
 

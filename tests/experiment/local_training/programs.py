@@ -21,11 +21,11 @@ from decentral.experiment.main_method import run_main_method
 from decentral.nn import WeightMatching
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
-from tests.experiment.checkpoint.test_resume import silent
+from tests.experiment.checkpoint.runs import silent
 from tests.experiment.local_training.cases import CASES, FOR_DDP, ON_RANKS, OPTIMIZERS, SECTIONS, build_place
-from tests.integrations.loop.model.test_sparsity import check_wrapped_loop
+from tests.integrations.loop.model.sparse_loops import check_wrapped_loop
 from tests.nn.matched_models import ROWS, around
-from tests.optim.test_torch_behavior import build, differentiate, draw, train
+from tests.optim.small_problem import build, differentiate, draw, train
 
 
 def run_on_ranks(folder: Path) -> None:

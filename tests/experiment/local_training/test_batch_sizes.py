@@ -14,38 +14,21 @@ from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.prediction.plan import dry_run
-from decentral.experiment.results.comparison import Evaluation
-from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.objective import flat_parameters
 from tests.data.datasets import Points, Stream
-from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
+from tests.experiment.checkpoint.runs import Place, assert_same, metrics
+from tests.experiment.local_training.batch_size_runs import AGREED, BASE, DIVE, FOLLOWS, NORM, prepare, run
 from tests.experiment.local_training.methods import EIGHT_ROUNDS, SIMULATED, choose_settings
 from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, SCALED_RATE, SMALL_NODES, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(SCALED_RATE)
 
-NORM = {"name": "norm-test", "eta": 0.7, "max_size": 64}
-AGREED = NORM | {"agree_every": 3}
-DIVE = {"name": "divebatch", "delta": 0.6, "samples": 24, "max_size": 64}
-FOLLOWS = {"lr": 0.02, "batch_scaling": "auto"}
-BASE: dict[str, Any] = {"nodes": 4, "batch_size": 4, "diagnostics": [], "optimizer": {"lr": 0.02}}
 CLOCK = {"gradient_s": 1.0, "latency_s": 0.0, "rate_bit_s": None}
 
 
 @pytest.fixture
 def place(tmp_path: Path) -> Place:
     return Place(tmp_path, **BASE)
-
-
-def run(ready: PreparedRun) -> tuple[list[Any], torch.Tensor]:
-    rows: list[Evaluation] = []
-    return rows, torch.stack([flat_parameters(module) for module in simulate(ready, rows.append).values()])
-
-
-def prepare(place: Place, **changes: Any) -> PreparedRun:
-    return prepare_main_method(place.experiment(**changes))
 
 
 def load_stream() -> Any:

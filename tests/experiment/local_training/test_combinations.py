@@ -14,9 +14,9 @@ from decentral.experiment.local_training.pilot import run_pilot
 from decentral.experiment.results.run_folder import method_folder_name
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.patches.module_hooks import ModuleHooks
-from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
 from tests.experiment.local_training.cases import REGULARIZERS, SECTIONS, build_place
-from tests.experiment.local_training.test_sparsity import assert_deployed
+from tests.experiment.local_training.sparse_runs import assert_deployed
 from tests.experiment.notices import BATCH_NORM, LONG_CURRICULUM, SCALED_RATE, ignore
 
 

@@ -13,15 +13,14 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
-from tests.experiment.checkpoint.test_resume import Place, assert_same, models
+from tests.experiment.checkpoint.runs import Place, assert_same, models
+from tests.experiment.local_training.data_orders import ORDERS, PACED
 from tests.experiment.local_training.methods import FOUR_ROUNDS, PRIVATE
 from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(LATER_CHECKPOINTS, TARGETS)
 
-PACED = {"name": "curriculum", "batches": 12, "teacher_steps": 3}
-ORDERS = ["with-replacement", "random-reshuffling", "single-shuffle", PACED, PACED | {"name": "anti-curriculum"}]
 
 DATA = """
 import torch

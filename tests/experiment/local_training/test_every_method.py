@@ -13,11 +13,11 @@ from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.local_training.pilot import run_pilot
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.optim.schedules import refine_schedule
-from tests.experiment.checkpoint.test_resume import Place, metrics, models
+from tests.experiment.checkpoint.runs import Place, metrics, models
+from tests.experiment.local_training.data_orders import PACED
 from tests.experiment.local_training.methods import EIGHT_ROUNDS, PRIVATE, SIMULATED, choose_settings, take_in_turn
-from tests.experiment.local_training.test_data_order import PACED
-from tests.experiment.local_training.test_regularizers import REGULARIZERS
-from tests.experiment.local_training.test_sparsity import SECTIONS, assert_deployed, export, read_saved
+from tests.experiment.local_training.regularizer_sections import REGULARIZERS
+from tests.experiment.local_training.sparse_runs import SECTIONS, assert_deployed, export, read_saved
 from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
 
 pytestmark = [

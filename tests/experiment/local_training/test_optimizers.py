@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
 
 from decentral.config.registry import class_of
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
-from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
+from tests.experiment.checkpoint.runs import Place, assert_same, metrics
 from tests.experiment.local_training.methods import EIGHT_ROUNDS, FOUR_ROUNDS, SIMULATED, choose_settings, take_in_turn
+from tests.experiment.local_training.saved_models import load_models
 from tests.experiment.notices import OF_SOME_METHODS, ignore
 from tests.optim.cases import CASES
 
@@ -22,11 +22,6 @@ long = pytest.mark.long
 ONE_MODEL = ("allreduce", "ef21", "dp-sgd")
 WITH_ALL = ("dsgd", *ONE_MODEL)
 """These step with all optimizers, and the other methods with two each."""
-
-
-def load_models(run: Path, nodes: int = 3) -> torch.Tensor:
-    files = [load_file(run / "models" / f"node-{node}.safetensors") for node in range(nodes)]
-    return torch.stack([torch.cat([file[name].flatten() for name in sorted(file)]) for file in files])
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, marks=[long] * (case != "nested")) for case in CASES])

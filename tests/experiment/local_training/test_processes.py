@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
-from tests.experiment.checkpoint.test_resume import metrics
+from tests.experiment.checkpoint.runs import metrics
 from tests.experiment.local_training.cases import CASES, FOR_DDP, ON_RANKS, OPTIMIZERS, build_place
-from tests.experiment.local_training.test_optimizers import load_models
-from tests.experiment.local_training.test_sparsity import SECTIONS, assert_deployed, export
+from tests.experiment.local_training.saved_models import load_models
+from tests.experiment.local_training.sparse_runs import SECTIONS, assert_deployed, export
 from tests.experiment.notices import LONG_CURRICULUM, SCALED_RATE, TARGETS, ignore
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, ignore(LONG_CURRICULUM, SCALED_RATE, TARGETS)]

@@ -13,9 +13,9 @@ from decentral.experiment.local_training.pilot import choose_norm, run_pilot
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.setup.same_inputs import compute_fingerprints
 from decentral.optim.schedules import Norm, Schedule, refine_schedule
-from tests.experiment.checkpoint.test_resume import NODES, Place, assert_same, models
+from tests.experiment.checkpoint.runs import NODES, Place, assert_same, models
+from tests.experiment.local_training.data_orders import PACED
 from tests.experiment.local_training.methods import FOUR_ROUNDS
-from tests.experiment.local_training.test_data_order import PACED
 from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 from tests.support.combinations import for_each
 

@@ -11,11 +11,10 @@ from safetensors.torch import load_file
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
-from tests.experiment.checkpoint.test_resume import Place, assert_same, models
+from tests.experiment.checkpoint.runs import Place, assert_same, models
 from tests.experiment.local_training.methods import FOUR_ROUNDS
+from tests.experiment.local_training.regularizer_sections import REGULARIZERS
 from tests.support.combinations import for_each
-
-REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "wasserstein", "strength": 0.1}]
 
 
 @pytest.mark.parametrize("regularizer", REGULARIZERS, ids=str)

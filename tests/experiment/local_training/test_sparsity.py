@@ -12,45 +12,17 @@ from safetensors.torch import load_file
 import decentral
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.checkpoint.store import CheckpointStore
-from decentral.experiment.exporting.export import load_run_models, select_model
 from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from decentral.experiment.training.scoring import score
 from decentral.nn import add_low_rank
-from decentral.runtime.averaged_model import StateDict
 from decentral.runtime.transport.frames import HEADER_BYTES
-from tests.experiment.checkpoint.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
+from tests.experiment.checkpoint.runs import TREE, VARIATIONS, Place, assert_same, metrics, models
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
+from tests.experiment.local_training.sparse_runs import DPF, SECTIONS, assert_deployed, export, read_saved
 from tests.experiment.notices import BATCH_NORM, LATER_CHECKPOINTS, TARGETS, ignore
 from tests.support.combinations import for_each
 
-DPF = {"name": "dpf", "amount": 0.75, "every": 3, "ramp": 6}
-SECTIONS: dict[str, dict[str, Any]] = {
-    "dpf": DPF,
-    "mask": DPF | {"gossip": "mask"},
-    "core": {"name": "core", "every": 3},
-    "trp": {"name": "trp", "energy": 0.8, "every": 4, "nuclear": 0.001},
-}
 WEIGHTS = np.r_[:512, 520:600]  # of the 610 parameters
-
-
-def export(run: Path, which: str, checkpoint: str | None = None) -> StateDict:
-    return select_model(load_run_models(run, checkpoint), which)[0]
-
-
-def read_saved(run: Path, round: int, name: str = "state.x") -> Any:
-    store = CheckpointStore(run)
-    manifest = store.read_manifest(round)
-    return np.stack([store.read_snapshot(manifest, node).tensors[name].numpy() for node in range(manifest.nodes)])
-
-
-def assert_deployed(model: StateDict, kind: str) -> None:
-    first, last = model["1.weight"], model["3.weight"]
-    if kind == "trp":
-        assert 0 < torch.linalg.matrix_rank(first) < len(first)
-    else:
-        share = 1 - round(0.5 * len(first)) / len(first) if kind == "core" else 0.75
-        assert (first == 0).sum() + (last == 0).sum() == round(share * (first.numel() + last.numel()))
 
 
 @pytest.mark.parametrize("kind", SECTIONS)

@@ -27,22 +27,13 @@ from decentral.experiment.training.scoring import score
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.drivers.driver import Simulator
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.experiment.checkpoint.runs import Place, assert_same, metrics, models
+from tests.experiment.local_training.matching_sections import DRIFTING, MIXING
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, TARGETS, ignore
 from tests.support.combinations import for_each
 
 pytestmark = ignore(BATCH_NORM)
-
-DRIFTING: dict[str, Any] = {
-    "optimizer": {"name": "torch.optim.Adam", "lr": 0.5},
-    "partition": {"name": "dirichlet", "alpha": 0.1},
-    "algorithm": {"name": "dsgd", "every": 4},
-    "model": "resumed_code:normed",
-}
-"""Steps so large that units move after a few."""
-ORDERS = ("adapt-then-combine", "combine-then-adapt", "adapt-while-communicate")
-MIXING = [*({"name": "dsgd", "order": order, "every": 4} for order in ORDERS), {"name": "fedavg", "every": 4}]
 
 
 def align(x: Any, reference: Any) -> Any:

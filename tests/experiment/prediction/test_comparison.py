@@ -13,7 +13,7 @@ from decentral.experiment.report.page import write_report
 from decentral.experiment.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.reading import read_comparison
-from tests.algorithms.contract.test_experiment import DIGITS, prepared
+from tests.algorithms.contract.small_experiments import DIGITS, prepared
 from tests.experiment.report.conftest import blank_curves  # noqa: F401
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}

@@ -12,8 +12,8 @@ from decentral.experiment.report.headline import build_headline
 from decentral.experiment.report.tables import build_full_caption
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.speedups import compare_with_best_baseline
-from tests.experiment.report.test_page import write_comparison
-from tests.experiment.report.test_verdict import DDP, OURS, RIVAL, SIX
+from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
+from tests.experiment.report.sketches import write_comparison
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 ONE_NODE = {"algorithm": "allreduce", "nodes": 1}

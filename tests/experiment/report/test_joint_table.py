@@ -10,7 +10,7 @@ from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.report.joint_table import read_joint_comparison
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.tuning import Candidate, TuningResult, TuningSetup
-from tests.experiment.report.test_page import ALLREDUCE, GOSSIP, Checker, Sketch, write_comparison
+from tests.experiment.report.sketches import ALLREDUCE, GOSSIP, Checker, Sketch, write_comparison
 
 TUNED = TuningSetup(seed=0, rounds=300, training_samples=1150, validation_samples=288)
 

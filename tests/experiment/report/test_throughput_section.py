@@ -14,7 +14,7 @@ from decentral.experiment.report.tables import build_plain_rows, build_rows, sel
 from decentral.experiment.report.throughput_figures import MAX_STALENESS
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.throughput import summarize_throughput
-from tests.experiment.report.test_page import ALLREDUCE, DDP, HOSTILE, Sketch, checked, printed, write_comparison
+from tests.experiment.report.sketches import ALLREDUCE, DDP, HOSTILE, Sketch, checked, printed, write_comparison
 
 SWIFT, PAIRS, HUB = ASYNCHRONOUS_METHODS["swift"], ASYNCHRONOUS_METHODS["ad-psgd"], HUB_METHODS["async-sgd"]
 FRESH: list[list[int]] = [[8, 2], [6], [0, 3, 1], [10]]

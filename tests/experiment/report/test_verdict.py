@@ -13,12 +13,9 @@ from decentral.experiment.report.tables import build_rows
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
-from tests.experiment.report.test_page import EVERY, Sketch, printed, write_comparison
+from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
+from tests.experiment.report.sketches import EVERY, Sketch, printed, write_comparison
 
-SIX = [*range(6)]
-OURS = Sketch("ours", topology="ring", distance=0, round_s=0.01)
-DDP = Sketch("DDP", "ddp", distance=0, round_s=0.1)
-RIVAL = Sketch("rival", "diloco", distance=0)
 GOAL = "To reach the target of 93.0% test accuracy, ours"
 INTERVAL = r"95% interval: [\d.]+( – [\d.]+)?"
 

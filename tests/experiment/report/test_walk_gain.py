@@ -10,7 +10,7 @@ from decentral.experiment.report.figures import Series
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, RepulsionSettings
-from tests.experiment.report.test_page import Sketch, of, write_comparison
+from tests.experiment.report.sketches import Sketch, of, write_comparison
 
 WALKS = [Sketch("alpha 5", "sa-srrw", "karate", rate=0.03), Sketch("alpha 0", "sa-srrw", "karate")]
 GOSSIP = Sketch("dsgd", topology="karate", rate=0.02)

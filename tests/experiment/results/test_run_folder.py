@@ -8,8 +8,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.experiment.results.run_folder import lock_run_folder, summarize_topology
-
-from ..topology.topologies import lopsided, named, one_peer_exponential, random_matchings
+from tests.topology.topologies import lopsided, named, one_peer_exponential, random_matchings
 
 
 def test_a_static_graph_has_its_weights() -> None:

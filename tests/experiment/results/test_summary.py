@@ -3,25 +3,10 @@
 import pytest
 
 from decentral.config import Metric
-from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.comparison import SeedResult
 from decentral.experiment.results.speedups import add_speedups
 from decentral.experiment.results.summary import _spread, summarize_run
-
-
-def row(round: int, accuracy: float, nodes: list[float], sent: int = 100) -> Evaluation:
-    return Evaluation(
-        round=round,
-        seconds=round / 10,
-        loss=1.0,
-        test_loss=1.0,
-        accuracy=accuracy,
-        node_accuracy=nodes,
-        node_test_loss=[1.0, 2.0],
-        consensus_distance=0.0,
-        distance_to_optimum=None,
-        bytes_sent=[round * sent, 3 * round * sent],
-    )
-
+from tests.experiment.results.metric_rows import row
 
 ROWS = [row(0, 0.1, [0.1, 0.1]), row(10, 0.96, [0.97, 0.9]), row(20, 0.97, [0.97, 0.95]), row(30, 0.9, [0.9, 0.8])]
 

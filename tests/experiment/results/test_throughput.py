@@ -19,8 +19,8 @@ from decentral.experiment.results.comparison import (
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.results.throughput import compute_throughputs, has_unequal_speeds, summarize_throughput
-from tests.algorithms.contract.test_experiment import DIGITS, prepared
-from tests.experiment.results.test_summary import row
+from tests.algorithms.contract.small_experiments import DIGITS, prepared
+from tests.experiment.results.metric_rows import row
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}
 SWIFT: dict[str, Any] = {

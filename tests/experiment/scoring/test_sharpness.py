@@ -16,7 +16,7 @@ from decentral.experiment.scoring.sharpness import compute_curvatures
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.scoring.test_diagnostics import QUADRATICS, evaluated, prepared, scattered
+from tests.experiment.scoring.diagnosed_runs import QUADRATICS, evaluated, prepared, scattered
 
 SMALL = {"diagnostics": ["sharpness"], "model": {"name": "mlp", "hidden": [3]}, "nodes": 3, "dtype": "float64"}
 

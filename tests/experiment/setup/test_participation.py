@@ -24,7 +24,7 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.algorithms.contract.oracle import Matrix
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import WIRES, on_ranks
-from tests.experiment.checkpoint.test_resume import Place, metrics, models
+from tests.experiment.checkpoint.runs import Place, metrics, models
 from tests.experiment.notices import LAST_STEPS, LATER_CHECKPOINTS, ignore
 from tests.support.combinations import for_each
 

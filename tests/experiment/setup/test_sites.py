@@ -24,8 +24,8 @@ from decentral.experiment.training.task import build_task
 from decentral.runtime.launch.scripts.own_files import collect_own_files
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.data.test_sites import draw_rows, draw_sites, write_rows, write_sites
-from tests.docs.test_commands import type_commands
+from tests.data.site_tables import draw_rows, draw_sites, write_rows, write_sites
+from tests.docs.shell import type_commands
 from tests.experiment.notices import BIASED, COLUMNS, LACKING_CLASS, TARGETS, ignore
 
 pytestmark = ignore(COLUMNS, LACKING_CLASS, TARGETS)

@@ -13,9 +13,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.sweep.cells import list_cells
 from decentral.experiment.sweep.workers import Devices, Work, run_all
 from tests.cli.conftest import Command
-
-BASE = {"nodes": 2, "batch_size": 12, "rounds": 4, "data": "digits", "model": "linear", "algorithm": "dsgd"}
-BASE |= {"topology": "ring", "diagnostics": []}
+from tests.experiment.sweep.base_file import BASE
 
 
 def test_each_combination_is_a_cell_with_a_folder_of_its_own() -> None:

@@ -14,8 +14,8 @@ import decentral
 from decentral.errors import ConfigError
 from decentral.experiment.report.latex import escape
 from tests.cli.conftest import Command
-from tests.experiment.report.test_page import Checker
-from tests.experiment.sweep.test_cells import BASE
+from tests.experiment.report.sketches import Checker
+from tests.experiment.sweep.base_file import BASE
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 LABEL = r'=1+1 & 5% _a^b \input{x} $\y$ <i> "q" -- [z] α é'

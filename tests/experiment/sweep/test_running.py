@@ -10,9 +10,9 @@ import yaml
 
 import decentral
 from tests.cli.conftest import Command
-from tests.experiment.sweep.test_cells import BASE
+from tests.experiment.sweep.base_file import BASE
 from tests.hosts.jobs import wait_until
-from tests.integrations.loop.test_supervised_script import PATIENCE_S, start
+from tests.integrations.loop.launchers import PATIENCE_S, start
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 SWEEP = BASE | {"baselines": [], "clock": {}, "topology": "./graph.py"}

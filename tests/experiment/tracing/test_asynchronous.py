@@ -9,7 +9,7 @@ import pytest
 from decentral.experiment.tracing.files import TraceEvent, align_clocks, read_rank_traces
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tracing.summary import summarize_traces
-from tests.experiment.tracing.test_files import (
+from tests.experiment.tracing.traced_runs import (
     NODES,
     check_schema,
     check_shares,

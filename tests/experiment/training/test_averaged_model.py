@@ -15,12 +15,12 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import run_rank
-from decentral.experiment.scoring.evaluation import score
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.runtime.averaged_model import StateDict, average_buffers
+from decentral.runtime.averaged_model import average_buffers
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.algorithms.contract.ranks import on_ranks
 from tests.experiment.notices import BIASED, ignore
+from tests.experiment.training.model_scores import scored
 
 MODEL = """
 from torch import nn
@@ -67,13 +67,6 @@ def ready_in(folder: Path, changes: dict[str, Any]) -> PreparedRun:
     (folder / "running_statistics.py").write_text(MODEL)
     (folder / "run.yaml").write_text(yaml.safe_dump(BASE | changes))
     return prepare_main_method(load_experiment(folder / "run.yaml").experiment)
-
-
-def scored(ready: PreparedRun, model: StateDict) -> tuple[float, float]:
-    module = ready.task.build_module()
-    module.load_state_dict(model)
-    found = score(module, ready.task.data)
-    return found.accuracy, found.loss
 
 
 @pytest.mark.filterwarnings("ignore:model running_statistics")

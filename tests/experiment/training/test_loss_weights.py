@@ -24,7 +24,7 @@ from decentral.experiment.training.scoring import score
 from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
 from decentral.optim.sample_gradients import sum_sample_gradients
-from tests.experiment.training.test_models_as_meant import prepare
+from tests.experiment.training.watched_model import prepare
 from tests.support.combinations import for_each
 
 WEIGHTS = torch.tensor([1.0, 19.0, 0.5])

@@ -12,48 +12,21 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.scoring.data_distribution import compute_initial_heterogeneity
 from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training import pass_size
 from decentral.experiment.training.models import _set_training_mode
 from decentral.experiment.training.pass_size import choose_pass_size
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.checkpoint.test_resume import Place
 from tests.experiment.local_training.methods import SIMULATED, choose_settings
 from tests.experiment.notices import LONG_CURRICULUM, OF_SOME_METHODS, TARGETS, ignore
+from tests.experiment.training import watched_model
+from tests.experiment.training.watched_model import PASSES, prepare
 from tests.support.combinations import for_each
 
 pytestmark = ignore(TARGETS)
 
-PASSES: list[tuple[int, bool, bool]] = []
-"""Of each forward pass: its samples, whether it has gradients, and whether dropout is on."""
 
 WITH_FURTHER_PASSES = ["mime", "curriculum", "feddf", "diff2"]
 """One method for each kind of work on many samples; the long test has all methods."""
-
-
-class Watched(nn.Sequential):
-    def forward(self, inputs: Tensor) -> Any:
-        PASSES.append((len(inputs), torch.is_grad_enabled(), self[1].training))
-        return super().forward(inputs)
-
-
-def build() -> nn.Module:
-    return Watched(nn.Flatten(), nn.Dropout(0.1), nn.Linear(4, 2)).eval()
-
-
-def load(samples: int = 104) -> tuple[Tensor, ...]:
-    inputs = torch.randn(samples + 8, 4, generator=torch.Generator().manual_seed(0))
-    targets = (inputs.sum(1) > 0).long()
-    return inputs[:samples], targets[:samples], inputs[samples:], targets[samples:]
-
-
-def metric(outputs: Tensor, _: Tensor) -> Tensor:
-    return outputs.mean()
-
-
-def prepare(folder: Path, **settings: Any) -> PreparedRun:
-    own = {"model": f"{__name__}:build", "data": f"{__name__}:load", "nodes": 4, "rounds": 4, "batch_size": 4}
-    return prepare_main_method(Place(folder, **own | {"partition": "iid"} | settings).experiment())
 
 
 @pytest.fixture
@@ -73,7 +46,7 @@ def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: lis
         PASSES.clear()
         settings = choose_settings(name)
         settings |= {"unlabeled": 8} if "unlabeled" in settings else {}
-        ready = prepare(tmp_path, **settings, data={"name": f"{__name__}:load", "samples": 40})
+        ready = prepare(tmp_path, **settings, data={"name": f"{watched_model.__name__}:load", "samples": 40})
         assert max(samples for samples, _, _ in PASSES) <= 4, name
         PASSES.clear()
         simulate(ready, lambda _: None)
@@ -93,7 +66,11 @@ def test_ddp_trains_with_dropout(tmp_path: Path) -> None:
 def test_diagnostics_keep_to_the_batch_size_with_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = {"diagnostics": ["gradients", "sharpness"], "metric": f"{__name__}:metric", "order": "curriculum"}
+    settings = {
+        "diagnostics": ["gradients", "sharpness"],
+        "metric": f"{watched_model.__name__}:metric",
+        "order": "curriculum",
+    }
     results = []
     for limit, largest in ((pass_size.MAX_BYTES, 64), (0, 4)):
         monkeypatch.setattr(pass_size, "MAX_BYTES", limit)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from decentral.config.registry import METHODS, class_of
 from decentral.experiment.exporting.export import load_run_models, select_model
-from tests.experiment.checkpoint.test_resume import Place
+from tests.experiment.checkpoint.runs import Place
 from tests.experiment.local_training.methods import choose_settings
 from tests.experiment.notices import BATCH_NORM, OF_SOME_METHODS, TARGETS, ignore
 

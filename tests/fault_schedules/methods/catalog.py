@@ -8,9 +8,9 @@ from decentral.algorithms import ALGORITHMS, ASYNCHRONOUS_METHODS, TOKEN_METHODS
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.faulty_runs import SURVIVING
 from tests.algorithms.contract.problems import LAYOUTS, pushing
 from tests.algorithms.contract.runs import sgd
-from tests.algorithms.contract.test_survival import SURVIVING
 
 LR = 0.05
 STABLE_SETTINGS = {"lead random half": {"consensus_step": 0.2, "copy_step": 0.2}}

@@ -4,103 +4,33 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 import torch
-import yaml
-from torch import Tensor
-from torch.nn.functional import cross_entropy
 
-from decentral.algorithms.gossip.hierarchical import GroupExchange
-from decentral.config.loading import load_experiment
-from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
-from decentral.integrations.loop.session import Session
-from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_user_algorithm
-from tests.algorithms.contract.ranks import WIRES, on_ranks
+from tests.algorithms.contract.ranks import WIRES
 from tests.integrations.loop.every_method import WIRE
 from tests.integrations.loop.methods import (
-    CENTRAL,
-    COMPRESSED,
-    CONTROLLED,
-    CORRECTED,
-    LITTLE,
-    METHODS,
     OWNING,
     REDUCING,
-    SLOW,
-    SUMMED,
     Doubling,
     Drifting,
     TwoGradients,
 )
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
+from tests.integrations.loop.ordinary_loops import BARE, DIGITS, GROUPED, MORE, NODES, in_ordinary_loops, prepared, same
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
-NODES = 4
 
-DIGITS: dict[str, Any] = {
-    "nodes": NODES,
-    "rounds": 12,
-    "batch_size": 16,
-    "data": "digits",
-    "partition": {"name": "dirichlet", "alpha": 0.5},
-    "model": {"name": "mlp", "hidden": [32]},
-    "optimizer": {"lr": 0.1, "momentum": 0.9, "weight_decay": 1e-4},
-    "topology": "ring",
-}
 OWN: dict[str, tuple[Any, dict[str, Any]]] = {
     "a memory, and a gradient elsewhere": ({"name": Drifting, "decay": 0.25}, {"decay": 0.25}),
     "two gradients a round": (TwoGradients, {}),
     "a gradient changed in place": (Doubling, {}),
-}
-
-
-def prepared(folder: Path, algorithm: Any, **more: Any) -> PreparedRun:
-    path = folder / "experiment.yaml"
-    path.write_text(yaml.safe_dump({**DIGITS, "algorithm": algorithm, **more}))
-    experiment = load_experiment(path).experiment
-    return prepare(experiment, resolve_methods(experiment)[0], seed=0)
-
-
-def in_ordinary_loops(
-    ready: PreparedRun, algorithm: Any, steps: int, wire: str = "gloo", device: str = "cpu"
-) -> list[Tensor]:
-    """Each rank's model after a loop as a user writes it, over the same samples as the simulator's node."""
-
-    def work(world: World) -> Tensor:
-        session, task = Session(world), ready.task
-        module = task.build_module().to(device)
-        inner = ready.optimizer_factory.constructor(module.parameters(), **ready.optimizer_factory.options)
-        samples, graph = len(task.shards[world.rank]), ready.method.topology.name
-        model, optimizer = session.wrap(module, inner, algorithm=algorithm, topology=graph, samples=samples)
-        taken = task.build_batches(world.rank)
-        for _ in range(steps):
-            inputs, targets = taken.next()
-            cross_entropy(model(inputs.to(device)), targets.to(device)).backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
-            optimizer.zero_grad()
-        session.close()
-        return flat_parameters(model).cpu()
-
-    return on_ranks(NODES, work, wire=wire)
-
-
-def same(ours: list[Tensor], theirs: list[Tensor], tolerance: float = 0.0) -> bool:
-    return all(torch.allclose(one, other, rtol=0, atol=tolerance) for one, other in zip(ours, theirs, strict=True))
-
-
-GROUPED: dict[str, dict[str, Any]] = {
-    **METHODS,
-    **{
-        f"pairs by {between}": {"name": "hierarchical", "group": 2, "between": between}
-        for between in get_args(GroupExchange)
-    },
 }
 
 
@@ -124,12 +54,6 @@ def check_against_simulator(folder: Path, algorithm: Mapping[str, Any], wire: st
 @pytest.mark.parametrize(("case", "wire"), WIRE_BY_CASE.items(), ids=WIRE_BY_CASE)
 def test_a_wrapped_loop_is_the_simulator(case: str, wire: str, tmp_path: Path) -> None:
     check_against_simulator(tmp_path, GROUPED[case], wire)
-
-
-BARE = {"lr": 0.05, "weight_decay": 1e-4}
-
-
-MORE = CORRECTED | CONTROLLED | OWNING | COMPRESSED | SUMMED | SLOW | LITTLE | CENTRAL
 
 
 @pytest.mark.long_except("tracking mixed")  # test_whole_registry compares every method with the simulator

@@ -20,8 +20,8 @@ import decentral
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.integrations.loop import api
 from tests.integrations.loop.features import FEATURES, batches, mlp, ordinary, sgd
+from tests.support.loaded_modules import loaded_by
 from tests.support.own_modules import forget_modules_of
-from tests.test_layers import loaded_by
 
 pytestmark = pytest.mark.usefixtures("without_launcher")
 EXAMPLE = Path(__file__).parents[3] / "launch" / "examples" / "my_loop.py"

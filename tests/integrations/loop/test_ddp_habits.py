@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.loop.test_supervised_script import run
+from tests.integrations.loop.launchers import run
 from tests.integrations.trainers.ranks import TORCHRUN
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -17,7 +17,7 @@ from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import WIRE
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.test_survival import SURVIVING
+from tests.integrations.loop.surviving_loops import SURVIVING
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 

@@ -16,7 +16,7 @@ from decentral.integrations.loop.session import Session
 from tests.integrations.loop.every_method import CASES, in_sessions
 from tests.integrations.loop.features import batches, mlp
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.state.test_saved_state import write_and_read
+from tests.integrations.loop.state.round_trip import write_and_read
 
 
 @pytest.fixture(autouse=True)

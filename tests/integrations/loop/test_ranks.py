@@ -32,6 +32,7 @@ from tests.integrations.loop.methods import (
     Drifting,
     TwoGradients,
 )
+from tests.integrations.loop.small_training import drawn, trained
 
 NODES = 4
 
@@ -56,19 +57,6 @@ def wrapped_on_ranks(
             session.close()
 
     return on_ranks(nodes, work, wire=wire)
-
-
-def drawn(feature: str, seed: int) -> nn.Module:
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
-        return FEATURES[feature].model()
-
-
-def trained(model: nn.Module, optimizer: Optimizer, seed: int) -> None:
-    for inputs, targets in batches(seed=seed):
-        mse_loss(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
-        optimizer.zero_grad()
 
 
 @pytest.mark.filterwarnings("ignore:.*stay each node's own")

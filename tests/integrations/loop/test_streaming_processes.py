@@ -12,7 +12,7 @@ from subprocess import TimeoutExpired
 import pytest
 import torch
 
-from tests.integrations.loop.test_supervised_script import LAUNCHERS, PATIENCE_S, TORCHRUN, run, start
+from tests.integrations.loop.launchers import LAUNCHERS, PATIENCE_S, TORCHRUN, run, start
 from tests.runtime.launch.launchers.slurm_lab import wait_until
 from tests.support import mpirun
 

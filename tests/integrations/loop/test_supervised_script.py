@@ -2,10 +2,8 @@
 
 import os
 import signal
-import subprocess
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -13,14 +11,13 @@ import pytest
 
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
-from tests.cli.test_supervise import restore_process as restore_process
+from tests.cli.signal_handlers import restore_process as restore_process
+from tests.integrations.loop.launchers import LAUNCHERS, PATIENCE_S, SUPERVISE, SUPERVISE_BRIEFLY, TORCHRUN, run, start
+from tests.runtime.launch.launchers.slurm_fixture import slurm as slurm
 from tests.runtime.launch.launchers.slurm_lab import SlurmLab, wait_until
-from tests.runtime.launch.launchers.test_slurm import slurm as slurm
-from tests.support import mpirun
 from tests.support.forking.process_tree import wait_until_gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
-PATIENCE_S = 300
 STEPS = 200
 SCRIPT = """\
 import os, signal, sys, time
@@ -70,44 +67,11 @@ with decentral.evaluate_averaged(model), torch.no_grad():
 Path(f"result-{rank}").write_text(f"{accuracy} {scheduler.get_last_lr()[0]:.6f}")
 decentral.shutdown()
 """
-SUPERVISE = ("-m", "decentral", "supervise")
-SUPERVISE_BRIEFLY = (
-    "-c",
-    "from decentral.cli.main import run; from decentral.runtime.launch.supervision import independent_ranks; "
-    "independent_ranks.END_S = 1; run()",
-    "supervise",
-)
-"""It ends a frozen rank one second after the others have finished, and not half a minute."""
-TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3")
-LAUNCHERS = {
-    "alone": [sys.executable, *SUPERVISE, "--nproc", "3"],
-    "two ranks": [sys.executable, *SUPERVISE, "--nproc", "2"],
-    "briefly": [sys.executable, *SUPERVISE_BRIEFLY, "--nproc", "3"],
-    "torchrun": [*TORCHRUN, *SUPERVISE],
-    "mpirun": mpirun.command(3, *SUPERVISE),
-}
 
 
 @pytest.fixture(autouse=True)
 def write_script(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-
-
-@contextmanager
-def start(folder: Path, *command: object) -> Iterator["subprocess.Popen[bytes]"]:
-    """Run a job within the context, with its output in the file `log`."""
-    with (folder / "log").open("w") as log:
-        job = subprocess.Popen([*map(str, command)], cwd=folder, env=mpirun.environment(), stdout=log, stderr=log)
-    try:
-        yield job
-    finally:
-        job.kill()
-        job.wait()
-
-
-def run(folder: Path, *command: object) -> tuple[int, str]:
-    with start(folder, *command) as job:
-        return job.wait(PATIENCE_S), (folder / "log").read_text()
 
 
 def read_steps(folder: Path, rank: int) -> list[tuple[int, int, float]]:

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.integrations.loop.test_supervised_script import SUPERVISE, run
+from tests.integrations.loop.launchers import SUPERVISE, run
 from tests.integrations.trainers.ranks import TORCHRUN, start, trainer_takes_fsdp2
 from tests.integrations.trainers.trainer_server import imported_trainers as imported_trainers
 from tests.integrations.trainers.trainer_server import trainer_server as trainer_server

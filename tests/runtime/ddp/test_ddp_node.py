@@ -14,8 +14,8 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare_main_met
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.training.objective import flat_parameters
 from tests.algorithms.contract.ranks import on_ranks
-from tests.cli.test_trace import events
-from tests.experiment.checkpoint.test_resume import Place
+from tests.cli.trace_events import events
+from tests.experiment.checkpoint.runs import Place
 
 
 def build_with_unused_layer() -> nn.Module:

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.interface.peer import Effect, LossAndGradient, Peer, Poll, Push, Receive
+from decentral.interface.peer import Effect, Peer, Poll, Push, Receive
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
@@ -18,12 +18,7 @@ from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.collectives import GlooGroup
 from decentral.topology.mixing import Row
 from tests.algorithms.contract.stepped_rank import SteppedRank
-
-LOSS = torch.zeros(())
-
-
-def no_gradient(at: Tensor) -> LossAndGradient:
-    return LossAndGradient(LOSS, torch.zeros_like(at))
+from tests.runtime.drivers.answers import LOSS, no_gradient
 
 
 def lockstep() -> Driver:

@@ -16,7 +16,7 @@ from decentral.runtime.merge import merge_models, merging
 from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.topology.mixing import Row
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.transport.groups.test_graph_group import link
+from tests.runtime.transport.groups.linked_pairs import link
 
 SIZE = 1 << 12
 

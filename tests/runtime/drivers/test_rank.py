@@ -1,7 +1,7 @@
 """The rank driver over real gloo links, ranks as threads: what arrives, and how each fault is told."""
 
 import re
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from threading import Event
 from time import monotonic, sleep
@@ -12,8 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.errors import LostNeighborError
-from decentral.interface.peer import AllReduce, Collect, Exchange, LossAndGradient, Mix, Payload, Post
+from decentral.interface.peer import AllReduce, Collect, Exchange, Mix, Payload, Post
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
@@ -23,42 +22,10 @@ from decentral.runtime.transport.messaging.small_vectors import SMALL_BYTES
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.stepped_rank import SteppedRank, build_rank
+from tests.runtime.drivers.rank_drivers import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, patient, rank_driver
 from tests.runtime.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
-
-LOSS = torch.zeros(())
-PATIENCE_S = 60.0  # of ranks that ought not to wait: a test that comes near it has failed
-GRAPHS = {
-    "pair": nx.path_graph(2),
-    "path": nx.path_graph(4),
-    "star": nx.star_graph(3),
-    "ring": nx.cycle_graph(4),
-    "complete": nx.complete_graph(3),
-}
-
-
-def gradient(at: Tensor) -> LossAndGradient:
-    return LossAndGradient(at.sum(), torch.ones_like(at))
-
-
-def patient(world: World, timeout_s: float) -> World:
-    asked = world.transport.model_copy(update={"timeout_s": timeout_s, "connect_timeout_s": PATIENCE_S})
-    return replace(world, transport=asked)
-
-
-def surviving(world: World) -> World:
-    return replace(world, transport=world.transport.model_copy(update={"survive": True}))
-
-
-def rank_driver(world: World, graph: nx.Graph, timeout_s: float = PATIENCE_S) -> RankDriver:
-    topology = Topology.static("test", graph, "metropolis")
-    return build_rank(patient(world, timeout_s), topology, gradient, run=1, epoch=0)
-
-
-def advance(driver: Driver, step: Coroutine[Any, Any, Tensor], round: int = 0) -> Tensor:
-    (node,) = driver.hosted_nodes
-    return driver.advance({node: step}, round)[node]
 
 
 def exchange(driver: Driver, payload: Payload, neighbors: tuple[int, ...], round: int = 0) -> dict[int, Payload]:
@@ -72,12 +39,6 @@ def exchange(driver: Driver, payload: Payload, neighbors: tuple[int, ...], round
 
     advance(driver, step(), round)
     return received
-
-
-def lost(work: Callable[[], object]) -> str:
-    with pytest.raises(LostNeighborError) as caught:
-        work()
-    return str(caught.value)
 
 
 async def conversation(node: int, nodes: int, neighbors: tuple[int, ...], heard: list[object]) -> Tensor:

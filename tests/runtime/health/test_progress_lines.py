@@ -9,7 +9,7 @@ from decentral.runtime.averaged_model import average_vectors
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.health import progress_lines
 from decentral.runtime.merge import merge_models
-from tests.runtime.health.test_spikes import list_lines
+from tests.runtime.health.logged_lines import list_lines
 from tests.support.event_log import EventLog
 
 

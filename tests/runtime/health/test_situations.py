@@ -7,7 +7,7 @@ import yaml
 
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
-from tests.cli.test_supervise import restore_process as restore_process
+from tests.cli.signal_handlers import restore_process as restore_process
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -23,7 +23,8 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.test_survival import SETTINGS, SURVIVING
+from tests.integrations.loop.surviving_loops import SETTINGS, SURVIVING
+from tests.runtime.health.logged_lines import list_lines
 from tests.support.event_log import EventLog
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
@@ -123,10 +124,6 @@ HARMS: dict[str, Callable[[Any], object]] = {
     "one number": lambda model: model.weight[0, 3].fill_(500),
     "nan": lambda model: model.weight.grad.fill_(torch.nan),
 }
-
-
-def list_lines(event_log: EventLog, event: str) -> list[str]:
-    return [record.getMessage() for record in event_log.records if vars(record).get("event") == event]
 
 
 @pytest.mark.parametrize("harm", ["gradient", "weights"])

@@ -27,8 +27,8 @@ from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.world import World
 from tests.algorithms.laws.methods import build_settings, prepare_run
 from tests.integrations.trainers.ranks import fork_ranks
+from tests.runtime.multirank.differing_methods import find_reason_to_differ
 from tests.runtime.multirank.job import NODES, RANKS, flatten
-from tests.runtime.multirank.test_replicas import find_reason_to_differ
 
 TWO_BY_TWO = {
     "nodes": NODES,

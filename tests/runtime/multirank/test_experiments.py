@@ -14,8 +14,8 @@ import decentral
 from decentral.errors import ConfigError
 from tests.algorithms.laws.methods import build_settings
 from tests.hosts.jobs import wait_until
-from tests.integrations.loop.test_supervised_script import PATIENCE_S, run
-from tests.integrations.loop.test_supervised_script import start as start_command
+from tests.integrations.loop.launchers import PATIENCE_S, run
+from tests.integrations.loop.launchers import start as start_command
 from tests.integrations.trainers.ranks import run_python
 from tests.runtime.multirank.experiment_cases import TWO_BY_TWO
 

@@ -19,19 +19,17 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 
 import decentral
-from decentral.algorithms.compressed.power_gossip import PowerGossip
-from decentral.algorithms.gossip.sparta import Sparta
 from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api
 from decentral.integrations.loop.session import Session
-from decentral.interface.algorithm import Algorithm
 from decentral.runtime.multirank import share
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from tests.algorithms.contract.clocks import slow_down_links
 from tests.algorithms.laws.methods import IN_OWN_LOOPS, build_wrap_arguments
 from tests.integrations.trainers.ranks import run_python
 from tests.runtime.multirank import unseen_passes
+from tests.runtime.multirank.differing_methods import find_reason_to_differ
 from tests.runtime.multirank.job import (
     NODES,
     RANKS,
@@ -104,16 +102,6 @@ def train_as_one_rank(arguments: dict[str, Any], build: Build = build_sgd) -> Te
         step_on(model, optimizer, step, world.node_ranks)
     session.close()
     return flatten(model)
-
-
-def find_reason_to_differ(method: Algorithm) -> str:
-    """Say why a method does not give the numbers of nodes of one rank; empty if it does."""
-    if method.is_asynchronous:
-        return "its results depend on the ranks' pace"
-    compression = getattr(method, "compression", "none")
-    if getattr(compression, "name", compression) != "none" or isinstance(method, Sparta | PowerGossip):
-        return "it compresses each share alone"
-    return ""
 
 
 def trains_with_every_method() -> None:

@@ -11,10 +11,10 @@ import pytest
 import yaml
 
 import decentral
-from tests.integrations.loop.test_supervised_script import run
+from tests.integrations.loop.launchers import run
+from tests.runtime.multirank.one_node import ONE_NODE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
-ONE_NODE = {"algorithm": "allreduce", "nodes": 1}
 COMPARISON = {
     "nodes": 2,
     "rounds": 8,

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.hosts.jobs import wait_until
-from tests.integrations.loop.test_supervised_script import PATIENCE_S, SUPERVISE, start
+from tests.integrations.loop.launchers import PATIENCE_S, SUPERVISE, start
 from tests.runtime.multirank.surviving_script import SCRIPT, read_steps
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]

@@ -3,7 +3,6 @@
 import gc
 import warnings
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 import pytest
@@ -12,22 +11,8 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.interface.peer import Block, Peer
-from decentral.runtime.planning.method_source_checks import check_declarations
-from decentral.runtime.planning.method_trial import try_method
-from tests.algorithms.contract.problems import graph
-
-NODES, LAYOUT = 8, (Block("weight", (3, 2), 0),)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Right(Algorithm):
-    async def step(self, state: State, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        await peer.mix_(state.x)
-        return loss
+from decentral.interface.peer import Peer
+from tests.runtime.planning.trials import Right, tried
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,17 +104,6 @@ class HasItsOwnRate(Algorithm):
         loss, gradient = await peer.gradient(state.x)
         state.x.sub_(gradient, alpha=0.1)
         return loss
-
-
-def tried(method: type[Algorithm], *, is_optimizer_given: bool = True, **options: Any) -> None:
-    ring = graph("ring-8")
-    local = TorchOptimizerFactory(torch.optim.SGD, {"lr": 0.1, **options})
-
-    def peer(node: int) -> Peer:
-        return Peer(node, NODES, partial(ring.row, node), LAYOUT)
-
-    check_declarations(method)
-    try_method(method(local=local).for_topology(ring), peer, NODES, torch.zeros(6), is_optimizer_given)
 
 
 def test_a_right_method_passes_without_a_word() -> None:

@@ -16,7 +16,7 @@ from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
-from tests.runtime.planning.test_method_trial import Right, tried
+from tests.runtime.planning.trials import Right, tried
 
 
 @dataclass

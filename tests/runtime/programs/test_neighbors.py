@@ -21,7 +21,7 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.integrations.loop.conftest import without_launcher  # noqa: F401
 from tests.runtime.programs import every_call
-from tests.runtime.programs.test_programs import NODES, START
+from tests.runtime.programs.starts import NODES, START
 from tests.support import mpirun
 
 NONBLOCKING_WIRES = [wire for wire in WIRES if wire != "colored"]  # the stand-in for NCCL has no stream, so it blocks

@@ -13,9 +13,8 @@ from torch import Tensor
 import decentral
 from decentral import ConfigError, ProgramPeer, run_program
 from decentral.compression.registry import COMPRESSORS
+from tests.runtime.programs.starts import NODES, START
 
-NODES = 4
-START = torch.randn(NODES, 6, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 ONE_WAY = {"name": nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)]), "weights": "column-stochastic"}
 GRAPHS = {"ring": "ring", "star": "star", "changing": "one_peer_exponential", "one way": ONE_WAY}
 

@@ -9,10 +9,10 @@ from numpy.random import default_rng
 from decentral.errors import ConfigError
 from decentral.runtime.simulator import EventLog, Intervals, Outages, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+from tests.algorithms.contract.asynchronous_cases import common_start, method
 from tests.algorithms.contract.free_runs import logged
 from tests.algorithms.contract.problems import Quadratics, graph
-from tests.algorithms.contract.test_asynchronous import common_start, method
-from tests.algorithms.contract.test_cuts import in_segments
+from tests.algorithms.contract.segments import in_segments
 
 
 def drawn(log: EventLog | None = None) -> VirtualTime:

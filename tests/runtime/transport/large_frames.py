@@ -17,7 +17,7 @@ from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import mpi, mpi_context
 from decentral.runtime.transport.messaging import exchanges
-from tests.runtime.drivers.test_rank import LOSS, advance, rank_driver
+from tests.runtime.drivers.rank_drivers import LOSS, advance, rank_driver
 from tests.runtime.transport.messages import both_ways
 
 

@@ -9,11 +9,11 @@ import torch
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import shared_memory
 from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import CASES, OPTIMIZERS, built, common_start
 from tests.algorithms.contract.problems import LAYOUTS, Quadratics
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.runs import Run, play, same, simulate
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.algorithms.contract.test_algorithms import CASES, OPTIMIZERS, built, common_start
 
 pytestmark = pytest.mark.timeout(90)
 

@@ -19,7 +19,7 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.every_method import WIRE
 from tests.integrations.loop.features import batches, mlp, sgd
-from tests.integrations.loop.test_ranks import drawn, trained
+from tests.integrations.loop.small_training import drawn, trained
 
 Loop = Callable[[World, Session, nn.Module, Optimizer], Any]
 

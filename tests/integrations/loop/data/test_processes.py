@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.loop.test_supervised_script import SUPERVISE, run
+from tests.integrations.loop.launchers import SUPERVISE, run
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 SAMPLES = 6400

@@ -18,7 +18,7 @@ from torch.optim import SGD
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from tests.integrations.loop.features import FEATURES, Embedded, Feature, batches, mlp
-from tests.integrations.loop.test_alone import compared, same
+from tests.integrations.loop.lone_models import compared, same
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from tests.algorithms.contract.ranks import on_ranks
 from tests.integrations.loop.every_method import WIRE
 from tests.integrations.loop.methods import COMPRESSED, CORRECTED, OWNING, TwoGradients
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.test_against_simulator import NODES, prepared
+from tests.integrations.loop.ordinary_loops import NODES, prepared
 
 STEPS = 4
 CHOSEN: dict[str, Any] = {

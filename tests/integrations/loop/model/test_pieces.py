@@ -13,18 +13,12 @@ from decentral.errors import Notice
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.session import Session
 from decentral.interface import distance_meter
-from decentral.runtime import pieces
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.messaging.exchanges import Exchanges
 from tests.integrations.loop.every_method import CASES, Loop, in_sessions
 from tests.integrations.loop.features import normalized
+from tests.integrations.loop.model.small_pieces import make_small
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-
-
-def make_small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "LARGE_BYTES", 64)
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 40)
-
 
 QUICK = {"dsgd": "gloo", "gradient-tracking": "shared-memory"}
 WIRES = dict(zip(CASES, cycle(("gloo", "shared-memory", "shared-memory")))) | QUICK

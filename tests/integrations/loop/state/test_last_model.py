@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
-from tests.cli.test_supervise import restore_process as restore_process
+from tests.cli.signal_handlers import restore_process as restore_process
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -19,7 +19,7 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.test_whole_registry import REFUSALS
+from tests.integrations.loop.registry_script import REFUSALS
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,

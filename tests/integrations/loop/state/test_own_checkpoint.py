@@ -17,7 +17,7 @@ from decentral.integrations.loop.session import Session
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.test_whole_registry import ELSEWHERE, REFUSALS
+from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
 
 pytestmark = [IGNORE_NOTICES_OF_METHODS, pytest.mark.filterwarnings("ignore:ranks have different weights")]
 

@@ -1,6 +1,5 @@
 """`decentral.state_dict` of every method is saved, read and resumed; states of other methods are refused by option."""
 
-import io
 from dataclasses import dataclass, field, make_dataclass
 from itertools import permutations
 from typing import Any
@@ -16,17 +15,11 @@ from decentral.interface.peer import Peer
 from decentral.runtime.state_serialization import pack, unpack
 from tests.integrations.loop.every_method import CASES, SPARSE, Loop, in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
+from tests.integrations.loop.state.round_trip import write_and_read
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
 ORDERS = list(permutations(range(3)))
-
-
-def write_and_read(value: Any) -> Any:
-    file = io.BytesIO()
-    torch.save(value, file)
-    file.seek(0)
-    return torch.load(file, weights_only=True)
 
 
 @pytest.mark.long_except("choco, overlapped", "slowmo")

@@ -16,8 +16,8 @@ from decentral.optim.batch_sizes import NormTest
 from decentral.runtime.launch.world import World
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from tests.algorithms.contract.ranks import on_ranks
-from tests.experiment.checkpoint.test_resume import Place
-from tests.experiment.local_training.test_batch_sizes import AGREED, BASE, FOLLOWS, prepare, run
+from tests.experiment.checkpoint.runs import Place
+from tests.experiment.local_training.batch_size_runs import AGREED, BASE, FOLLOWS, prepare, run
 
 
 @pytest.mark.parametrize(

@@ -20,37 +20,18 @@ from decentral.runtime.launch.launchers.detection import (
     is_first_rank,
 )
 from decentral.runtime.launch.own_device import resolve_own_device
+from tests.runtime.launch.launchers.environments import (
+    BATCH,
+    BY_HAND,
+    HYDRA,
+    OPEN_MPI,
+    SRUN,
+    STEP_OF_ONE,
+    TORCHRUN,
+    without,
+)
 from tests.support.combinations import for_each, for_each_row
 
-BY_HAND = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node-a", "MASTER_PORT": "29500"}
-TORCHRUN = BY_HAND | {"TORCHELASTIC_RUN_ID": "x", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
-OPEN_MPI = {
-    "OMPI_COMM_WORLD_RANK": "3",
-    "OMPI_COMM_WORLD_SIZE": "4",
-    "OMPI_COMM_WORLD_LOCAL_RANK": "1",
-    "OMPI_COMM_WORLD_LOCAL_SIZE": "2",
-    "PMIX_RANK": "3",
-}
-HYDRA = {"PMI_RANK": "2", "PMI_SIZE": "4", "MPI_LOCALRANKID": "0", "MPI_LOCALNRANKS": "2", "PMI_FD": "9"}
-BATCH = {
-    "SLURM_JOB_ID": "81234",
-    "SLURM_NTASKS": "4",
-    "SLURM_NPROCS": "4",
-    "SLURM_PROCID": "0",
-    "SLURM_LOCALID": "0",
-    "SLURM_NODEID": "0",
-    "SLURM_TASKS_PER_NODE": "2(x2)",
-    "SLURM_JOB_NODELIST": "gpu[01-02]",
-}
-SRUN = BATCH | {
-    "SLURM_STEP_ID": "2",
-    "SLURM_STEP_NUM_TASKS": "4",
-    "SLURM_PROCID": "3",
-    "SLURM_LOCALID": "1",
-    "SLURM_NODEID": "1",
-    "SLURM_STEP_TASKS_PER_NODE": "2(x2)",
-    "SLURM_STEP_NODELIST": "gpu[01-02]",
-}
 PORT = 20_000 + (81_234 + 997 * 2) % 10_000
 
 BY_SRUN = LaunchedRank("srun", 3, 4, "gpu01", False, PORT, local_rank=1, local_size=2)
@@ -58,12 +39,7 @@ BY_OPEN_MPI = LaunchedRank("Open MPI", 3, 4, None, False, local_rank=1, local_si
 BY_HYDRA = LaunchedRank("PMI", 2, 4, None, False, local_rank=0, local_size=2, mpi=True)
 BY_TORCHRUN = LaunchedRank("torchrun", 1, 4, "node-a", False, 29500, local_rank=1, local_size=2)
 SET_BY_HAND = LaunchedRank("environment variables", 1, 4, "node-a", False, 29500)
-STEP_OF_ONE = SRUN | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_NTASKS": "1", "SLURM_PROCID": "0"}
 ONE_HOST = {"SLURM_STEP_NODELIST": "gpu07", "SLURM_NODEID": "0", "SLURM_STEP_TASKS_PER_NODE": "4"}
-
-
-def without(environment: Mapping[str, str], *names: str) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name not in names}
 
 
 CASES: dict[str, tuple[Mapping[str, str], LaunchedRank | None]] = {

@@ -17,8 +17,8 @@ from decentral.runtime.launch.launchers.detection import LaunchedRank, detect_la
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
-from tests.integrations.loop.test_against_simulator import prepared
-from tests.runtime.launch.launchers.test_detection import BATCH, BY_HAND, SRUN, without
+from tests.integrations.loop.ordinary_loops import prepared
+from tests.runtime.launch.launchers.environments import BATCH, BY_HAND, SRUN, without
 from tests.support.combinations import for_each_row
 
 LAST = BY_HAND | {"RANK": "3"}

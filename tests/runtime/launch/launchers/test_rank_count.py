@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
-from tests.runtime.launch.launchers.test_detection import (
+from tests.runtime.launch.launchers.environments import (
     BATCH,
     BY_HAND,
     HYDRA,

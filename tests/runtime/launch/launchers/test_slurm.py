@@ -4,14 +4,15 @@ import csv
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Command
-from tests.runtime.launch.launchers.slurm_lab import MissingSlurmError, SlurmLab, start_slurm, wait_until
+from tests.runtime.launch.launchers.slurm_fixture import slurm as slurm
+from tests.runtime.launch.launchers.slurm_lab import SlurmLab, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.unforked]
 
@@ -20,16 +21,6 @@ TRAIN = ("decentral", "train", "small.yaml", "-s", "nodes=2")
 ROOT = Path(__file__).parents[4]
 START_S = 120
 """Time that ranks have to import torch, on a machine that does other things too."""
-
-
-@pytest.fixture
-def slurm() -> Iterator[SlurmLab]:
-    """A cluster, or a skipped test with the reason why there is none."""
-    try:
-        with start_slurm() as lab:
-            yield lab
-    except MissingSlurmError as error:
-        pytest.skip(str(error))
 
 
 def write_script(decentral: Command, launcher: str, *settings: str) -> str:

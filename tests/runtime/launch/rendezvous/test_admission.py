@@ -17,7 +17,7 @@ from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous import admission, stores
 from decentral.runtime.transport.media import nccl
 from decentral.runtime.transport.media.interfaces import Route
-from tests.cli.test_processes import start
+from tests.cli.commands import start
 
 pytestmark = pytest.mark.timeout(90)
 

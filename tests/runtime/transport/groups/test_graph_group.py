@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import count
 from threading import Barrier
 from typing import Any
@@ -17,18 +16,12 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.spanning_tree import choose_parents, split_into_pieces
 from decentral.runtime.transport.survival.control_links import PIECE_BYTES, ControlLink
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import rank_driver
-from tests.runtime.transport.survival.test_membership import KilledError, end, fall_silent
+from tests.runtime.transport.groups.linked_pairs import link
+from tests.runtime.transport.survival.member_jobs import KilledError, end, fall_silent
 from tests.support.combinations import for_each_row
 
 pytestmark = pytest.mark.timeout(60)
 LENGTH = PIECE_BYTES // 4 * 2 + 5  # several pieces
-
-
-def link(world: World, graph: nx.Graph) -> RankDriver:
-    driver: Any = rank_driver(replace(world, one_machine=False, notify=lambda _: None), graph)
-    found: RankDriver = driver.driver
-    return found
 
 
 def add_up(driver: RankDriver) -> tuple[float, tuple[int, ...]]:

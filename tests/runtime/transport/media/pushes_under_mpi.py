@@ -23,7 +23,7 @@ from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.runtime.drivers.test_rank import gradient
+from tests.runtime.drivers.rank_drivers import gradient
 
 D, STEPS, PATIENCE_S = 200_000, 60, 60
 LIKE: Payload = (torch.zeros(D), torch.zeros((), dtype=torch.int64))

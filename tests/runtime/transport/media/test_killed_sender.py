@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.integrations.loop.test_supervised_script import SUPERVISE, run
+from tests.integrations.loop.launchers import SUPERVISE, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, which paces TCP")]
 

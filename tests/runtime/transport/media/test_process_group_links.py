@@ -28,7 +28,7 @@ from decentral.runtime.transport.media.process_group_links import StreamGroup, c
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.contract.stepped_rank import build_rank
-from tests.runtime.drivers.test_rank import patient
+from tests.runtime.drivers.rank_drivers import patient
 from tests.runtime.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)

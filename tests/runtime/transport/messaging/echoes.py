@@ -17,7 +17,7 @@ from decentral.config import Transport
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Payload, Respond
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
-from tests.runtime.drivers.test_rank import LOSS, PATIENCE_S, rank_driver
+from tests.runtime.drivers.rank_drivers import LOSS, PATIENCE_S, rank_driver
 
 NUMBER, CONTENT = torch.zeros(1, dtype=torch.int64), torch.zeros(100_000, dtype=torch.uint8)
 BYTES = 2 * 28 * (2 * (64 + 8) + len(CONTENT))

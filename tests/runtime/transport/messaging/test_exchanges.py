@@ -19,7 +19,7 @@ from decentral.runtime.transport.messaging.small_vectors import SMALL_BYTES
 from decentral.topology.mixing import Row
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.ranks import WIRES, on_ranks
-from tests.runtime.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, rank_driver
+from tests.runtime.drivers.rank_drivers import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, rank_driver
 from tests.runtime.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)

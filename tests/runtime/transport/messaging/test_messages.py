@@ -17,7 +17,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.shared_memory import SharedFramePool
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, lost, rank_driver
+from tests.runtime.drivers.rank_drivers import GRAPHS, LOSS, PATIENCE_S, advance, lost, rank_driver
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["gloo", "shared-memory"])]
 

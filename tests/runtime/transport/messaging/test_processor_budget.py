@@ -16,7 +16,7 @@ from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.transport.messaging import processor_budget, thread_times
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
 from decentral.runtime.transport.messaging.thread_times import TrainingTimes, read_training_times
-from tests.runtime.launch.launchers.test_detection import TORCHRUN
+from tests.runtime.launch.launchers.environments import TORCHRUN
 
 SHARE = 0.1
 

@@ -1,47 +1,27 @@
 """Pushes over real links, ranks as threads: the newest wins, sums lose nothing, and who pushes never waits."""
 
 import re
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from threading import Event
 from threading import enumerate as threads
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any
 
-import networkx as nx
 import pytest
 import torch
 
 from decentral.interface.peer import Arrival, Exchange, ExchangeMessages, Now, Payload, Poll, Push, Send
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.shared_memory import SharedFramePool
-from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import PATIENCE_S, lost, rank_driver
+from tests.runtime.drivers.rank_drivers import PATIENCE_S, lost
+from tests.runtime.transport.messaging.push_drivers import on_drivers
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["gloo", "shared-memory"])]
 
-T = TypeVar("T")
 D = 5000
 LIKE: Payload = (torch.zeros(D), torch.zeros((), dtype=torch.int64))
 FRAME = 64 + 4 * D + 8
-
-
-def on_drivers(nodes: int, work: Callable[[RankDriver, int], T], wire: str, timeout_s: float = PATIENCE_S) -> list[T]:
-    """`work(driver, rank)` on each rank of a complete graph; who fails says farewell too, so that nobody waits."""
-
-    def run(world: World) -> T:
-        driver = rank_driver(world, nx.complete_graph(nodes), timeout_s=timeout_s)
-        try:
-            return work(driver, world.rank)
-        except BaseException:
-            driver._failed = True
-            raise
-        finally:
-            driver.close()
-
-    return on_ranks(nodes, run, wire=wire)
 
 
 def full(n: float) -> Payload:

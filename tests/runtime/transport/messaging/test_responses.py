@@ -22,9 +22,9 @@ from decentral.runtime.transport.frames import (
     write_frame_directly,
 )
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import PATIENCE_S, rank_driver, surviving
+from tests.runtime.drivers.rank_drivers import PATIENCE_S, rank_driver, surviving
 from tests.runtime.transport.messaging.echoes import BYTES, CONTENT, Echoes, drain, run_two_segments, wait_until
-from tests.runtime.transport.survival.test_surviving_messages import die
+from tests.runtime.transport.survival.deaths import die
 from tests.support.mpirun import mpirun
 
 pytestmark = pytest.mark.timeout(120)

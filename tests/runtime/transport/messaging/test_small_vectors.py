@@ -11,7 +11,7 @@ from decentral.interface.peer import Mix, Peer
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import LOSS, PATIENCE_S, advance, lost, rank_driver
+from tests.runtime.drivers.rank_drivers import LOSS, PATIENCE_S, advance, lost, rank_driver
 
 PAIR = Topology.static("pair", nx.path_graph(2), "metropolis")
 

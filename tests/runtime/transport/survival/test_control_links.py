@@ -11,7 +11,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.survival.control_links import RankEdge
 from decentral.runtime.transport.survival.membership import Membership
 from decentral.runtime.transport.survival.notices import Notice
-from tests.runtime.transport.survival.test_membership import PATIENCE_S, Job, end, every_wire
+from tests.runtime.transport.survival.member_jobs import PATIENCE_S, Job, end, every_wire
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -16,7 +16,8 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.survival.liveness import Liveness
 from tests.algorithms.contract.ranks import on_ranks
-from tests.runtime.drivers.test_rank import LOSS, PATIENCE_S, advance, lost, rank_driver, surviving
+from tests.runtime.drivers.rank_drivers import LOSS, PATIENCE_S, advance, lost, rank_driver, surviving
+from tests.runtime.transport.survival.deaths import die
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["tcp", "shared-memory"])]
 
@@ -27,13 +28,6 @@ PATH = nx.path_graph(3)
 
 def number(n: int) -> Payload:
     return (torch.tensor(n),)
-
-
-def die(driver: RankDriver) -> None:
-    """End a rank's links as the kernel does for a killed process: without a farewell."""
-    assert driver.membership is not None
-    driver.membership._membership.is_left_out = True  # so that it reports nothing
-    driver.membership.drop_all()
 
 
 async def came(count: int) -> list[tuple[int, int]]:
