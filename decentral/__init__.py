@@ -57,6 +57,8 @@ def __getattr__(name: str) -> object:
     for module, names in _MODULES.items():
         if current_name in names:
             return getattr(import_module(module), current_name)
+    if name in ("nn", "optim"):
+        return import_module(f"decentral.{name}")
     raise AttributeError(f"module 'decentral' has no attribute {name!r}")
 
 

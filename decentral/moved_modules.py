@@ -83,6 +83,8 @@ RENAMED = {
     "training.data": "data.dataset",
     "experiment.training.deferred_evaluation": "experiment.training.asynchronous_evaluation",
     "simulator.surviving": "runtime.simulator.surviving_rounds",
+    "optim.state": "interface.optimizer_state",
+    "algorithms.compressed.payload_decoding": "algorithms.payload_decoding",
 }
 
 OLD_NAMES = {

@@ -2,11 +2,17 @@
 
 import ast
 import gc
+import os
+import socket
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache, cached_property
 from graphlib import TopologicalSorter
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -27,16 +33,44 @@ ALLOWED_IMPORTS = {
     "topology": "config",
     "interface": "patches config topology",
     "optim": "patches config interface",
-    "nn": "patches config interface optim",
+    "nn": "patches config interface",
     "compression": "config topology interface",
     "data": "config interface",
     "algorithms": "config topology interface optim nn compression data",
-    "runtime": "patches config topology interface optim nn compression algorithms",
-    "integrations": "patches config topology interface optim nn compression algorithms runtime",
+    "runtime": "patches config topology interface nn compression algorithms",
+    "integrations": "patches config topology interface nn compression algorithms runtime",
     "experiment": "patches config topology interface optim nn compression data algorithms runtime integrations",
     "cli": "config topology optim data runtime experiment",
 }
 """The packages that each one may import."""
+ABOVE_THE_CORE = ("experiment", "cli")
+EXTRAS = tuple(
+    f"decentral.{name}"
+    for name in (
+        *("nn", "optim"),
+        *(f"algorithms.{family}" for family in ("distillation", "federated", "hub", "private", "robust")),
+        *("algorithms.gossip.masked_dsgd", "algorithms.mixers.pruning_mask"),  # gossip with `nn`'s sparsity
+        *("algorithms.gossip.matched_averaging", "runtime.matched_models"),  # and with its weight matching
+    )
+)
+"""The tier on which the core may not depend. The core is the rest, without the packages ABOVE_THE_CORE."""
+ENTRANCES = {
+    "decentral.algorithms.centralized.fedavg": "with `participation` it becomes a federated method",
+    "decentral.integrations.loop.arguments.plans": "with `weight_matching`, a method becomes its matched form",
+    "decentral.integrations.loop.model.weight_matching": "checks and applies that argument",
+}
+"""Modules of the core with a function that imports an extra, once the user has asked for it."""
+NOT_FOR_DSGD = (
+    *EXTRAS,
+    *(f"decentral.algorithms.{name}" for name in ("asynchronous", "centralized", "compressed", "directed")),
+    *(f"decentral.algorithms.{name}" for name in ("mixers.streams", "tokens", "tracking")),
+    *(f"decentral.runtime.{name}" for name in ("simulator", "emulation", "drivers.lockstep", "programs")),
+    *(f"decentral.topology.files.{name}" for name in ("graph_files", "dot_files", "edge_lists", "text_matrices")),
+    *(f"decentral.config.{name}" for name in ("link_tables", "text_files", "text_layout")),
+    *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
+    *("decentral.runtime.launch.rendezvous.tls", "cryptography", "decentral.data", "decentral.experiment"),
+)
+"""What a script with `dsgd` does not load: other families, the simulator, readers of files, and TLS."""
 TORCH_FREE = (TOP, "config", "topology")
 RUNS_ALGORITHMS = tuple(f"decentral.runtime.{name}" for name in ("transport", "drivers", "simulator", "launch"))
 MAY_IMPORT_DISTRIBUTED = (
@@ -90,6 +124,8 @@ class Findings:
     """What the tests need of a syntax tree. To keep the trees of all modules would take longer than to parse them."""
 
     import_statements: list[ast.Import | ast.ImportFrom]
+    eager_lines: set[int]  # of the imports that run when the module is imported
+    typing_lines: set[int]  # of those under TYPE_CHECKING
     compared_names: list[tuple[int, str]]
     offenses: list[tuple[int, str]]
     patches: list[tuple[int, str]]
@@ -105,7 +141,11 @@ class Module:
     @cached_property
     def findings(self) -> Findings:
         nodes = list_nodes(self.path)
+        statements = cast(ast.Module, nodes[0]).body
+        for_types = [each for each in statements if type(each) is ast.If and "TYPE_CHECKING" in ast.unparse(each.test)]
         return Findings(
+            eager_lines={each.lineno for each in statements},
+            typing_lines={each.lineno for block in for_types for each in block.body},
             import_statements=[node for node in nodes if type(node) in (ast.Import, ast.ImportFrom)],
             compared_names=list(find_compared_names(nodes)),
             offenses=list(offenses(nodes)),
@@ -188,6 +228,19 @@ def test_the_packages_import_each_other_along_the_allowed_edges() -> None:
     assert not allowed - edges.keys(), "nothing uses these edges"
     assert {*map(package_of, MODULES)} == ALLOWED_IMPORTS.keys()
     TopologicalSorter({package: others.split() for package, others in ALLOWED_IMPORTS.items()}).prepare()
+
+
+def test_the_core_does_not_depend_on_the_extras() -> None:
+    core = [name for name in MODULES if package_of(name) not in ABOVE_THE_CORE and not inside_any(name, EXTRAS)]
+    imports = [
+        (name, line)
+        for name in core
+        for imported, line in MODULES[name].imports_of_ours()
+        if inside_any(imported, EXTRAS) and line not in MODULES[name].findings.typing_lines
+    ]
+    assert set(EXTRAS) <= MODULES.keys()
+    assert not [(name, line) for name, line in imports if line in MODULES[name].findings.eager_lines]
+    assert {name for name, _ in imports} == ENTRANCES.keys()
 
 
 def test_no_module_uses_a_path_of_an_earlier_release() -> None:
@@ -482,6 +535,40 @@ def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     loaded = loaded_by(run_as("simulate", str(tmp_path / "tiny.yaml"), "--out", str(tmp_path / "run")))
     assert "decentral.runtime.drivers.lockstep" in loaded
     assert not loaded & {"numba", "torch._dynamo", "matplotlib", "sklearn", "jinja2", "rich.progress", "scipy.optimize"}
+
+
+SCRIPT = """
+import sys, torch, decentral
+decentral.init()
+model = torch.nn.Linear(4, 2)
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters()), algorithm="dsgd", topology="ring")
+model(torch.full((2, 4), 1.0 + decentral.rank())).sum().backward()
+optimizer.step()
+with decentral.evaluate_averaged(model):
+    pass
+with open(f"modules-{decentral.rank()}", "w") as file:
+    decentral.shutdown()
+    print(*sys.modules, file=file)
+assert decentral.nn.WeightMatching and decentral.optim.Muon
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    variables = [os.environ | job | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(2)]
+    with ExitStack() as stack:
+        ranks = [subprocess.Popen([sys.executable, "-c", SCRIPT], cwd=tmp_path, env=each) for each in variables]
+        for rank in ranks:
+            stack.callback(rank.kill)
+        assert [rank.wait(100) for rank in ranks] == [0, 0]
+    loaded = {name for file in tmp_path.glob("modules-*") for name in file.read_text().split()}
+    assert "decentral.algorithms.gossip.dsgd" in loaded
+    assert {name for name in NOT_FOR_DSGD if inside(name, "decentral")} <= MODULES.keys()
+    assert not [name for name in loaded if inside_any(name, NOT_FOR_DSGD)]
 
 
 @pytest.mark.long

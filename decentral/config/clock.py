@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from decentral.config.link_matrices import MatrixSource
+from decentral.config.matrix_source import MatrixSource
 from decentral.config.section import ByName, NameShorthand, Section
 
 

@@ -18,26 +18,18 @@ from decentral.config.link_tables.quantities import (
     find_common_factor,
 )
 from decentral.config.link_tables.sheets import read_sheet
+from decentral.config.matrix_source import Cell, Matrix, MatrixSource
 from decentral.config.text_encoding import SPACES, decode
 from decentral.errors import ConfigError, Notice
 
 __all__ = [
     "LATENCIES",
     "RATES",
-    "Cell",
-    "Matrix",
-    "MatrixSource",
     "Quantity",
     "describe_matrix",
     "is_value",
     "read_matrix",
 ]
-
-Cell = float | str | None
-MatrixSource = str | list[Cell | list[Cell]]
-"""The path of a table, its rows, or its diagonal alone."""
-Matrix = list[list[float | None]]
-"""Bits per second or seconds one way, by sender and receiver; None where nothing is given."""
 
 
 def read_matrix(source: MatrixSource, quantity: Quantity, nodes: int, folder: Path = Path()) -> Matrix:

@@ -36,6 +36,7 @@ from decentral.config.strict_yaml import Unquoted, format_value, one_line
 from decentral.errors import ConfigError, suggest_name
 
 _PLACEHOLDERS = {"nodes": 1, "rounds": 1, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
+_PLACEHOLDERS["baselines"] = []  # to check the default ones would import their methods
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,13 +4,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import BeforeValidator
 
-from decentral.config.link_matrices import LATENCIES, RATES, Matrix, MatrixSource, Quantity, is_value, read_matrix
+from decentral.config.matrix_source import Matrix, MatrixSource
 from decentral.config.section import Section
 from decentral.errors import ConfigError, locate_at, suggest_name
+
+if TYPE_CHECKING:
+    from decentral.config.link_matrices import Quantity
 
 Preset = Literal["home-lines", "two-sites", "cloud-regions"]
 Link = tuple[float, float]
@@ -83,6 +86,8 @@ class Network(Section):
         link, numbers = PRESETS[self.preset] if self.preset else lambda *_: (inf, 0.0), range(nodes)
         links = [[link(i, j, nodes) for j in numbers] for i in numbers]
         tables = []
+        from decentral.config.link_matrices import LATENCIES, RATES
+
         for place, (key, quantity) in enumerate((("rates", RATES), ("latencies", LATENCIES))):
             with locate_at((*self.path, key)):
                 given = _read(getattr(self, key), quantity, nodes, folder)
@@ -91,7 +96,9 @@ class Network(Section):
         return LinkTable(*tables)
 
 
-def _read(source: MatrixSource | None, quantity: Quantity, nodes: int, folder: Path) -> Matrix:
+def _read(source: MatrixSource | None, quantity: "Quantity", nodes: int, folder: Path) -> Matrix:
+    from decentral.config.link_matrices import RATES, is_value, read_matrix
+
     if isinstance(source, str) and not is_value(source):
         if not Path(source).suffix and not (folder / source).is_file():
             hint = suggest_name(source, PRESETS)

@@ -90,6 +90,9 @@ class Traits:
     ends_with_merge: ClassVar[bool] = False
     """Whether the last averaged model is a part of the method, so that its all-reduce counts in time and bytes."""
 
+    warmup_rounds: ClassVar[int] = 0
+    """Number of first rounds that communicate at another pace than the later ones."""
+
     steps_like_adam: ClassVar[bool] = False
     """Whether the method's own step is Adam's, whatever the local optimizer."""
 

@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import register_parametrization
 from torch.optim import Optimizer
 
+from decentral.interface.optimizer_state import unwrap_optimizer
 from decentral.nn.sparsity import Sparsity, Weights, check_option, list_matrices
-from decentral.optim.lookahead import unwrap_lookahead
 
 Index = tuple[slice, ...]
 _ALL = slice(None)
@@ -123,7 +123,7 @@ class CoreSubnetwork(Sparsity):
                         before[key][index] = tensor[index]
                         tensor.copy_(before[key])
 
-        inner = unwrap_lookahead(optimizer)
+        inner = unwrap_optimizer(optimizer)
         if inner is optimizer:
             return restore
         # Before Lookahead goes back: with an even k, weights outside the core would otherwise never do so.

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decentral.interface.optimizer_state import match_strides
 from decentral.nn.sparsity import Sparsity, Weights
-from decentral.optim.state import match_strides
 
 
 class SparseTraining:

@@ -6,7 +6,7 @@ and Roberts 2022 (arXiv:2006.09092).
 
 from torch.optim import Optimizer
 
-from decentral.optim.lookahead import unwrap_lookahead
+from decentral.interface.optimizer_state import unwrap_optimizer
 
 _EXPONENTS = {"linear": 1.0, "sqrt": 0.5}
 _ADAPTIVE = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adafactor", "AdaBelief", "DiffGrad")
@@ -33,7 +33,7 @@ def compute_lr_factor(rule: str | Optimizer, batch_size: float, reference: float
     """
     name = rule
     if not isinstance(name, str):
-        kind = type(unwrap_lookahead(getattr(name, "inner", name)))
+        kind = type(unwrap_optimizer(getattr(name, "inner", name)))
         name = find_scaling_rule(kind) or kind.__name__
     if name not in _EXPONENTS:
         raise ValueError(f"found {name}, for which no rule is known; give 'linear' or 'sqrt'")

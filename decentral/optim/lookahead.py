@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decentral.interface.optimizer_state import WrappingOptimizer
 from decentral.optim.base import Group
 from decentral.optim.options import PERIOD, OptionError, Range, allow, check_options
 from decentral.patches.lazy_dynamo import take_step
@@ -29,7 +30,7 @@ InnerMomentum = Literal["keep", "reset", "pullback"]
 _ALPHA = Range("a number above 0 and at most 1", lambda value: 0 < value <= 1)
 
 
-class MultilayerLookahead(Optimizer):
+class MultilayerLookahead(WrappingOptimizer):
     """Implements Lookahead in layers. It shares the parameter groups of `optimizer`.
 
     Args:
@@ -150,10 +151,3 @@ class Lookahead(MultilayerLookahead):
         self, optimizer: Optimizer, k: int = 5, alpha: float = 0.8, inner_momentum: InnerMomentum = "keep"
     ) -> None:
         super().__init__(optimizer, (k,), (alpha,), inner_momentum)
-
-
-def unwrap_lookahead(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer within any number of Lookaheads; any other one itself."""
-    while isinstance(optimizer, MultilayerLookahead):
-        optimizer = optimizer.optimizer
-    return optimizer

@@ -32,6 +32,8 @@ class Muon(DenseOptimizer):
         ValueError: no parameter is a matrix; use AdamW.
     """
 
+    has_known_momentum = True  # streams may move a part of it to their outer step
+
     def __init__(
         self,
         params: ParamsT,

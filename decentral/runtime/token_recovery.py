@@ -10,20 +10,21 @@ wrapped loop calls `complete_state` whenever it averages the models, and trains 
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.interface.algorithm import State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
 
+if TYPE_CHECKING:
+    from decentral.algorithms.tokens.token_method import TokenMethod
+
 
 def restore_lost_tokens(
-    algorithm: TokenMethod, driver: Driver, states: Mapping[int, Any], peers: Mapping[int, Peer]
+    algorithm: "TokenMethod", driver: Driver, states: Mapping[int, Any], peers: Mapping[int, Peer]
 ) -> None:
     """Restore missing tokens in the states of the hosted nodes; all living nodes call this together.
 
@@ -33,6 +34,8 @@ def restore_lost_tokens(
     Raises:
         LostNeighborError: a token was lost with all its backups.
     """
+    from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
+
     # A node's stamps `(2, K)` tell how recent each of the K tokens is there: row 0 if it holds the token, and row 1 if
     # it keeps a backup. `state.held` has its tokens, and `state.custody` its backups.
     stamps = {node: collect_stamps(state.held, state.custody).flatten().tolist() for node, state in states.items()}
@@ -57,5 +60,5 @@ def complete_state(node: Node) -> State:
         return node.state
     number = node.peer.node
     completed: State = replace(state, x=state.x.clone(), held=dict(state.held), custody=deepcopy(state.custody))
-    restore_lost_tokens(cast(TokenMethod, node.algorithm), node.driver, {number: completed}, {number: node.peer})
+    restore_lost_tokens(cast("TokenMethod", node.algorithm), node.driver, {number: completed}, {number: node.peer})
     return completed

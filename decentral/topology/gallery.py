@@ -31,7 +31,7 @@ from pydantic import ValidationError
 
 from decentral import config
 from decentral.config import KeyPath
-from decentral.config.link_matrices import MatrixSource
+from decentral.config.matrix_source import MatrixSource
 from decentral.config.networks import Network, Preset
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.signatures import read_signature
@@ -43,11 +43,11 @@ from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.request import AUTO, Request
 from decentral.topology.builder import RawTopology, build_topology, simplify_graphs
 from decentral.topology.files.file_graph import FileGraph
-from decentral.topology.files.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file
+from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, find_format
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 
-SUFFIXES = (".py", *PARSERS)
+SUFFIXES = (".py", *FORMATS)
 RUN_SEED = "run"
 """Value of a graph's option `seed` that stands for the seed of the run."""
 
@@ -156,7 +156,7 @@ def find(name: str, folder: Path) -> Path:
             hint = f"; did you mean './{own[0]}'?" if own else suggest_name(name, [*known, AUTO])
             raise ConfigError(f"the gallery has no topology {name!r}{hint}")
         return known[name]
-    if Path(name).suffix not in (".py", *PLAN_SUFFIXES) and find_parser(Path(name)) is None:
+    if Path(name).suffix not in (".py", *PLAN_SUFFIXES) and find_format(Path(name)) is None:
         raise ConfigError(
             f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {', '.join(SUFFIXES)}"
         )
@@ -178,7 +178,7 @@ def count_nodes(name: str, folder: Path) -> int | None:
     if path.suffix in PLAN_SUFFIXES:
         return Plan.read(path).nodes
     if path.suffix != ".py":
-        return len(read_file(path).graph)
+        return len(_read_data_file(path, {}, ()).graph)
     default = next((parameter.default for parameter in _read_parameters(path).values()), None)
     return default if isinstance(default, int) else None
 
@@ -187,7 +187,7 @@ def read_names(name: str, folder: Path) -> dict[int, str]:
     """Return the names that a data file gives its nodes; empty for others, and if the file cannot be read."""
     try:
         path = find(name, folder)
-        graph = nx.Graph() if path.suffix in (".py", *PLAN_SUFFIXES) else read_file(path).graph
+        graph = nx.Graph() if path.suffix in (".py", *PLAN_SUFFIXES) else _read_data_file(path, {}, ()).graph
     except ConfigError:
         return {}
     return {node: str(given) for node, given in graph.nodes(data="name") if given}
@@ -239,7 +239,7 @@ def _list_files(folder: Path) -> Mapping[str, Path]:
 
 
 def _is_path(name: str) -> bool:
-    is_known = Path(name).suffix in (".py", *PLAN_SUFFIXES) or find_parser(Path(name)) is not None
+    is_known = Path(name).suffix in (".py", *PLAN_SUFFIXES) or find_format(Path(name)) is not None
     return "/" in name or "\\" in name or is_known
 
 
@@ -368,7 +368,9 @@ def _execute_file(path: Path, at: KeyPath) -> ModuleType:
 
 
 def _read_data_file(path: Path, options: Mapping[str, Any], at: KeyPath) -> FileGraph:
-    if find_parser(path) in PARSERS_WITH_DIRECTED:
+    from decentral.topology.files.graph_files import read_file
+
+    if find_format(path) in FORMATS_WITH_DIRECTED:
         return read_file(path, **validate_options(read_file, options, at, positional=1))
     for key in options:
         reason = "specifies whether it is directed" if key == "directed" else "is a data file and takes no options"

@@ -14,7 +14,6 @@ import numpy as np
 
 from decentral.config.participation import Participation
 from decentral.config.text_encoding import decode
-from decentral.config.text_files import read_rows
 from decentral.errors import ConfigError
 from decentral.seeding import build_turn_generator
 from decentral.topology.mixing import MixingMatrix, Row
@@ -97,6 +96,8 @@ def read_trace(path: Path, nodes: int) -> tuple[tuple[int, ...], ...]:
         ConfigError: the file is no such table, or has no 1.
     """
     required = f"required: a line for each draw, with 0 or 1 for each of {nodes} nodes"
+    from decentral.config.text_files import read_rows
+
     try:
         rows = read_rows(decode(path.read_bytes()))
     except (OSError, ValueError, csv.Error) as error:

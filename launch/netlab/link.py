@@ -112,7 +112,8 @@ def is_matrix(text: str | None) -> bool:
 def matrix(option: str, text: str, hosts: int) -> Matrix:
     """`--rate` or `--latency` as `[[1gbit, 10mbit], [10mbit, 1gbit]]`, as the diagonal alone, or as a CSV file."""
     try:
-        from decentral.config.link_matrices import LATENCIES, RATES, MatrixSource, read_matrix
+        from decentral.config.link_matrices import LATENCIES, RATES, read_matrix
+        from decentral.config.matrix_source import MatrixSource
         from decentral.errors import ConfigError
     except ImportError as error:
         raise LabError(f"{option}: decentral reads matrices; run the lab with the Python that has it") from error

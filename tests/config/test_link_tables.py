@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.config.link_matrices import LATENCIES, RATES, Matrix, Quantity, read_matrix
+from decentral.config.link_matrices import LATENCIES, RATES, Quantity, read_matrix
+from decentral.config.matrix_source import Matrix
 from decentral.config.networks import Network
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice

@@ -11,7 +11,7 @@ from torch.nn import Parameter
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from decentral import optim
-from decentral.optim.state import iterate_state_tensors
+from decentral.interface.optimizer_state import iterate_state_tensors
 from tests.optim import oracles
 from tests.optim.oracles import STEPS, Array, Gradient
 from tests.support.combinations import for_each

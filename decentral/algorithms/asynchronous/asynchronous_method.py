@@ -16,15 +16,13 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 
+from decentral.algorithms.mixers.mixer import ASYNCHRONOUS_TRAFFIC
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import FINAL_PUSH, Arrival, Peer
 
 ALWAYS_FRESH = 2**62
 STALENESS_BINS = 128
 """Number of bins of a staleness histogram; the last one includes everything older."""
-ASYNCHRONOUS_TRAFFIC = (
-    "the bytes are those of one step of a node if all nodes are equally fast, nothing is lost and links keep up"
-)
 
 
 @dataclass

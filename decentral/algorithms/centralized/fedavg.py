@@ -20,7 +20,6 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
-from decentral.algorithms.federated.served_fedavg import ServedFedAvg
 from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Peer
@@ -53,6 +52,8 @@ class FedAvg(AveragingMethod):
     def for_absence(self) -> Algorithm:
         if type(self) is not FedAvg:  # a server would not take a subclass's own steps
             return self
+        from decentral.algorithms.federated.served_fedavg import ServedFedAvg
+
         return ServedFedAvg(local=self.local, every=self.every, compression=self.compression)
 
     def init(self, x: Tensor, peer: Peer) -> FedAvgState:

@@ -29,13 +29,13 @@ from torch import Tensor
 
 from decentral.algorithms.compressed.compressed_method import CompressedMethod
 from decentral.algorithms.compressed.public_copy import (
-    ConsensusStep,
     EdgeCopies,
     PublicCopy,
     build_contractive_compressor,
     check_consensus_step,
 )
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
+from decentral.algorithms.mixers.mixer import ConsensusStep
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
 from decentral.interface.algorithm import State, buffer

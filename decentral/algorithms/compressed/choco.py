@@ -24,10 +24,9 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from decentral.algorithms.compressed.public_copy import ConsensusStep
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.gossip.overlap import OverlapSteps
-from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.mixer import ConsensusStep, Mixer
 from decentral.algorithms.mixers.public_copies import PublicCopies
 from decentral.compression import CompressorSpec
 

@@ -5,7 +5,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.compression import CompressorSpec
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Limits

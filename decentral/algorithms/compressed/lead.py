@@ -34,9 +34,9 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.compressed.compressed_method import CompressedMethod
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS
 from decentral.algorithms.compressed.public_copy import build_unbiased_compressor
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import CompressorSpec, Space, build_compressor

@@ -41,10 +41,10 @@ from decentral.algorithms.compressed.low_rank_factors import (
     orthonormalize,
     split_layout,
 )
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.rounded import COMPRESSED_GUARANTEES
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS
 from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import ORDERS

@@ -17,10 +17,9 @@ Reference: Koloskova, Stich and Jaggi 2019 (arXiv:1902.00340), Algorithms 2 and 
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Literal
 
 import torch
-from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.tracking.laplacian_update import add_difference_
@@ -37,9 +36,6 @@ from decentral.compression import (
 from decentral.errors import ConfigError
 from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import Payload, Peer
-
-ConsensusStep = Literal["auto"] | Annotated[float, Field(gt=0, le=1)]
-"""gamma; auto is replaced by a number before the first round."""
 
 
 @dataclass(slots=True)

@@ -7,10 +7,9 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import Field, TypeAdapter
 
-from decentral.algorithms.compressed.public_copy import ConsensusStep
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.gossip.overlap import OverlapSteps
-from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.mixer import ConsensusStep, Mixer
 from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config

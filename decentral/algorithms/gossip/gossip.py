@@ -19,7 +19,6 @@ from typing import Any, ClassVar, Literal, Self, TypeVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.asynchronous.asynchronous_method import ASYNCHRONOUS_TRAFFIC
 from decentral.algorithms.gossip.overlap import (
     OVERLAP_LIMITS,
     OverlapState,
@@ -28,7 +27,7 @@ from decentral.algorithms.gossip.overlap import (
     end_exchange,
 )
 from decentral.algorithms.mixers.exact import Exact
-from decentral.algorithms.mixers.mixer import LOCAL_STEP, Mixer
+from decentral.algorithms.mixers.mixer import ASYNCHRONOUS_TRAFFIC, LOCAL_STEP, Mixer
 from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression import to_section
@@ -88,6 +87,7 @@ class Gossip(Algorithm):
     is_asynchronous = _of_parts(lambda _, mixer: mixer.is_asynchronous)
     staleness_counts = _of_parts(lambda _, mixer: mixer.staleness_counts)
     uses_weights = _of_parts(lambda _, mixer: mixer.uses_weights)
+    warmup_rounds = _of_parts(lambda _, mixer: mixer.warmup_turns)
     needs_common_init = _of_parts(lambda _, mixer: mixer.needs_common_init)
     needs_whole_model = _of_parts(lambda _, mixer: mixer.needs_whole_model)
     sends_whole_model = _of_parts(lambda _, mixer: mixer.sends_whole_model)

@@ -34,14 +34,14 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import (
-    ConsensusStep,
     EdgeCopies,
     PublicCopy,
     build_contractive_compressor,
     check_consensus_step,
 )
+from decentral.algorithms.mixers.mixer import ConsensusStep
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.updates.outer_step import OUTER_LIMITS
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
 from decentral.config.options import Internal

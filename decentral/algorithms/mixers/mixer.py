@@ -3,8 +3,9 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
+from pydantic import Field
 from torch import Tensor
 
 from decentral.interface.guarantees import Guarantee, Limits
@@ -15,6 +16,12 @@ from decentral.topology.topology import Topology
 
 LOCAL_STEP = -1
 """Stands for the turn in a step that does not mix; only asynchronous mixers are called in such steps."""
+
+ConsensusStep = Literal["auto"] | Annotated[float, Field(gt=0, le=1)]
+"""gamma; auto is replaced by a number before the first round."""
+ASYNCHRONOUS_TRAFFIC = (
+    "the bytes are those of one step of a node if all nodes are equally fast, nothing is lost and links keep up"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +42,7 @@ class Mixer(ABC):
     is_asynchronous: ClassVar[bool] = False
     staleness_counts: ClassVar[str | None] = None
     uses_weights: ClassVar[bool] = True
+    warmup_turns: ClassVar[int] = 0
     needs_common_init: ClassVar[bool] = False
     needs_whole_model: ClassVar[bool] = False
     sends_whole_model: ClassVar[bool] = True

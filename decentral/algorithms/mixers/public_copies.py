@@ -12,16 +12,15 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import (
-    ConsensusStep,
     EdgeCopies,
     PublicCopy,
     build_contractive_compressor,
     check_consensus_step,
 )
-from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.mixer import ConsensusStep, Mixer
 from decentral.algorithms.mixers.rounded import COMPRESSED_GUARANTEES
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.options import Internal
 from decentral.interface.guarantees import Guarantee, Limits

@@ -11,8 +11,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.mixers.mixer import MessageMixer
+from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor, to_section, warm_up
 from decentral.config.options import Internal
 from decentral.interface.distance_meter import sum_neighbor_weights

@@ -33,7 +33,6 @@ from decentral.algorithms.updates.clipping import ClipHistory
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.interface.optimizer import list_joined_optimizers
 from decentral.interface.peer import Peer
-from decentral.optim.muon import Muon
 
 GroupKind = Literal["SGD", "Adam", "Muon"]
 
@@ -46,12 +45,13 @@ PASS_OUTER_MOMENTA = OUTER_MOMENTA | {"Adam": 0.9, "Muon": 0.5}
 Muon gains only here, and is left alone under other streams."""
 GROWTH_STEPS = 100
 """The steps in which the power of n grows."""
-_KNOWN_CLASSES = (SGD, Adam, AdamW, Muon, getattr(torch.optim, "Muon", Muon))  # torch has its own since 2.9
+_KNOWN_CLASSES = (SGD, Adam, AdamW, getattr(torch.optim, "Muon", SGD))  # torch has a Muon since 2.9
 
 
 def has_known_momentum(optimizer: Optimizer) -> bool:
     """Whether an optimizer's momentum can move to the outer step."""
-    return all(isinstance(part, _KNOWN_CLASSES) for part in list_joined_optimizers(optimizer))
+    parts = list_joined_optimizers(optimizer)
+    return all(isinstance(part, _KNOWN_CLASSES) or getattr(part, "has_known_momentum", False) for part in parts)
 
 
 def classify_group(group: Mapping[str, Any]) -> GroupKind:

@@ -8,7 +8,8 @@ from pathlib import Path
 from zlib import crc32
 
 from decentral import config
-from decentral.config.link_matrices import LATENCIES, RATES, Matrix, read_matrix
+from decentral.config.link_matrices import LATENCIES, RATES, read_matrix
+from decentral.config.matrix_source import Matrix
 from decentral.errors import ConfigError, locate_at
 from decentral.experiment.results.comparison import ClockKind
 from decentral.experiment.setup.gradient_times import (

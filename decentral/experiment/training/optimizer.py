@@ -19,9 +19,9 @@ from decentral.config.signatures import read_signature
 from decentral.config.user_code import describe_error, validate_options
 from decentral.errors import ConfigError, MissingEnvironmentError, Notice, suggest_name
 from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.interface.optimizer_state import iterate_state_tensors
 from decentral.optim.lookahead import MultilayerLookahead
 from decentral.optim.options import OptionError
-from decentral.optim.state import iterate_state_tensors
 from decentral.patches.lazy_dynamo import defer_exclusion, take_step
 from decentral.runtime.launch.process_settings import IS_COMMAND_LINE
 from decentral.synonyms import OPTIMIZERS, SHORT_OPTIMIZERS

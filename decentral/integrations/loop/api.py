@@ -7,7 +7,7 @@ whole, such as `init` and `rank`, are in `job.py`.
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -35,9 +35,11 @@ from decentral.integrations.loop.steps.batch_agreement import agree_between_step
 from decentral.integrations.loop.steps.joining import Joined
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
-from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
 from decentral.topology.node_labels import GraphOrTurns
+
+if TYPE_CHECKING:
+    from decentral.nn.weight_matching import WeightMatching
 
 # The list includes names from `job.py`, which release 0.2 offered in this module.
 __all__ = [
@@ -74,7 +76,7 @@ def wrap(
     synchronize: bool = True,
     seed: int = 0,
     samples: int | None = None,
-    weight_matching: WeightMatching | None = None,
+    weight_matching: "WeightMatching | None" = None,
 ) -> tuple[nn.Module, GossipOptimizer]:
     """Make an ordinary training loop train by gossip; all ranks must call this function together.
 
@@ -159,7 +161,7 @@ def list_wrapped(model: nn.Module) -> list[WrappedModel]:
 
 
 def evaluate_averaged(
-    model: nn.Module, *, patience_s: float = 600.0, weight_matching: WeightMatching | None = None
+    model: nn.Module, *, patience_s: float = 600.0, weight_matching: "WeightMatching | None" = None
 ) -> AbstractContextManager[nn.Module]:
     """Return a context in which a wrapped model is the average of all nodes' models; all ranks enter and exit together.
 
@@ -187,7 +189,7 @@ def evaluate_averaged(
 
 @contextmanager
 def _use_averages(
-    wraps: Sequence[WrappedModel], patience_s: float, matching: WeightMatching | None
+    wraps: Sequence[WrappedModel], patience_s: float, matching: "WeightMatching | None"
 ) -> Iterator[nn.Module]:
     """Enter `use_average` for each wrapped optimizer of one module, and yield the module."""
     with ExitStack() as stack:

@@ -13,7 +13,7 @@ from functools import partial
 from hashlib import sha256
 from itertools import count
 from numbers import Integral
-from typing import cast
+from typing import TYPE_CHECKING, cast
 from weakref import WeakSet, finalize, ref
 
 import torch
@@ -41,7 +41,6 @@ from decentral.integrations.loop.model.model_average import Buffers
 from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import check_shards
 from decentral.integrations.loop.model.weight_matching import fit_matching
-from decentral.integrations.loop.neighbors import Neighbors
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.optimizers.lone_parameters import LoneParameters
@@ -58,7 +57,6 @@ from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up
-from decentral.nn.weight_matching import WeightMatching
 from decentral.patches.replaced_print import load_numba_despite_print
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
@@ -70,10 +68,13 @@ from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
-from decentral.runtime.programs.network import Network
-from decentral.runtime.programs.peer import ProgramPeer
 from decentral.runtime.shards import is_sharded, reshard
 from decentral.topology.node_labels import GraphOrTurns
+
+if TYPE_CHECKING:
+    from decentral.integrations.loop.neighbors import Neighbors
+    from decentral.nn.weight_matching import WeightMatching
+    from decentral.runtime.programs.network import Network
 
 
 class Session:
@@ -100,7 +101,7 @@ class Session:
         self._has_wrapped = False
         self._last_model = LastModel(world)
         self._wrapped: list[ref[WrappedModel]] = []
-        self._neighbors = WeakSet[Neighbors]()
+        self._neighbors: WeakSet[Neighbors] = WeakSet()
         self._abandoned: list[RankDriver] = []  # drivers of garbage-collected models; see `_close_abandoned`
         self.progress = ScriptProgress(self._peek_wrapped)
         self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.speaks_for_job else None))
@@ -119,7 +120,7 @@ class Session:
         seed: int = 0,
         samples: int | None = None,
         rate_factor: float = 1.0,
-        weight_matching: WeightMatching | None = None,
+        weight_matching: "WeightMatching | None" = None,
     ) -> tuple[nn.Module, GossipOptimizer]:
         """Wrap a model and its optimizer; see `decentral.wrap`. `rate_factor` multiplies all learning rates.
 
@@ -205,7 +206,7 @@ class Session:
         driver.coordination.reporter.read_progress = partial(self.progress.read, run_number)
         return model, wrapped.optimizer
 
-    def link_neighbors(self, network: Network, device: torch.device) -> Neighbors:
+    def link_neighbors(self, network: "Network", device: torch.device) -> "Neighbors":
         """Connect this rank to its neighbors in `network`, for tensors on `device`; see `decentral.neighbors`."""
         if self.world.transport.survive:
             raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
@@ -220,6 +221,9 @@ class Session:
             )
         with prefix_errors_with_key():
             driver = build_driver(self.world.with_device(device), graph, digest, number)
+        from decentral.integrations.loop.neighbors import Neighbors
+        from decentral.runtime.programs.peer import ProgramPeer
+
         neighbors = Neighbors(ProgramPeer(network, self.world.rank), driver, driver.coordination.explain_loss)
         self._neighbors.add(neighbors)
         finalize(neighbors, self._abandoned.append, driver).atexit = False

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -38,8 +38,7 @@ from decentral.integrations.loop.state.votes import SaveVotes, vote_between_step
 from decentral.integrations.loop.steps.batch_sizes import BatchSizeCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
-from decentral.nn.weight_matching import WeightMatching
-from decentral.optim.state import iterate_state_tensors
+from decentral.interface.optimizer_state import iterate_state_tensors
 from decentral.patches.backward_pass import is_in_backward, will_be_recomputed
 from decentral.patches.checkpoint_callers import is_checkpoint_package_imported, is_creating_optimizer_state
 from decentral.patches.module_hooks import ModuleHooks, NoSync
@@ -50,6 +49,9 @@ from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
+
+if TYPE_CHECKING:
+    from decentral.nn.weight_matching import WeightMatching
 
 
 @dataclass(eq=False)
@@ -72,7 +74,7 @@ class WrappedModel:
     buffers: Buffers
     run_number: int
     lone: LoneParameters
-    matching: WeightMatching | None = None  # as given to `wrap`
+    matching: "WeightMatching | None" = None  # as given to `wrap`
     _handles: list[BatchSizeCheck | ModuleHooks | FirstBackward | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     _has_left: bool = False  # whether the node ends before the job
@@ -199,7 +201,7 @@ class WrappedModel:
         self._loaded.clear()
 
     def use_average(
-        self, patience_s: float, matching: WeightMatching | None = None
+        self, patience_s: float, matching: "WeightMatching | None" = None
     ) -> AbstractContextManager[nn.Module]:
         """See `decentral.evaluate_averaged`."""
         return self.average.use(patience_s, matching)

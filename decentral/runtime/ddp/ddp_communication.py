@@ -4,7 +4,7 @@ import os
 import sys
 from math import prod
 from time import monotonic, sleep
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -17,9 +17,11 @@ from torch.nn.parallel import DistributedDataParallel
 from decentral.errors import ConfigError
 from decentral.interface.peer import Layout
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
-from decentral.runtime.stragglers import Straggler
 from decentral.runtime.transport.groups.collectives import GlooGroup
 from decentral.runtime.transport.media import nccl
+
+if TYPE_CHECKING:
+    from decentral.runtime.stragglers import Straggler
 
 WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
@@ -195,7 +197,7 @@ def _take_turns(hook: Any) -> Any:
     return in_turn
 
 
-def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
+def _delay(hook: Any, state: Any, straggler: "Straggler") -> Any:
     """Return a communication hook that lets the straggler delay each bucket before `hook` sends it."""
 
     def delayed(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:

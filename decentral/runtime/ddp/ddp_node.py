@@ -14,9 +14,9 @@ from torch.nn.parallel import DistributedDataParallel
 from decentral.errors import ConfigError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer_state import match_strides
 from decentral.interface.peer import Computation, Gradient, Peer
 from decentral.interface.plain_step import PlainState
-from decentral.optim.state import match_strides
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.initial_model import broadcast_initial_model

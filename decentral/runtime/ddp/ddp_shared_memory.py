@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
-from decentral.runtime.emulation.paced_groups import PacedGroup
 from decentral.runtime.transport.groups.collectives import ProcessGroup
 from decentral.runtime.transport.links import BrokenLinkError
 
@@ -24,7 +23,7 @@ class GradientAverager:
 
     def __init__(self, group: ProcessGroup, ranks: int, timeout_s: float) -> None:
         self.name = group.name
-        self.is_paced = isinstance(group, PacedGroup)
+        self.is_paced = group.is_paced
         self.failure: BrokenLinkError | None = None
         """Error that ended the averaging; DDP itself raises a RuntimeError without a reason."""
         self._group = group

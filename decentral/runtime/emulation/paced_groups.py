@@ -30,6 +30,7 @@ class PacedGroup(WorldGroup):
     """
 
     name = PacedLink.name
+    is_paced = True
 
     def __init__(self, make: Callable[[], Any], members: Sequence[int], pacer: Pacer) -> None:
         self._group = GlooGroup(make, len(members))

@@ -37,7 +37,7 @@ from decentral.runtime.transport.survival.liveness import Liveness, announce_lin
 from decentral.runtime.transport.survival.notices import Rumor
 from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
-from decentral.runtime.transport.tcp.endpoint import SILENT_S
+from decentral.runtime.transport.tcp.listener import SILENT_S
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
 

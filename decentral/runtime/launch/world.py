@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
@@ -22,7 +22,6 @@ from decentral.runtime.coordination.ending import Cause, Ending, Rules
 from decentral.runtime.coordination.evaluations import Board
 from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
-from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.status import StatusBoard
@@ -47,7 +46,6 @@ from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_setting
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.gpu.devices import CPU
@@ -67,6 +65,9 @@ from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.own_port import OwnPort
 from decentral.topology.topology import Topology
+
+if TYPE_CHECKING:
+    from decentral.runtime.emulation.paced_links import Pacer
 
 T = TypeVar("T")
 
@@ -127,7 +128,7 @@ class World:
     close: Callable[[], None] = lambda: None
     keeper: StoreKeeper | None = None
     prefers_tcp: bool = False
-    pacer: Pacer | None = None
+    pacer: "Pacer | None" = None
     address: str = ""
     ranks: NodeRanks = field(default_factory=NodeRanks)
     node_groups: GroupBuilder | None = None
@@ -166,7 +167,7 @@ class World:
             MissingEnvironmentError: the store, the network interface or a required NCCL is not available.
         """
         raise_file_limit()
-        check_tls()
+        _check_gloo_transport()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
             end_with_parent()
         if nodes is not None:
@@ -182,6 +183,8 @@ class World:
         emulated_links = read_emulated_links(transport, size, folder, compute_device, launched.one_machine)
         if emulated_links is not None:
             transport = transport.model_copy(update={"name": "gloo"})
+            from decentral.runtime.emulation.paced_links import Pacer
+
             pacer = Pacer(launched.rank, emulated_links)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
@@ -215,7 +218,7 @@ class World:
     @classmethod
     def single_rank(cls, transport: Transport) -> "World":
         """Build the world of a process that no launcher started: one rank."""
-        check_tls()
+        _check_gloo_transport()
         store = HashStore()
         device = create_gloo_device(transport.interface, one_machine=True)
         port = OwnPort(Place(LOOPBACK), store)
@@ -460,3 +463,11 @@ class World:
         """
         if not self.is_left_out(self.rank):
             self.open_ending(epoch).decide(Cause(error.exit_code, str(error), self.job.rank))
+
+
+def _check_gloo_transport() -> None:
+    """Raise MissingEnvironmentError if the user has asked for gloo's TLS, and it cannot be used."""
+    if "GLOO_DEVICE_TRANSPORT" in os.environ:
+        from decentral.runtime.launch.rendezvous.tls import check_tls
+
+        check_tls()

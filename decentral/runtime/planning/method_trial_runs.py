@@ -23,9 +23,7 @@ from decentral.errors import ConfigError, DecentralError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, LossAndGradient, Payload, Peer, Ticket
 from decentral.runtime.drivers.driver import AsynchronousRun, Driver, FinishedStep, GradientFunction, Step, advance_step
-from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.node import Node
-from decentral.runtime.simulator import AsynchronousSimulator, SimulatedLink, VirtualTime
 from decentral.runtime.state_serialization import pack, unpack
 from decentral.runtime.step_checks import check_averaging_weight
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
@@ -151,6 +149,8 @@ class Trial:
         return nodes
 
     def _run_rounds(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, Node]:
+        from decentral.runtime.drivers.lockstep import LockstepDriver
+
         with closing(LockstepDriver([*map(self._build_gradient, range(self.nodes))], poison=overwrites)) as driver:
             nodes = self._build_nodes(algorithm, driver)
             for round in range(ROUNDS):
@@ -164,6 +164,8 @@ class Trial:
         return nodes
 
     def _run_asynchronously(self, algorithm: Algorithm) -> dict[int, Node]:
+        from decentral.runtime.simulator import AsynchronousSimulator, SimulatedLink, VirtualTime
+
         time = VirtualTime([0.01] * self.nodes, lambda _i, _j: SimulatedLink(latency_s=0.001))
         driver = AsynchronousSimulator([*map(self._build_gradient, range(self.nodes))], time)
         nodes = self._build_nodes(algorithm, driver)

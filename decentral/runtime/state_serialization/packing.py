@@ -12,8 +12,8 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Transient
 from decentral.interface.optimizer import FlatOptimizer
+from decentral.interface.optimizer_state import WrappingOptimizer
 from decentral.interface.peer import Ticket
-from decentral.optim.lookahead import MultilayerLookahead
 from decentral.runtime.state_serialization.class_names import name_class
 
 _ALLOWED = "a State consists of dataclasses, dicts, lists and tuples of tensors, numbers, strings and None"
@@ -106,8 +106,8 @@ class _Packer:
     def _pack_optimizer(self, bound: FlatOptimizer, name: str) -> Any:
         state = get_optimizer_state(bound)
         extra_keys = [key for key in state if key not in ("state", "param_groups")]
-        # Extra keys that cannot be stored are left out, except for MultilayerLookahead, which needs them to resume.
-        if extra_keys and not isinstance(bound.optimizer, MultilayerLookahead):
+        # Extra keys that cannot be stored are left out, except for Lookahead, which needs them to resume.
+        if extra_keys and not isinstance(bound.optimizer, WrappingOptimizer):
             try:
                 pack(state, f"{name}.optimizer", self._device)
             except ConfigError as error:  # no error, since release 0.1 ran such optimizers, and stored only two keys

@@ -10,7 +10,6 @@ process adopts the salt of the job that it enters only to run scrypt once, and n
 from functools import lru_cache
 from secrets import token_bytes
 
-from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 SALT_BYTES = 32
@@ -39,4 +38,6 @@ def agree_on_salt(store: Store) -> bytes:
 @lru_cache(maxsize=64)
 def derive_key(secret: bytes, salt: bytes) -> bytes:
     """Return a key of 32 bytes. It takes 16 MiB and some hundredths of a second to derive."""
+    from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
+
     return Scrypt(salt, 32, n=1 << 14, r=8, p=1).derive(secret)

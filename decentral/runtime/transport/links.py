@@ -18,6 +18,7 @@ from decentral.runtime.transport.gpu.transfer_watch import Transfer
 from decentral.runtime.transport.media.mpi_windows import Window
 
 NO_ANSWER = "no answer"
+ALTERED = "a message was altered on its way"
 CLOSED = "connection closed"
 FOR_EVER_S = 30 * 86_400.0
 """A timeout for calls that must have one, and are to wait without end."""

@@ -5,16 +5,18 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from secrets import token_hex
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 import numpy as np
 
-from decentral.config.link_matrices import LATENCIES, RATES, Quantity, read_matrix
 from decentral.config.networks import LinkTable, Network
 from decentral.errors import ConfigError
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups
+
+if TYPE_CHECKING:
+    from decentral.config.link_matrices import Quantity
 
 AUTO = "auto"
 MOST_NODES = 5000
@@ -87,6 +89,8 @@ def convert_table(table: LinkTable, source: str) -> Links:
 def _read_edges(graph: nx.Graph) -> Links:
     rates, latencies, source = Links.of_equal_rates(len(graph), "the graph's edges")
     is_rated = any("rate" in data for *_, data in graph.edges(data=True))
+    from decentral.config.link_matrices import LATENCIES, RATES
+
     for i, j, data in graph.edges(data=True):
         if is_rated and "rate" not in data:
             raise ConfigError(f"found no `rate` at the edge {i}-{j}; give one to all edges, or to none")
@@ -95,7 +99,9 @@ def _read_edges(graph: nx.Graph) -> Links:
     return Links(rates, latencies, source)
 
 
-def _read_value(value: Any, quantity: Quantity, edge: str) -> float:
+def _read_value(value: Any, quantity: "Quantity", edge: str) -> float:
+    from decentral.config.link_matrices import read_matrix
+
     try:
         found = read_matrix([[None, value], [None, None]], quantity, 2)[0][1]
     except ConfigError:

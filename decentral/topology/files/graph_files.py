@@ -41,6 +41,7 @@ from decentral.topology.files.file_graph import (
     parse_label,
     resolve_directed,
 )
+from decentral.topology.files.formats import find_format
 from decentral.topology.files.matrix_graph import build_matrix_graph
 
 MAX_BYTES = 64 * 2**20
@@ -180,29 +181,22 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
 
 
 PARSERS: dict[str, Callable[..., FileGraph]] = {
-    ".graphml": parse_graphml,
-    ".gml": parse_gml,
-    ".edgelist": parse_edges,
-    ".edges": parse_edges,
-    ".txt": parse_edges,
-    ".csv": parse_edges,
-    ".tsv": parse_edges,
-    ".adjlist": parse_adjacency_list,
-    ".npy": parse_npy,
-    ".npz": parse_npz,
-    ".mtx": parse_matrix_market,
-    ".mat": parse_mat,
-    ".gexf": parse_gexf,
-    ".net": parse_pajek,
-    ".dot": parse_dot,
-    ".gv": parse_dot,
-    ".json": parse_node_link,
+    "graphml": parse_graphml,
+    "gml": parse_gml,
+    "edges": parse_edges,
+    "adjacency_list": parse_adjacency_list,
+    "npy": parse_npy,
+    "npz": parse_npz,
+    "matrix_market": parse_matrix_market,
+    "mat": parse_mat,
+    "gexf": parse_gexf,
+    "pajek": parse_pajek,
+    "dot": parse_dot,
+    "node_link": parse_node_link,
 }
 
-PARSERS_WITH_DIRECTED = (parse_edges, parse_adjacency_list, parse_node_link)
-"""Parsers of formats that may not specify whether the graph is directed: they take it as an argument."""
 
-TEXT_PARSERS = (*PARSERS_WITH_DIRECTED, parse_dot, parse_gml)
+TEXT_PARSERS = (parse_edges, parse_adjacency_list, parse_node_link, parse_dot, parse_gml)
 """Parsers of formats that do not specify their encoding."""
 
 _EXPECTED: dict[Callable[..., FileGraph], str] = {
@@ -227,13 +221,14 @@ def read_file(path: Path, *, directed: bool | None = None) -> FileGraph:
     """Read the graph in a data file by its suffix, with notes on how it was read; it is not yet validated.
 
     Args:
-        directed: for `PARSERS_WITH_DIRECTED`, if the file does not specify it.
+        directed: for `FORMATS_WITH_DIRECTED`, if the file does not specify it.
 
     Raises:
         ConfigError: the file cannot be read, is too large, is malformed, or contradicts `directed`.
     """
-    reader = find_parser(path)
-    assert reader is not None
+    name = find_format(path)
+    assert name is not None
+    reader = PARSERS[name]
     options = {} if directed is None else {"directed": directed}
     try:
         content = _read_content(path)
@@ -249,16 +244,6 @@ def _note_encoding(found: FileGraph, content: bytes) -> FileGraph:
     if not names or find_encoding(content) != LEGACY:
         return found
     return replace(found, numbering=f"{found.numbering}; not in UTF-8, so {names[0]!r} is a guess")
-
-
-def find_parser(path: Path) -> Callable[..., FileGraph] | None:
-    """Return the parser of a file by its name; None if its format is unknown.
-
-    Suffixes may have capitals, and another one, `.gz`, if the file is compressed. Files of the KONECT collection are
-    named `out.NAME`.
-    """
-    name = path.name.lower().removesuffix(".gz")
-    return parse_edges if name.startswith("out.") else PARSERS.get(Path(name).suffix)
 
 
 def _read_content(path: Path) -> bytes:

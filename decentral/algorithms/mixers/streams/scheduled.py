@@ -24,7 +24,7 @@ from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
 from decentral.algorithms.mixers.streams.flights import ScheduledState, StreamReference
 from decentral.algorithms.mixers.streams.groups import Stream, Width
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.algorithms.mixers.streams.pace_choice import StepTimer, choose_pace, describe_choice
+from decentral.algorithms.mixers.streams.pace_choice import WARMUP_STEPS, StepTimer, choose_pace, describe_choice
 from decentral.algorithms.mixers.streams.pass_schedule import MAX_IN_FLIGHT, PassPace, PassSchedule, PassTimetable
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.timetable import Stage, Timetable
@@ -79,6 +79,8 @@ class ScheduledStreams(StreamMixer):
                 f"{MAX_IN_FLIGHT}; begin fewer, with a larger `fragment`"
             )
         object.__setattr__(self, "needs_common_init", self._has_references)
+        if self.passes is not None:
+            object.__setattr__(self, "warmup_turns", WARMUP_STEPS if self.passes == "auto" else self.passes.warmup)
 
     def _build_streams(self, graph: Topology, default_bits: Width) -> tuple[Stream, ...]:
         if self.passes is None:

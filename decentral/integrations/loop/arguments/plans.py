@@ -8,10 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import torch
 
-from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.compression import Space
 from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.method_description import describe_algorithm
@@ -35,7 +35,6 @@ from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.interface.algorithm import Algorithm
-from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
@@ -50,6 +49,9 @@ from decentral.topology.auto.plan import Plan as StreamPlan
 from decentral.topology.auto.request import Request
 from decentral.topology.node_labels import GraphOrTurns
 
+if TYPE_CHECKING:
+    from decentral.nn.weight_matching import WeightMatching
+
 
 @dataclass
 class Plan(ABC):
@@ -61,7 +63,7 @@ class Plan(ABC):
     flat: FlatModel  # the model, or the share of it, that this rank exchanges
     local: UserOptimizer
 
-    def match_weights(self, matching: WeightMatching) -> None:
+    def match_weights(self, matching: "WeightMatching") -> None:
         """Make the rounds match hidden units before they average models; raise ConfigError if the method cannot."""
         self.description += f", {matching}"
 
@@ -97,10 +99,12 @@ class PlainPlan(Plan):
 class GossipPlan(Plan):
     """The plan of an algorithm that exchanges messages over a graph."""
 
-    def match_weights(self, matching: WeightMatching) -> None:
+    def match_weights(self, matching: "WeightMatching") -> None:
         super().match_weights(matching)
         method = self.node_plan.algorithm
         remedy = "give weight_matching to decentral.evaluate_averaged alone"
+        from decentral.algorithms.gossip.matched_averaging import add_matching
+
         matched = add_matching(method, matching, type(method).__name__, remedy)
         self.node_plan = replace(self.node_plan, algorithm=matched)
 

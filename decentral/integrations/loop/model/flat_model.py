@@ -20,8 +20,8 @@ from decentral.integrations.loop.model.rounded_parameters import ParameterHolder
 from decentral.integrations.loop.model.sharded_model import ShardCopies
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.interface.alignment import allocate_vector
+from decentral.interface.optimizer_state import match_state_strides, match_strides
 from decentral.interface.peer import Block
-from decentral.optim.state import match_state_strides, match_strides
 from decentral.runtime.parameter_views import ParameterViews
 from decentral.runtime.shards import get_shard, is_sharded, reshard, wrap_shard
 from decentral.runtime.transport.groups.node_ranks import NodeRanks

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,6 @@ from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.steps.round_progress import RoundProgress
-from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Activity, Position
@@ -31,6 +30,9 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import merge_models
 from decentral.runtime.merge.slow_lines import spare_slow_lines
+
+if TYPE_CHECKING:
+    from decentral.nn.weight_matching import WeightMatching
 
 Buffers = Literal["local", "average"]
 """Whether each node keeps its own buffers in the averaged model, or the floating-point buffers are averaged too."""
@@ -68,7 +70,7 @@ class ModelAverage:
     rounds: RoundProgress
     optimizer: GossipOptimizer
     buffers: Buffers
-    matching: WeightMatching | None  # the argument `weight_matching` of `wrap`
+    matching: "WeightMatching | None"  # the argument `weight_matching` of `wrap`
     merges: dict[str, Any] = field(default_factory=Counter)
     is_held: bool = False
     node_count: int = 0
@@ -85,7 +87,7 @@ class ModelAverage:
     _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     @contextmanager
-    def use(self, patience_s: float, matching: WeightMatching | None = None) -> Iterator[nn.Module]:
+    def use(self, patience_s: float, matching: "WeightMatching | None" = None) -> Iterator[nn.Module]:
         """Make the module hold the average within the context. All ranks enter and exit the context together.
 
         If the module holds the average already, the context changes nothing, unless `matching` asks for a new average
@@ -156,7 +158,7 @@ class ModelAverage:
         own_values = {key: value for key, (_, value) in self._own_buffers.items()}
         return {name: own_values.get(id(buffer), buffer) for name, buffer in named}
 
-    def _enter(self, matching: WeightMatching | None) -> bool:
+    def _enter(self, matching: "WeightMatching | None") -> bool:
         """Compute the average, put it into the module, and suspend the rounds until `_leave`.
 
         Returns:
@@ -227,7 +229,7 @@ class ModelAverage:
         with torch.inference_mode(False):
             return _Average(self.model.x.clone(), [], [])
 
-    def _compute_average(self, matching: WeightMatching | None) -> _Average:
+    def _compute_average(self, matching: "WeightMatching | None") -> _Average:
         """Compute the mean of the living nodes' models. All ranks call this method together."""
         if not self.world.transport.survive:  # under `survive`, the collectives themselves wait for the living nodes
             self._wait_for_all()

@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 
 from decentral.compression.remainders import adopt_changed_, adopt_step_
 from decentral.interface.alignment import allocate_vector
+from decentral.interface.optimizer_state import iterate_state_entries, iterate_state_tensors, match_strides
 from decentral.interface.peer import Layout
-from decentral.optim.state import iterate_state_entries, iterate_state_tensors, match_strides
 from decentral.runtime.parameter_views import ParameterViews
 
 

@@ -4,18 +4,20 @@ Weight matching permutes the hidden units of a model into the order of another m
 that do the same. `Session.wrap` and `ModelAverage` use this module.
 """
 
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.matched_models import match_models
+
+if TYPE_CHECKING:
+    from decentral.nn.weight_matching import WeightMatching
 
 
-def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
+def fit_matching(matching: object, flat: FlatModel) -> "WeightMatching | None":
     """Check the user's argument `weight_matching`, and adapt it to the layout of the vector that nodes exchange.
 
     Raises:
@@ -23,6 +25,8 @@ def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
     """
     if matching is None:
         return None
+    from decentral.nn.weight_matching import WeightMatching
+
     if not isinstance(matching, WeightMatching):
         raise ConfigError(
             f"found a {type(matching).__name__} as weight_matching; required: WeightMatching(model, inputs) of "
@@ -35,7 +39,7 @@ def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
     return matching.for_layout(flat.layout)
 
 
-def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> None:
+def check_same_matching(matching: "WeightMatching | None", driver: RankDriver) -> None:
     """Raise ConfigError if the ranks differ in their matching. All ranks call this function together.
 
     Ranks with different matchings would enter different collectives.
@@ -51,7 +55,7 @@ def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> 
 
 
 def match_summand(
-    matching: WeightMatching, flat: FlatModel, driver: RankDriver, summand: Tensor, weight: float | None
+    matching: "WeightMatching", flat: FlatModel, driver: RankDriver, summand: Tensor, weight: float | None
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return this node's summand of the average `(d,)` and its buffers, with their hidden units permuted.
 
@@ -63,6 +67,8 @@ def match_summand(
     """
     (node,) = driver.hosted_nodes
     shares = {} if weight is None else {node: (summand, weight)}
+    from decentral.runtime.matched_models import match_models
+
     matched = match_models(matching, flat.layout, driver, {node: flat.x}, shares)
     buffers = matching.permute(dict(flat.module.named_buffers()), matched.permutations[node])
     matched_summand = matched.shares[node][0] if shares else matched.models[node]

@@ -19,8 +19,8 @@ from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.interface.optimizer import GradientPart, describe_beyond_sgd
+from decentral.interface.optimizer_state import unwrap_optimizer
 from decentral.interface.peer import Layout
-from decentral.optim.lookahead import unwrap_lookahead
 from decentral.patches.collective_count import count_collectives
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
@@ -68,7 +68,7 @@ class UserOptimizer:
         self.model = model
         self._rate_factor = rate_factor
         self.example = optimizer
-        closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
+        closure = read_signature(type(unwrap_optimizer(optimizer)).step).parameters.get("closure")
         self._takes_closure = closure is not None
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None

@@ -1,14 +1,12 @@
 """Choose and build the process groups of one run: over NCCL, MPI, shared memory or gloo."""
 
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
-from decentral.runtime.emulation.paced_groups import PacedGroup
-from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.connect import MAIN_MEMORY, describe_memory, separate_hosts_error
 from decentral.runtime.transport.groups.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
@@ -22,6 +20,9 @@ from decentral.runtime.transport.media.gloo import create_gloo_group
 from decentral.runtime.transport.media.mpi import MPIGroup
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend, StreamGroup
+
+if TYPE_CHECKING:
+    from decentral.runtime.emulation.paced_links import Pacer
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ class GroupBuilder:
     mpi_context: MPIContext | None
     backend: Backend | None
     compute_device: torch.device
-    pacer: Pacer | None
+    pacer: "Pacer | None"
 
     def for_run(self, epoch: int, device: torch.device) -> "GroupBuilder":
         """Return the builder for the run with the number `epoch`, whose model is on `device`."""
@@ -127,6 +128,8 @@ class GroupBuilder:
             return authenticate_group(create_gloo_group(store, position, len(among), self.device, patience_s), store)
 
         if self.pacer is not None:
+            from decentral.runtime.emulation.paced_groups import PacedGroup
+
             return PacedGroup(connect, among, self.pacer)
         gloo = GlooGroup(connect, len(among))
         if self.transport.name not in ("auto", "shared-memory"):

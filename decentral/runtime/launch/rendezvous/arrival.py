@@ -14,11 +14,9 @@ from decentral.config import Transport
 from decentral.errors import ConfigError
 from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT, LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import Settings, admit
-from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
 from decentral.runtime.launch.rendezvous.meeting import Meeting, get_named_interface, meet
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.supervision.places import open_places
 from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.authentication import warn_of_short_secret
 from decentral.runtime.transport.media.mpi_context import MPIContext
@@ -70,6 +68,8 @@ def apply_supervisor_settings(
             raise ConfigError("found max_nodes without a supervisor; start the script with `decentral supervise`")
         return launched, transport
     size = launched.size
+    from decentral.runtime.launch.supervision.places import open_places
+
     vacant = open_places(supervisor.store, max_nodes, ranks_per_node) if SUPERVISED_SCRIPT in os.environ else []
     if max_nodes is not None:
         transport = transport.model_copy(update={"vacant": vacant})
@@ -103,6 +103,8 @@ def arrive(
     if launched.rank == starting_ranks[0]:
         warn_of_short_secret()
     if transport.survive and supervisor is None:  # this process keeps a replica of the store itself
+        from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
+
         job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
         admit(job.store, launched.rank, starting_ranks, digest, settings)
         met_at, _ = job.describe_host()

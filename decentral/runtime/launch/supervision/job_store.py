@@ -39,8 +39,9 @@ from decentral.runtime.transport.store.replicated_store import ReplicatedStore
 from decentral.runtime.transport.survival.liveness import read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place, is_loopback
 from decentral.runtime.transport.tcp.calls import Calls
-from decentral.runtime.transport.tcp.endpoint import Endpoint, Hello, WrongSecretError, describe_failure
+from decentral.runtime.transport.tcp.endpoint import Endpoint, Hello
 from decentral.runtime.transport.tcp.event_loop import get_loop
+from decentral.runtime.transport.tcp.listener import WrongSecretError, describe_failure
 
 _ADDRESSES_PER_ENDPOINT = 2
 _DESCRIPTION = "running job"

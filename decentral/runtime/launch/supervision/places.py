@@ -17,7 +17,7 @@ from decentral.runtime.launch.supervision.host_memory import FOLDER
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.transport.store.operations import read_number
 from decentral.runtime.transport.survival.liveness import Liveness
-from decentral.runtime.transport.tcp import endpoint
+from decentral.runtime.transport.tcp.listener import SILENT_S
 
 NEWS_S = 2.0
 """Seconds within which all supervisors have heard of a supervisor that has just joined."""
@@ -97,7 +97,7 @@ class Claims:
             for rank in ranks:
                 if self._is_free(rank, waited_s) and self._take(rank):
                     return rank
-            if waited_s > endpoint.SILENT_S + NEWS_S:
+            if waited_s > SILENT_S + NEWS_S:
                 break
             sleep(_LOOK_S)
         return None

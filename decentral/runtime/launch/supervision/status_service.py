@@ -13,8 +13,9 @@ from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.health.status import Status, StatusBoard
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place
-from decentral.runtime.transport.tcp.endpoint import Endpoint, WrongSecretError, describe_failure
+from decentral.runtime.transport.tcp.endpoint import Endpoint
 from decentral.runtime.transport.tcp.event_loop import run_in_loop
+from decentral.runtime.transport.tcp.listener import WrongSecretError, describe_failure
 from decentral.runtime.transport.tcp.session import Session
 
 ANSWER_S = 5.0

@@ -32,6 +32,8 @@ class ProcessGroup(ABC):
     name: str
     device_type: str = "cpu"
     """Type of the device whose memory the group sums."""
+    is_paced: bool = False
+    """Whether its collectives take as long as on an emulated network."""
     last_transfer: Transfer | None = None
     """The transfer of the latest operation, if the group performs operations on a stream."""
 

@@ -13,15 +13,17 @@ from contextlib import suppress
 from itertools import count
 from math import ceil
 from secrets import token_hex
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address
-from decentral.runtime.transport.tcp.endpoint import Endpoint, describe_failure
 from decentral.runtime.transport.tcp.event_loop import run_in_loop
-from decentral.runtime.transport.tcp.listener import CONNECT_S, HANDSHAKE_S, TICKET_BYTES, dial
+from decentral.runtime.transport.tcp.listener import CONNECT_S, HANDSHAKE_S, TICKET_BYTES, describe_failure, dial
 from decentral.runtime.transport.tcp.sealed_stream import KEY_BYTES, StreamEnd
-from decentral.runtime.transport.tcp.session import Session
+
+if TYPE_CHECKING:
+    from decentral.runtime.transport.tcp.endpoint import Endpoint
+    from decentral.runtime.transport.tcp.session import Session
 
 ROUND_TRIP_PER_CONNECTION_S = 0.0125
 """A bulk stream gets one connection for each this many seconds of its round trip. With Linux's buffers, a connection
@@ -112,7 +114,7 @@ class _Offer(NamedTuple):
 class Calls:
     """Implements `Port` for an endpoint of this process. Its private methods run in the event loop."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: "Endpoint") -> None:
         self._endpoint = endpoint
         self._lines: dict[str, Callable[[Call], None]] = {}
         self._numbers = count()
@@ -168,7 +170,7 @@ class Calls:
         _choose_congestion_control(ends, session)
         return ends
 
-    async def _ask(self, session: Session, line: str, words: list[Any], offers: list[_Offer]) -> None:
+    async def _ask(self, session: "Session", line: str, words: list[Any], offers: list[_Offer]) -> None:
         """Send a call, and return once the other endpoint has accepted it."""
         number = next(self._numbers)
         answer = asyncio.get_running_loop().create_future()
@@ -182,11 +184,11 @@ class Calls:
         if not answer.result():
             raise ConnectionRefusedError(NOBODY_LISTENS)
 
-    def _take_answer(self, _: Session, number: int, is_accepted: bool) -> None:
+    def _take_answer(self, _: "Session", number: int, is_accepted: bool) -> None:
         if (answer := self._answers.get(number)) is not None:
             answer.set_result(is_accepted)
 
-    def _take_call(self, session: Session, number: int, line: str, words: list[Any], offered: list[Any]) -> None:
+    def _take_call(self, session: "Session", number: int, line: str, words: list[Any], offered: list[Any]) -> None:
         if line in self._lines:
             offers = [_Offer(*fields) for fields in offered]
             arrivals = self._expect(offers) if session.dialed is None else self._dial(offers, session.dialed)
@@ -199,7 +201,7 @@ class Calls:
         words: list[Any],
         offers: list[_Offer],
         arrivals: "list[asyncio.Future[socket.socket]]",
-        session: Session | None = None,
+        session: "Session | None" = None,
     ) -> None:
         """Wait for the connections of an incoming call, and pass the streams to the line's function."""
         try:
@@ -256,7 +258,7 @@ def _withdraw(arrivals: "list[asyncio.Future[socket.socket]]") -> None:
             arrival.result().close()
 
 
-def _choose_congestion_control(ends: list[StreamEnd], session: Session) -> None:
+def _choose_congestion_control(ends: list[StreamEnd], session: "Session") -> None:
     if session.round_trip_s < LEAST_BBR_ROUND_TRIP_S or not hasattr(socket, "TCP_CONGESTION"):
         return
     for end in ends:

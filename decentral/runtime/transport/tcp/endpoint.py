@@ -18,30 +18,29 @@ from typing import Any, NamedTuple
 
 from decentral.runtime.transport.authentication import read_secret
 from decentral.runtime.transport.job_key import adopt_salt, get_salt
-from decentral.runtime.transport.links import NO_ANSWER
 from decentral.runtime.transport.tcp.addresses import Address, Place
 from decentral.runtime.transport.tcp.certificates import derive_contexts
 from decentral.runtime.transport.tcp.event_loop import Tasks, get_loop, run_in_loop
-from decentral.runtime.transport.tcp.listener import FOR_SESSION, HANDSHAKE_S, Listener, RefusedError, dial
+from decentral.runtime.transport.tcp.listener import (
+    FOR_SESSION,
+    HANDSHAKE_S,
+    SILENT_S,
+    Listener,
+    RefusedError,
+    WrongSecretError,
+    describe_failure,
+    dial,
+)
 from decentral.runtime.transport.tcp.session import Session
 
 TICK_S = 0.5
 """Seconds between two checks of all sessions."""
-SILENT_S = 5.0
-"""Seconds without a message after which a session ends. Links go on; a new session is dialed if needed."""
 _YIELDS = "the job there yields to this one"
 _ANOTHER_PROCESS = "another process of the job answers"
 _BEAT_TICKS = 2  # without a sent message, after which a heartbeat is sent
 _SPARE_TICKS = 20  # after which a second session with the same peer is closed; no call that uses it takes so long
 _NEXT_ADDRESS_S = 0.25  # after which a further address is tried beside the earlier ones
 _LOOK_S = 0.02  # While it dials, `reach` looks for a session this often, because the peer may dial first.
-
-
-class WrongSecretError(RefusedError):
-    """The endpoint at an address has another secret.
-
-    The message completes the words "this process has", as in "no secret, and the job has one".
-    """
 
 
 class Hello(NamedTuple):
@@ -320,21 +319,6 @@ class Endpoint:
         await self.listener.close()
         await asyncio.gather(*(session.close() for session in self.sessions))
         await self.tasks.cancel()
-
-
-def describe_failure(error: OSError) -> str:
-    """Describe in a few words why an address could not be dialed."""
-    if isinstance(error, TimeoutError):
-        return NO_ANSWER
-    if isinstance(error, socket.gaierror):
-        return "unknown host"
-    if isinstance(error, WrongSecretError):
-        return "another secret"
-    if isinstance(error, ssl.SSLError):
-        return f"TLS failed, {error.reason}"
-    if error.errno:
-        return os.strerror(error.errno).lower()
-    return str(error) or "connection closed"
 
 
 def _describe_secrets(has_own: bool, has_other: bool) -> str:

@@ -9,7 +9,9 @@ An endpoint is the port with which a process takes part in a job. `endpoint.py` 
 """
 
 import asyncio
+import os
 import socket
+import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -19,6 +21,7 @@ from typing import NamedTuple
 
 from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.job_key import SALT_BYTES, get_salt
+from decentral.runtime.transport.links import NO_ANSWER
 from decentral.runtime.transport.tcp.addresses import Address
 from decentral.runtime.transport.tcp.event_loop import Tasks
 
@@ -28,6 +31,8 @@ CONNECT_S = 3.5
 """Seconds for TCP to connect, in which it sends its first packet three times."""
 HANDSHAKE_S = 15.0
 """Seconds in which a new connection must show an expected ticket, or prove the secret."""
+SILENT_S = 5.0
+"""Seconds without a message after which a session ends. Links go on; a new session is dialed if needed."""
 MOST_PENDING = 128
 """The most connections that have not done so yet. A further one ends the oldest of the host that has the most."""
 MAGIC = b"decentral"
@@ -42,6 +47,28 @@ _ACCEPT_PAUSE_S = 0.1
 
 class RefusedError(ConnectionError):
     """Something answers at an address, but not the endpoint that is wanted; the message says what."""
+
+
+class WrongSecretError(RefusedError):
+    """The endpoint at an address has another secret.
+
+    The message completes the words "this process has", as in "no secret, and the job has one".
+    """
+
+
+def describe_failure(error: OSError) -> str:
+    """Describe in a few words why an address could not be dialed."""
+    if isinstance(error, TimeoutError):
+        return NO_ANSWER
+    if isinstance(error, socket.gaierror):
+        return "unknown host"
+    if isinstance(error, WrongSecretError):
+        return "another secret"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed, {error.reason}"
+    if error.errno:
+        return os.strerror(error.errno).lower()
+    return str(error) or "connection closed"
 
 
 class Dialed(NamedTuple):

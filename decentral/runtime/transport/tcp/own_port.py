@@ -6,15 +6,17 @@ A rank with a supervisor uses the supervisor's port. This one opens at its first
 from collections.abc import Callable, Sequence
 from secrets import token_hex
 from threading import Lock
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import finalize
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.tcp.addresses import Place
 from decentral.runtime.transport.tcp.calls import Call, Calls, Contact, Line
-from decentral.runtime.transport.tcp.endpoint import Endpoint
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+
+if TYPE_CHECKING:
+    from decentral.runtime.transport.tcp.endpoint import Endpoint
 
 
 class OwnPort:
@@ -34,6 +36,8 @@ class OwnPort:
         self._endpoint: Endpoint | None = None
 
     def _open(self) -> Calls:
+        from decentral.runtime.transport.tcp.endpoint import Endpoint
+
         with self._lock:
             if self._calls is None:
                 job = self._store.compare_set("job of ports", "", token_hex(16)).decode()  # the first rank's wins

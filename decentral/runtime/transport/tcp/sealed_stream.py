@@ -19,13 +19,8 @@ from struct import error as StructError  # noqa: N812
 from threading import Lock
 from typing import NamedTuple
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
 from decentral.runtime.transport.forks import close_in_forks
-from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Sending, WrongSizeError
+from decentral.runtime.transport.links import ALTERED, CLOSED, NO_ANSWER, BrokenLinkError, Sending, WrongSizeError
 
 KEY_BYTES = 16
 """As strong as the exchange of keys in TLS; AES-256 would take a tenth more time."""
@@ -61,9 +56,10 @@ class _Direction:
     """One direction of a stream: the connection, cipher and nonce of its next record, which both ends compute alike."""
 
     def __init__(self, connections: Sequence[socket.socket], key: bytes) -> None:
+        from decentral.runtime.transport.tcp.record_cipher import RecordCipher
+
         self._connections = connections
-        self._key = key
-        self.cipher = AESGCM(key)
+        self.cipher = RecordCipher(key)
         self.lock = Lock()
         self._fault: BrokenLinkError | None = None
         self._records = 0
@@ -108,8 +104,7 @@ class _Direction:
             self._turns += 1
             self._bytes_in_turn = 0
         if self._bytes_under_key >= REKEY_BYTES:
-            self._key = HKDF(SHA256(), KEY_BYTES, None, b"decentral next key").derive(self._key)
-            self.cipher = AESGCM(self._key)
+            self.cipher.change_key()
             self._bytes_under_key = 0
 
 
@@ -149,7 +144,7 @@ class SealedStream:
             plain = content[start : start + self._record_bytes]
             record = direction.get_buffer(_RECORD_SIZE.size + len(plain) + _TAG_BYTES)
             _RECORD_SIZE.pack_into(record, 0, len(plain))
-            direction.cipher.encrypt_into(direction.nonce, plain, None, record[_RECORD_SIZE.size :])
+            direction.cipher.encrypt_into(direction.nonce, plain, record[_RECORD_SIZE.size :])
             direction.connection.sendall(record)
             direction.count_record(len(plain))
 
@@ -196,13 +191,13 @@ class SealedStream:
         prefix = fill_buffer(direction.connection, direction.get_buffer(_RECORD_SIZE.size))
         (size,) = _RECORD_SIZE.unpack(prefix)
         if size > RECORD_BYTES:
-            raise InvalidTag
+            raise BrokenLinkError(ALTERED)
         sealed = fill_buffer(direction.connection, direction.get_buffer(size + _TAG_BYTES))
         fits = size <= len(target)
-        if fits:
-            direction.cipher.decrypt_into(direction.nonce, sealed, None, target[:size])
-        else:
-            self._unread = memoryview(direction.cipher.decrypt(direction.nonce, sealed, None))
+        plain = target[:size] if fits else memoryview(bytearray(size))
+        direction.cipher.decrypt_into(direction.nonce, sealed, plain)
+        if not fits:
+            self._unread = plain
         direction.count_record(size)
         return int(size) if fits else 0
 
@@ -247,8 +242,6 @@ def fill_buffer(connection: socket.socket, buffer: memoryview) -> memoryview:
 def _raise_as_link_error() -> Iterator[None]:
     try:
         yield
-    except InvalidTag:
-        raise BrokenLinkError("a message was altered on its way") from None
     except TimeoutError as error:
         raise BrokenLinkError(NO_ANSWER) from error
     except OSError as error:

@@ -7,6 +7,19 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 
+class WrappingOptimizer(Optimizer):
+    """Base of optimizers that let another one take their steps, as Lookahead does."""
+
+    optimizer: Optimizer
+
+
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer within any number of `WrappingOptimizer`s; any other one itself."""
+    while isinstance(optimizer, WrappingOptimizer):
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
 def iterate_state_tensors(optimizer: Optimizer) -> Iterator[Tensor]:
     """Yield the tensors themselves, in the order of the parameters."""
     return (tensor for _, _, tensor in iterate_state_entries(optimizer))
