@@ -9,9 +9,9 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 .PHONY: test-gpu test-gpu-stand-in docs lint bench clean
 
 run: $(VENV)/compiled
-	@echo "decentral is made for networks such as this one, in which one of four nodes"
-	@echo "has a slow link. On a fast network it gains nothing over DDP."
-	@$(BIN)/decentral speedup unequal_links
+	@echo "Four processes train for two minutes, on an emulated line over which their model"
+	@echo "takes 2.5 steps. Where it takes less than one step, keep DDP."
+	@$(BIN)/decentral speedup cluster_line
 
 test: $(VENV)/tests-compiled
 	$(MAKE) --no-print-directory -j 2 lint test-quick
@@ -131,7 +131,7 @@ $(VENV)/compiled: $(VENV)/installed
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
 	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
-	$(BIN)/decentral speedup unequal_links --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.2 \
+	$(BIN)/decentral speedup cluster_line --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.2 \
 		-s clock.gradient_s=0.02 > $@.log 2>&1 || { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@
 

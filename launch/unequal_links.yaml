@@ -1,4 +1,4 @@
-# Four processes learn Python's help texts over emulated lines, of which one is slow. This is what `make run` shows.
+# Four processes learn Python's help texts over emulated lines, of which one is slow.
 #   decentral speedup unequal_links
 # A model of 16 bits takes 33 steps over the slow line, as one of 40 M parameters does over 20 Mbit/s with steps of 1 s.
 # Each method's settings were chosen by trials at seeds 7 to 10, of which Streaming DiLoCo had the most.

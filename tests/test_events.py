@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from decentral.runtime.events import disable_logging, log_membership
+from decentral.runtime.events import disable_logging, log_event, log_membership, omit_repeats
 from tests.support.event_log import EventLog
 
 LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
@@ -53,3 +53,13 @@ def test_logging_works_again_after_a_launch() -> None:
         assert not logging.getLogger("torch").isEnabledFor(logging.CRITICAL)
         raise KeyError
     assert logging.getLogger("decentral").isEnabledFor(logging.WARNING)
+
+
+def test_a_comparison_tells_each_choice_once(capsys: pytest.CaptureFixture[str]) -> None:
+    with omit_repeats("schedule"):
+        for line in ("3 (1 s)", "3 (2 s)", "4 (2 s)"):
+            log_event(logging.INFO, "schedule", line)
+        log_event(logging.INFO, "other", "3 (2 s)")
+    log_event(logging.INFO, "schedule", "3 (3 s)")
+    lines = capsys.readouterr().err.replace("decentral: ", "").splitlines()
+    assert lines == ["3 (1 s)", "4 (2 s)", "3 (2 s)", "3 (3 s)"]

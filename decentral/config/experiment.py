@@ -152,6 +152,9 @@ class Method(Section):
     algorithm: Algorithm | None = None
     topology: Annotated[Topology, NameShorthand] | None = None
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
+    first_seeds: int | None = Field(None, ge=1)
+    """Number of the experiment's first seeds at which this method runs; by default it runs at all. The verdict names a
+    decentralized method with the most seeds."""
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
     nodes: int | None = Field(None, ge=1)

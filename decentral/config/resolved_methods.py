@@ -22,6 +22,7 @@ class ResolvedMethod:
         baseline: True if the file lists the method under `baselines`.
         participation: None if all nodes take part.
         nodes: number of the first nodes that train alone; None for all.
+        first_seeds: number of the experiment's first seeds at which it runs; None for all.
     """
 
     label: str
@@ -32,6 +33,11 @@ class ResolvedMethod:
     participation: Participation | None = None
     local_training: LocalTraining = field(default_factory=LocalTraining)
     nodes: int | None = None
+    first_seeds: int | None = None
+
+    def count_seeds(self, seeds: Sequence[int]) -> int:
+        """Return the number of an experiment's seeds at which the method runs."""
+        return len(seeds[: self.first_seeds])
 
     @property
     def stepping_algorithm(self) -> Algorithm:
@@ -62,6 +68,7 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
             participation=_resolve_participation(entry, experiment, index > len(experiment.compare)),
             local_training=LocalTraining.resolve(entry, experiment),
             nodes=entry.nodes,
+            first_seeds=entry.first_seeds,
         )
         for index, entry in enumerate(entries)
     ]

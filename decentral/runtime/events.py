@@ -28,6 +28,9 @@ _MEMBERSHIP_EVENTS = (
 Nodes pass these lines on as plain text, so `log_membership` recovers the event and its fields by the pattern.
 """
 
+_logged_lines: dict[str, set[str]] = {}
+"""By the events within `omit_repeats`, the lines so far, without their remarks in parentheses."""
+
 
 def log_event(level: int, event: str, line: str, **fields: float) -> None:
     """Log a line, with the name of the event and its fields as attributes of the record.
@@ -35,6 +38,11 @@ def log_event(level: int, event: str, line: str, **fields: float) -> None:
     Example:
         >>> log_event(logging.WARNING, "long_wait", "node 2 has waited 60 s", node=2, waited_s=60.0)
     """
+    if (logged := _logged_lines.get(event)) is not None:
+        gist = re.sub(r"\(.*?\)", "", line)
+        if gist in logged:
+            return
+        logged.add(gist)
     is_configured = LOGGER.hasHandlers() or LOGGER.level or logging.root.level != logging.WARNING
     if is_configured:
         LOGGER.log(level, line, extra={"event": event, **fields}, stacklevel=2)
@@ -61,6 +69,16 @@ def log_consensus_step(line: str) -> None:
 def log_links(line: str) -> None:
     """Log the line that describes a node's device and its links to the neighbors."""
     log_event(logging.INFO, "linked", line)
+
+
+@contextmanager
+def omit_repeats(event: str) -> Iterator[None]:
+    """Within the context, leave out lines of an event that differ from an earlier one only within parentheses."""
+    _logged_lines[event] = set()
+    try:
+        yield
+    finally:
+        del _logged_lines[event]
 
 
 @contextmanager

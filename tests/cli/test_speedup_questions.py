@@ -62,6 +62,27 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
 
 
 @pytest.mark.usefixtures("blank_curves")
+def test_slow_first_steps_do_not_shorten_a_run(speedup: Command) -> None:
+    """Pilot runs within the warm-up of `schedule: auto` once gave it half of its budget."""
+    auto = ("-s", "algorithm={name: streaming, schedule: auto}", "-s", "topology=complete", "-s", "baselines=[]")
+    slow = ("-s", "clock.rates=[100kbit, 100kbit, 100kbit, 100kbit]", "-s", "rounds=100", "-s", "budget_s=1")
+    (ours,) = speedup(*auto, *slow, "-s", "evaluate_every_s=1", "--json").json["methods"]
+    assert ours["per_seed"][0]["seconds"] == pytest.approx(1, rel=0.1)
+
+
+@pytest.mark.usefixtures("blank_curves")
+def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup: Command, tmp_path: Path) -> None:
+    slower = ("-s", "optimizer.lr=0.01", "-s", "seeds=[3, 4]", "-s", "budget_s=0.1", "-s", "limit=true")
+    entry = "compare=[{label: lucky, optimizer: {lr: 0.3}, first_seeds: 1}]"
+    out = " ".join(speedup(*slower, "-s", entry, "--out", "a").out.split())
+    methods = {method.name: method for method in read_comparison(tmp_path / "a" / "comparison.json").methods}
+    assert [[run.seed for run in method.per_seed] for method in methods.values()] == [[3, 4], [3], [3, 4]]
+    assert methods["lucky"].efficiency > methods["streaming auto"].efficiency
+    assert "Only 1 of them ran for lucky." in out
+    assert "To reach the same loss, streaming auto" in out
+
+
+@pytest.mark.usefixtures("blank_curves")
 def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
     free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
     result = speedup(*free, "-s", "budget_s=0.1", "-s", "evaluate_every_s=0.05", "--json")

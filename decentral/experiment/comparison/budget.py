@@ -6,6 +6,7 @@ predicted, and it takes at most the experiment's `rounds`, even if time is left.
 `Budget.fit` before each run.
 """
 
+import json
 from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,6 +23,8 @@ EVALUATIONS = 20
 """Number of evaluations within the budget, unless the experiment has `evaluate_every_s`."""
 FIRST_ROUNDS = 3
 """Rounds that the first pilot run measures, before rounding up to whole periods."""
+ROUNDS_AFTER_WARMUP = 24
+"""Least rounds that a pilot run measures after a method's own warm-up; most short periods divide this number."""
 PILOT_SHARE = 0.25
 """Approximate share of the budget that the longest pilot run lasts."""
 
@@ -68,6 +71,9 @@ class Budget:
         A message right after the last round is not charged: it stands for the final merge, which is extra.
         """
         max_rounds = prepared.experiment.rounds
+        warmup = prepared.algorithm.warmup_rounds if prepared.algorithm else 0
+        if 0 < warmup < max_rounds:
+            return self._count_rounds_with_warmup(prepared, budget_s, warmup)
         period = int(getattr(prepared.method.stepping_algorithm, "every", None) or 1)
         # A pilot that ends before the first message measures a step alone. If the period is too short for such a
         # pilot and its warm-up, `step_s` is 0 for now, and all rounds will count as equally long.
@@ -92,21 +98,41 @@ class Budget:
 
         return max(1, bisect_right(range(1, max_rounds + 1), budget_s * (1 + 1e-9), key=predict_s))
 
+    def _count_rounds_with_warmup(self, prepared: PreparedRun, budget_s: float, warmup: int) -> int:
+        """Do as `_count_rounds` for a method whose first `warmup` rounds take another time than the later ones."""
+        max_rounds = prepared.experiment.rounds
+        affordable_rounds = int(PILOT_SHARE * budget_s / self._time_round(prepared, FIRST_ROUNDS))
+        later_rounds = min(max(ROUNDS_AFTER_WARMUP, affordable_rounds), max_rounds - warmup)
+        seconds = self._run_pilot(prepared, TrainingSchedule(warmup + later_rounds, warmup))
+        if len(seconds) < 3:  # it has diverged
+            return max_rounds
+        warmup_s = seconds[1]
+        if warmup_s >= budget_s:
+            return max(1, int(warmup * budget_s / warmup_s))
+        round_s = max((seconds[-1] - warmup_s) / later_rounds, 1e-9)
+        return min(warmup + int((budget_s * (1 + 1e-9) - warmup_s) / round_s), max_rounds)
+
     def _time_round(self, prepared: PreparedRun, rounds: int) -> float:
         """Run a pilot, and return the mean seconds of a round, the same at all ranks.
 
         The pilot measures `rounds` rounds. Unless the budget `is_steady`, it first warms up for as many.
         """
+        seconds = self._run_pilot(prepared, TrainingSchedule(rounds if self.is_steady else 2 * rounds, rounds))
+        return max((seconds[-1] - seconds[-2]) / rounds if len(seconds) > 1 else 0.0, 1e-9)
+
+    def _run_pilot(self, prepared: PreparedRun, schedule: TrainingSchedule) -> list[float]:
+        """Run a pilot, and return the seconds at its evaluations, the same at all ranks."""
         rows: list[Evaluation] = []
         # The learning rate is tiny, so that the rate under test cannot make the pilot diverge.
         optimizer_factory = replace(prepared.optimizer_factory, lr_factor=lambda _: 1e-6)
-        schedule = TrainingSchedule(rounds if self.is_steady else 2 * rounds, rounds)
         pilot = replace(prepared.with_optimizer(optimizer_factory), training_schedule=schedule)
         with suppress(DivergedError):
             self.run(replace(pilot, diagnostics=frozenset()), rows.append)
         self._pilots += 1
-        seconds = (rows[-1].seconds - rows[-2].seconds) / rounds if len(rows) > 1 else 0.0
-        return max(float(self.broadcast(f"budget/{self._pilots}", repr(seconds))), 1e-9)
+        seconds: list[float] = json.loads(
+            self.broadcast(f"budget/{self._pilots}", json.dumps([row.seconds for row in rows]))
+        )
+        return seconds
 
 
 def _end_by_clock(prepared: PreparedRun, budget_s: float) -> PreparedRun:

@@ -228,7 +228,11 @@ def _compare_methods(
 
     for seed_index, seed in enumerate(experiment.seeds):
         prepared_runs = prepare_all(experiment, chosen.methods, seed, consensus_steps, data, check)
-        numbered = list(enumerate(prepared_runs))
+        numbered = [
+            (index, prepared)
+            for index, prepared in enumerate(prepared_runs)
+            if seed_index < prepared.method.count_seeds(experiment.seeds)
+        ]
         first = seed_index % len(numbered)
         for index, prepared in numbered[first:] + numbered[:first]:
             name = f"{method_folder_name(index, prepared.label)}/seed-{seed}"

@@ -39,7 +39,10 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
     """
     options = section.model_dump() if isinstance(section, MethodSection) else {}
     if "bits" in options and options["bits"] is None:
-        options["bits"] = "auto" if topology == "auto" else 16
+        schedule = options.get("schedule")
+        options["bits"] = "auto" if "auto" in (topology, schedule) else 16
+        if schedule != "auto" and has_whole_passes(schedule):  # it has bits of its own
+            del options["bits"]
     if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
         defaults = PASS_OUTER_MOMENTA if has_whole_passes(options["schedule"]) else OUTER_MOMENTA
         default = defaults.get(_KINDS.get(optimizer or "", "Adam"), OUTER_MOMENTUM)

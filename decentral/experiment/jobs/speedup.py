@@ -13,6 +13,7 @@ from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.simulation import compare_experiment, configure_torch
+from decentral.runtime.events import omit_repeats
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 
@@ -54,8 +55,9 @@ def measure_speedup(
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:
-        runs = len(experiment.seeds) * len(resolve_methods(experiment)) if experiment.budget_s and not tune else 0
-        with show_progress(experiment.rounds, world.speaks_for_job, runs) as progress:
+        all_runs = sum(method.count_seeds(experiment.seeds) for method in resolve_methods(experiment))
+        runs = all_runs if experiment.budget_s and not tune else 0
+        with show_progress(experiment.rounds, world.speaks_for_job, runs) as progress, omit_repeats("schedule"):
             log = ranks.choose_log_callback(world)
             compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
 

@@ -31,6 +31,8 @@ def build_headline(comparison: Comparison) -> str:
     if comparison.script:
         return describe_variants(comparison)
     decentralized = [method for method in tables.sort_methods(comparison) if not method.baseline]
+    most_seeds = max((len(method.per_seed) for method in decentralized), default=0)
+    decentralized = [method for method in decentralized if len(method.per_seed) == most_seeds]
     sentences = [_describe_result(comparison, decentralized)]
     if decentralized:
         sentences += [describe_differences(decentralized[0], rival) for rival in _list_rivals(comparison)]

@@ -22,7 +22,7 @@ def describe_interval(method: MethodResult, speedup: Speedup | None) -> str:
     if speedup is None or speedup.over == method.name or speedup.median is None or not method.has_arrived:
         return ""
     if speedup.pairs < FEWEST_PAIRS:
-        return f"too few {method.run_kind}s"
+        return f"too few {method.run_kind}s" if len(method.per_seed) > 1 else ""  # the caption names single runs
     interval = format_interval(speedup)
     return f"{interval}\ntie" if speedup.finding == "no difference shown" else interval
 

@@ -173,7 +173,12 @@ def build_caption(comparison: Comparison) -> str:
     runs = max(len(method.per_seed) for method in comparison.methods) if comparison.script else len(comparison.seeds)
     if runs == 1:
         return f"One {kind}: no spread can be given."
-    return f"Cells have the median of {runs} {kind}s, and under it their range."
+    caption = f"Cells have the median of {runs} {kind}s, and under it their range."
+    counts = sorted({len(method.per_seed) for method in comparison.methods} - {runs})
+    if counts and not comparison.script:
+        fewer = [format_name(method.name) for method in sort_methods(comparison) if len(method.per_seed) < runs]
+        caption += f" Only {' or '.join(map(str, counts))} of them ran for {', '.join(fewer)}."
+    return caption
 
 
 def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> list[str]:

@@ -75,3 +75,9 @@ def test_trials_of_streaming_begin_at_its_default_for_the_optimizer(optimizer: s
     options = list_options(method_section("streaming")(name="streaming"), "auto", optimizer)
     assert options == {"bits": "auto", "outer_momentum": momentum}
     assert move("outer_momentum", momentum, -1) < 0.85 < move("outer_momentum", momentum, 1)
+
+
+@pytest.mark.parametrize(("schedule", "bits"), [("auto", "auto"), ({"pass_steps": 2}, None), (None, 16)])
+def test_trials_of_streaming_begin_at_the_bits_of_its_schedule(schedule: Any, bits: Any) -> None:
+    section = method_section("streaming")(name="streaming", schedule=schedule)
+    assert list_options(section, "ring", "torch.optim.SGD").get("bits") == bits
