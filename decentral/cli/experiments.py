@@ -2,19 +2,19 @@
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.config.shipped import find_shipped_folder, list_shipped_experiments
+from decentral.config.shipped import find_shipped_folder, summarize_shipped_experiments
 from decentral.experiment.report.console import print_table, stdout
 
 
 def list_(json: AsJson = False) -> None:
-    """List the shipped experiments; other commands take their names as FILE."""
-    summaries = {}
-    for name, file in list_shipped_experiments().items():
-        with file.open(encoding="utf-8") as lines:
-            summaries[name] = next(lines).removeprefix("#").strip()
+    """List the shipped experiments by purpose; other commands take their names as FILE."""
+    groups = summarize_shipped_experiments()
     if json:
-        print_json(summaries)
+        print_json({name: summary for summaries in groups.values() for name, summary in summaries.items()})
         return
-    print_table((), summaries.items())
+    for purpose, summaries in groups.items():
+        stdout().print(f"{purpose}:", style="bold")
+        print_table((), summaries.items())
+        stdout().print()
     stdout().print("run one by its name: decentral speedup quickstart")
     stdout().print(f"or copy its file to change it, from {find_shipped_folder('launch')}")

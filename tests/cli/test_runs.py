@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+from decentral.config.shipped import PURPOSES, list_shipped_experiments
 from tests.cli.conftest import Command
 
 
@@ -197,6 +198,9 @@ def test_the_shipped_experiments_are_listed(decentral: Command, tmp_path: Path) 
     assert summaries["quickstart"] == "Four processes learn handwritten digits by gossip, next to centralized training."
     listed = decentral("list").out
     assert all(summary in listed for summary in summaries.values()), "each on one line"
+    assert listed.startswith("First runs:\nquickstart")
+    assert [line[:-1] for line in listed.splitlines() if line.endswith(":")] == [*PURPOSES], "each has a purpose"
+    assert summaries.keys() == list_shipped_experiments().keys()
     (tmp_path / "quickstart.yaml").write_text("nodes: 4\n")
     noted = decentral("data", "show", "quickstart")
     assert (noted.code, "the shipped experiment is used, not quickstart.yaml" in noted.line) == (0, True)
