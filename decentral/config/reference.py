@@ -1,7 +1,7 @@
-"""The manual's page of all keys: `python -m decentral.config.reference > docs/reference/experiment-file.md`."""
+"""The reference of all keys of an experiment file, as Markdown: `python -m decentral.config.reference`."""
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from decentral.config.experiment import Experiment
 from decentral.config.section import Section
@@ -10,8 +10,7 @@ from decentral.config.strict_yaml import format_value
 INTRODUCTION = """\
 # The experiment file
 
-All keys of an experiment file, with their types, defaults and meaning. This page is generated from the program's own
-options (`python -m decentral.config.reference`).
+The keys of an experiment file, with their types, defaults and meaning, generated from the program's own options.
 
 ```yaml
 # ring.yaml
@@ -35,6 +34,8 @@ TITLES = {
     "TableFile": "data: a file",
     "DataFolder": "data: a folder",
     "Pretrained": "model: a pretrained one",
+    "PassSchedule": "algorithm.schedule: by passes",
+    "FragmentSchedule": "algorithm.schedule: by fragments",
 }
 """Headings of sections that have no fixed name."""
 
@@ -55,59 +56,144 @@ BOUNDS = {"exclusiveMinimum": ">", "minimum": "≥", "exclusiveMaximum": "<", "m
 Schema = Mapping[str, Any]
 
 
-def build_reference() -> str:
-    """Return the page as Markdown."""
-    _complete_classes(Section)  # older versions of pydantic need it before they write a default
-    schema = Experiment.model_json_schema()
-    page = _Page(schema["$defs"])
-    for key, part in schema["properties"].items():
-        page.find_sections(key, part)
-    lines = [INTRODUCTION, "## Top-level keys", "", *page.build_table(schema)]
-    for key in schema["properties"]:
-        titles = {name: title for name, (top_key, title) in page.sections.items() if top_key == key}
-        if titles and key not in titles.values():
-            lines += ["", f"## {key}"]
-        for name, title in titles.items():
-            section = schema["$defs"][name]
-            lines += ["", f"{'##' if title == key else '###'} {title}", "", _join_lines(section)]
-            lines += ["", *page.build_table(section)] if _own_properties(section) else []
+class Key(NamedTuple):
+    """A key of a section, as the cells of its row."""
+
+    name: str
+    kind: str
+    default: str
+    meaning: str
+
+    @property
+    def identity(self) -> "Key":
+        """What is equal in all sections that share the key; their defaults may differ."""
+        return self._replace(default="")
+
+
+def build_reference(elsewhere: Mapping[str, str] | None = None) -> str:
+    """Return the page as Markdown.
+
+    Args:
+        elsewhere: links to the sections that other pages describe, by their headings, such as `algorithm: dsgd`. A
+            link under `algorithm` stands for all methods.
+    """
+    sections = Sections(elsewhere)
+    lines = [INTRODUCTION, "## Top-level keys", "", *format_table(sections.list_keys())]
+    for top_key in sections.top_keys:
+        titles = sections.list_titles(top_key)
+        if titles and top_key not in titles:
+            lines += ["", f"## {top_key}"]
+        keys = {title: sections.list_keys(title) for title in titles}
+        shared = find_shared_keys({title: each for title, each in keys.items() if title != top_key})
+        for title in titles:
+            lines += ["", f"{'##' if title == top_key else '###'} {title}", "", sections.describe(title)]
+            link = f"#shared-keys-of-{top_key}"
+            lines += format_keys(keys[title], {key: link for key, users in shared.items() if title in users})
+        if shared:
+            lines += ["", f"### Shared keys of {top_key}", "", *format_shared_table(shared)]
     return "\n".join(lines) + "\n"
 
 
-class _Page:
-    """The sections that an experiment file may have, with their places on the page."""
+def find_shared_keys(keys: Mapping[str, Sequence[Key]]) -> dict[Key, list[str]]:
+    """Return the identities of the keys that several sections have, with the headings of those sections."""
+    users: dict[Key, list[str]] = {}
+    for title, section_keys in keys.items():
+        for key in section_keys:
+            users.setdefault(key.identity, []).append(title)
+    return {key: titles for key, titles in sorted(users.items()) if len(titles) > 1}
 
-    def __init__(self, definitions: Schema) -> None:
-        self._definitions = definitions
-        self.sections: dict[str, tuple[str, str]] = {}  # top-level key and heading, by name of the definition
 
-    def find_sections(self, top_key: str, schema: Schema, key: str = "") -> None:
+def format_keys(keys: Sequence[Key], links: Mapping[Key, str]) -> list[str]:
+    """Return the lines of a section's keys: a table, and a line for those whose identities have `links`."""
+    own = [key for key in keys if key.identity not in links]
+    shared = [
+        f"[{key.name}]({links[key.identity]})" + (f" ({key.default})" if key.default else "")
+        for key in keys
+        if key.identity in links
+    ]
+    lines = ["", *format_table(own)] if own else []
+    return [*lines, "", f"Shared keys, with their defaults: {', '.join(shared)}."] if shared else lines
+
+
+def format_table(keys: Sequence[Key]) -> list[str]:
+    """Return the lines of a table of keys."""
+    return ["| key | type | default | meaning |", "|---|---|---|---|", *map(_format_row, keys)]
+
+
+def format_shared_table(shared: Mapping[Key, Sequence[str]]) -> list[str]:
+    """Return the lines of a table of shared keys. Where two have the same name, their rows name their sections."""
+    names = [key.name for key in shared]
+    rows = []
+    for key, titles in shared.items():
+        users = ", ".join(title.rpartition(": ")[2] for title in titles)
+        meaning = f"{key.meaning} (Of {users}.)" if names.count(key.name) > 1 else key.meaning
+        rows.append(_format_row([key.name, key.kind, meaning]))
+    return ["| key | type | meaning |", "|---|---|---|", *rows]
+
+
+def _format_row(cells: Sequence[str]) -> str:
+    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+
+
+class Sections:
+    """The sections that an experiment file may have, by their headings.
+
+    Args:
+        elsewhere: as for `build_reference`.
+        page: what precedes the anchor in a link to any other section; empty on the page that has them.
+    """
+
+    def __init__(self, elsewhere: Mapping[str, str] | None = None, page: str = "") -> None:
+        _complete_classes(Section)  # older versions of pydantic need it before they write a default
+        self._schema = Experiment.model_json_schema()
+        self._definitions = self._schema["$defs"]
+        self._elsewhere = elsewhere or {}
+        self._page = page
+        self._places: dict[str, tuple[str, str]] = {}  # top-level key and heading, by name of the definition
+        self.top_keys: list[str] = [*self._schema["properties"]]
+        for key, part in self._schema["properties"].items():
+            self._find_sections(key, part)
+        self._by_title = {title: self._definitions[name] for name, (_, title) in self._places.items()}
+        assert len(self._by_title) == len(self._places), "two sections have the same heading"
+
+    def list_titles(self, top_key: str) -> list[str]:
+        """Return the headings of the sections under a top-level key, without those that stand elsewhere."""
+        return [title for key, title in self._places.values() if key == top_key and title not in self._elsewhere]
+
+    def describe(self, title: str) -> str:
+        """Return the description of a section."""
+        return _join_lines(self._by_title[title])
+
+    def _find_sections(self, top_key: str, schema: Schema, key: str = "") -> None:
         """Record the sections that a key's schema refers to, directly or through another section."""
-        names = [name for name in dict.fromkeys(_find_references(schema)) if name not in self.sections]
+        names = [name for name in dict.fromkeys(_find_references(schema)) if name not in self._places]
         for name in names:
             title = f"{top_key}.{key}" if key else top_key
             if constant := self._constant(name):
                 title = f"{key or top_key}: {constant}"
-            self.sections[name] = top_key, TITLES.get(name, title)
+            self._places[name] = top_key, TITLES.get(name, title)
         for name in names:  # afterwards, or a method that another one wraps would be named after that key
             for part_key, part in self._definitions[name].get("properties", {}).items():
-                self.find_sections(top_key, part, part_key)
+                self._find_sections(top_key, part, part_key)
 
     def _constant(self, name: str) -> str | None:
         found: str | None = self._definitions[name].get("properties", {}).get("name", {}).get("const")
         return found
 
-    def build_table(self, section: Schema) -> list[str]:
-        """Return the rows of a section's keys."""
-        rows = ["| key | type | default | meaning |", "|---|---|---|---|"]
+    def list_keys(self, title: str | None = None) -> list[Key]:
+        """Return the keys of a section; by default those of the top level."""
+        section = self._schema if title is None else self._by_title[title]
+        keys = []
         for key, part in _own_properties(section).items():
             is_required = key in section.get("required", ())
             default = "**required**" if is_required else self._format_default(part.get("default"))
             allows_null = {"type": "null"} in part.get("anyOf", ()) and (is_required or part.get("default") is not None)
             kind = self._describe_type(part) + (" or `null`" if allows_null else "")
-            cells = (f"`{key}`", kind, default, _join_lines(part) or MEANINGS.get(key, ""))
-            rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
-        return rows
+            keys.append(Key(f"`{key}`", kind, default, _join_lines(part) or MEANINGS.get(key, "")))
+        return keys
+
+    def _link(self, title: str) -> str:
+        return self._elsewhere.get(title, f"{self._page}#{_anchor(title)}")
 
     def _format_default(self, value: Any) -> str:
         if isinstance(value, list) and value and all(isinstance(one, dict) for one in value):
@@ -126,12 +212,14 @@ class _Page:
     def _describe_type(self, schema: Schema) -> str:
         if "$ref" in schema:
             name = schema["$ref"].rpartition("/")[2]
-            title = self.sections[name][1]
-            return f"[{self._constant(name) or title}](#{_anchor(title)})"
+            title = self._places[name][1]
+            return f"[{self._constant(name) or title}]({self._link(title)})"
         if options := [one for one in schema.get("anyOf") or schema.get("oneOf") or () if one != {"type": "null"}]:
             if len(options) > MAX_ALTERNATIVES:
-                group = self.sections[next(_find_references(options))]
-                return f"one of the sections from [{group[1]}](#{_anchor(group[1])}) on"
+                _, first = self._places[next(_find_references(options))]
+                if (kind := first.partition(":")[0]) in self._elsewhere:
+                    return f"a [method]({self._elsewhere[kind]})"
+                return f"one of the sections from [{first}]({self._link(first)}) on"
             return " or ".join(dict.fromkeys(map(self._describe_type, options)))
         if "enum" in schema or "const" in schema:
             return ", ".join(f"`{one}`" for one in schema.get("enum", [schema.get("const")]))

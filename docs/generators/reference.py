@@ -2,6 +2,7 @@
 
 import ast
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import typer
 
 from decentral.cli.main import app
 from decentral.config.reference import build_reference
+from decentral.config.shipped import summarize_shipped_experiments
 from docs.generators import api_page, combinations, methods_page
 
 ROOT = Path(__file__).parents[2]
@@ -65,11 +67,22 @@ def build_graphs() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def build_experiments() -> str:
+    introduction = "Commands take these names in place of a file, as in `decentral speedup quickstart`."
+    parts = ["# Shipped experiments", NOTE, f"{introduction} The files are in `launch/`; `decentral list` shows them."]
+    for purpose, summaries in summarize_shipped_experiments().items():
+        rows = [f"| `{name}` | {summary} |" for name, summary in summaries.items()]
+        parts += [f"## {purpose}", "\n".join(["| name | what it runs |", "|---|---|", *rows])]
+    return "\n\n".join(parts) + "\n"
+
+
 PAGES: dict[str, Callable[[], str]] = {
-    "experiment-file.md": build_reference,
+    "experiment-file.md": lambda: build_reference(methods_page.link_members("")),
+    "experiments.md": build_experiments,
     "commands.md": build_commands,
     "graphs.md": build_graphs,
-    "methods.md": methods_page.build_page,
+    "methods.md": methods_page.build_overview,
+    **{f"methods/{family}.md": partial(methods_page.build_family, family) for family in methods_page.TITLES},
     "api.md": api_page.build_page,
     "combinations.md": combinations.build_page,
 }
