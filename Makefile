@@ -135,7 +135,7 @@ $(VENV)/compiled: $(VENV)/installed
 		-s clock.gradient_s=0.02 > $@.log 2>&1 || { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@
 
-# The tables of step times in docs/results/speed.md, into bench/: half an hour, on a quiet machine, as root for the network lab.
+# The tables of step times in docs/results, into bench/: half an hour, on a quiet machine, as root for the network lab.
 STEP := $(BIN)/decentral bench step launch/bench_step.yaml
 bench: $(VENV)/installed
 	rm -rf bench && mkdir bench

@@ -16,7 +16,7 @@ COMMANDS = (
     "decentral check experiment.yaml",
     "decentral simulate experiment.yaml",
     "decentral train experiment.yaml",
-    "torchrun --standalone --nproc-per-node 4 my_loop.py",
+    "torchrun --master-port 29500 --nproc-per-node 4 my_loop.py",
 )
 
 

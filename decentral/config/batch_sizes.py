@@ -40,7 +40,7 @@ class NormTest(GrowingBatch):
     eta: float = Field(0.5, gt=0)
     """The smaller, the larger the batches."""
     every: int = Field(1, ge=1)
-    """Only one of so many batches is tested."""
+    """Number of batches from one test to the next."""
 
 
 AdaptiveBatch = Annotated[DiveBatch | NormTest | FixedBatch, ByName, NameShorthand]

@@ -143,13 +143,13 @@ class Clock(Section):
     """Algorithm of centralized methods and of merges: ring, as in gloo; fastest: the best of a ring, recursive halving
     and all links at once, if need be with the slowest node as a leaf."""
     real_size: RealSize | None = None
-    """Charges free-running streams the processor time, and sets them the limits, that they have at this size."""
+    """A larger model that this one stands in for. Free-running streams get its processor time and its limits."""
     loss: float = Field(0.0, ge=0, le=0.9)
     """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged."""
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)
-    """Steps of the mean node after which the run fails if a node that waits for others, or for ever, made none."""
+    """The run fails if a node has waited for others, without a step, while the mean node took this many steps."""
     log: bool = False
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None

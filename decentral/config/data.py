@@ -42,7 +42,7 @@ class Images(Section):
     """Images that are brought to mean 0 and standard deviation 1 in each channel."""
 
     standardize_by: Literal["training", "test"] = "training"
-    """Images whose mean and standard deviation are used for all; differential privacy needs test."""
+    """Which images give the mean and standard deviation that scale all images; differential privacy needs test."""
 
 
 class Digits(Images):
@@ -109,8 +109,8 @@ class Columns(Section):
     """
 
     context: int | None = Field(None, ge=2, le=1 << 20)
-    """Tokens of a sample, if the file or folder is text for a language model. With gru, gpt or a pretrained model it is
-    read so anyway, with 64."""
+    """Tokens of a sample. With this key, the file or folder is read as text for a language model. The models gru and
+    gpt, and pretrained ones, imply a context of 64."""
     _is_earlier: bool = PrivateAttr(default=False)
 
     @property

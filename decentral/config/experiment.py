@@ -27,9 +27,10 @@ class Transport(Section):
     """Transport of messages, over one link per edge of the graph."""
 
     name: TransportName = "auto"
-    """auto, edge by edge: NCCL between different GPUs; shared memory on one host; else MPI under mpirun, or gloo. An
-    all-reduce, and DDP, use NCCL or shared memory if all ranks can; else gloo. tcp is encrypted, and needs one port a
-    host. It replaces gloo with `survive`, and in auto for methods that never wait, such as streaming."""
+    """auto chooses for each edge: NCCL between different GPUs, shared memory on one host, MPI under mpirun, and
+    otherwise gloo. All-reduce and DDP use NCCL or shared memory if all ranks can, and otherwise gloo. tcp is encrypted,
+    and needs one port on each host. It takes the place of gloo with `survive`, and under auto for asynchronous
+    methods."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
     """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4); a large message gets
     more time, one second for each 10 MB."""
@@ -52,17 +53,17 @@ class Transport(Section):
     heal: bool = False
     """Whether the neighbors of a missing node link with each other until it is back, with `survive`."""
     max_refusals: int = Field(3, ge=1)
-    """Wrong messages after which a node does not link with their sender again, with `survive`; and spikes in a row
-    from which a node comes back."""
+    """With `survive`, the number of invalid messages after which a node no longer links with their sender. It is also
+    the number of spikes in a row after which a node no longer comes back."""
     max_magnitude: float | None = Field(1e4, gt=1)
-    """Factor by which a received number may exceed the largest of the node's own, or 1, with `survive`; null for
-    any, and then no node checks its steps for spikes."""
+    """With `survive`, a message is refused if one of its numbers exceeds this factor times the largest number of the
+    node's own model, which counts as at least 1. null turns off this check, and the check of steps for spikes."""
     restarts: int = Field(0, ge=0, le=1000)
     """How often `train` starts the process of a failed node again, with `survive`; it takes a neighbor's model.
     Under torchrun the default is its --max-restarts."""
     independent_hosts: bool = False
-    """Whether SIGTERM on the first host, and an exception in your code, concern only their own host, with `survive` on
-    several hosts. By default they end the job. An exception on most hosts still does."""
+    """With `survive` on several hosts, whether the job goes on after SIGTERM on the first host, and after an exception
+    in your code on a minority of the hosts. By default both end the job."""
     vacant: list[Annotated[int, Field(ge=1)]] = Field([])
     """Nodes of the graph that `train` does not start, with `survive`; `decentral join` adds them to the running job."""
 
@@ -108,7 +109,7 @@ class Metric(OwnCode):
     name: str = Field(pattern=f"{OWN_CODE_PATTERN}|^loss$|^perplexity$")
     """`module:function`; or loss, the test loss; or perplexity, its exponential."""
     better: Literal["higher", "lower"] = "higher"
-    """Which values are better: those of the worst node and the best method depend on it. Lower for those two."""
+    """Whether higher or lower values are better. For loss and perplexity, the default is lower."""
     target: float | None = None
     """Score to reach, in place of the experiment's `target`."""
 
@@ -123,23 +124,23 @@ class Metric(OwnCode):
 class Tune(Section):
     """Choice of each method's settings by `speedup --tune`: the best of some trials on validation samples.
 
-    The best trial takes `target_model` to the `target` first. Where that decides nothing, its score does, or without a
-    target that of the averaged model; then the loss, which alone decides after `budget_s`. The test set is not used.
+    The trial that first reaches the `target` wins. Otherwise the best score wins, and among equal scores the lowest
+    loss. With `budget_s`, the loss alone decides. The test set is not used.
     """
 
     lr: list[Annotated[float, Field(gt=0)]] | None = Field(None, min_length=2)
     """Grid of learning rates, which replace every method's `optimizer.lr`."""
     trials: int | None = Field(None, ge=2)
-    """In place of a grid: the most trials of each method, in a search that begins at its own settings. It moves in turn
-    lr, every, bits, outer_momentum, outer_lr, server_lr and buffer, where the method has them."""
+    """Largest number of trials for each method, in a search that replaces the grid. The search begins at the method's
+    own settings, and changes lr, every, bits, rank, outer_momentum, outer_lr, server_lr and buffer in turn."""
     only: dict[str, Annotated[list[str], Field(min_length=1)]] = Field({})
-    """Those of these settings that the search moves, by a method's label, such as `{streaming auto: [lr]}`."""
+    """Restricts the search to some settings, for the method with a given label, such as `{streaming auto: [lr]}`."""
     validation: float = Field(0.2, gt=0, lt=1)
     """Share of training samples set aside for validation, before the others are dealt to the nodes."""
     seeds: list[Annotated[int, Field(ge=0, lt=2**31)]] | None = Field(None, min_length=1)
     """Seeds of the tuning runs; by default the two numbers after the experiment's largest, which are not reported."""
     seed: int | None = Field(None, ge=0, lt=2**31)
-    """The same, if it is a single one."""
+    """Seed of the tuning runs; short for `seeds` with one entry."""
     rounds: int | None = Field(None, ge=1)
     """Rounds of the tuning runs; by default the experiment's."""
 
@@ -158,10 +159,10 @@ class Method(Section):
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
     nodes: int | None = Field(None, ge=1)
-    """Number of first nodes that train, on all samples. With 1 and `algorithm: allreduce`, the baseline is one node
-    that sends nothing. Other numbers leave the last nodes out, such as slow ones, and need a simulation."""
+    """Number of nodes that train. They are the first ones, and divide all samples among them. With 1 and
+    `algorithm: allreduce`, the baseline is one node that sends nothing. Other numbers need a simulation."""
     order: DataOrder | None = None
-    """Order of this method's samples; `default` for that without the key."""
+    """Order of this method's samples; `default` for shuffled epochs, whatever the experiment has."""
     adaptive_batch: AdaptiveBatch | None = None
     """Growth of this method's batches; `none` for a fixed size."""
     sparsity: SparsitySection | None = None
@@ -186,8 +187,8 @@ class Experiment(Section):
     gradients, and exchange a share of the model each. A simulated node is the same with any number."""
     rounds: int = Field(ge=1, le=10**9)
     """Rounds to train; in a round every node takes one step. Here and in `evaluate_every`, `warmup`, `at`, `offset`
-    and `every`, a length may also be given as `5 epochs`: until all nodes together have drawn five times as many
-    samples as the training set has."""
+    and `every`, a length may also be given as `5 epochs`. In an epoch, all nodes together draw as many samples as the
+    training set has."""
     batch_size: Annotated[int, Field(ge=1)] | Annotated[list[Annotated[int, Field(ge=1)]], Field(min_length=1)] = 32
     """Samples per node and step; a list has one number for each node."""
     adaptive_batch: AdaptiveBatch | None = None
@@ -200,23 +201,22 @@ class Experiment(Section):
     duration_s: float | None = Field(None, gt=0)
     """Seconds of the run's clock that asynchronous methods run; by default they run for `rounds` steps of each node."""
     budget_s: float | None = Field(None, gt=0)
-    """Seconds that each method of `speedup` trains, before its merge. The learning-rate schedule, which is laid out
-    over `rounds`, is stretched to that time; a method with rounds takes no more of them."""
+    """Seconds that each method of `speedup` trains, not counting the final averaging. The learning-rate schedule is
+    stretched to that time. A method that runs in rounds stops earlier if it reaches `rounds`."""
     evaluate_every_s: float | None = Field(None, gt=0)
     """Seconds between evaluations of runs with duration_s or budget_s; by default a twentieth of it."""
     diagnostics: list[Diagnostic] = Field(["gradients", "predictions"])
-    """Further measures of evaluations, not counted as training time. gradients: their heterogeneity and diversity, on
-    up to 256 samples per node, for one more mean over all nodes. predictions: disagreement with the averaged model.
-    edges: a bound on the consensus distance from neighbors' differences; real processes need one more mean per node.
-    sharpness: tr H and tr(H Xi) at the averaged model, for 32 Hessian-vector products per node and 16 more means.
-    objective: the averaged model's loss on all training samples, plus weight decay's term; for the models linear and
-    logistic also its excess over the optimum, and the distance from that."""
+    """What evaluations measure besides the scores; this is not counted as training time. gradients: how much the
+    nodes' gradients differ, which costs one all-reduce. predictions: how often a node disagrees with the averaged
+    model. edges: a bound on the consensus distance, which costs real processes one all-reduce for each node. sharpness:
+    the curvature of the loss, which costs 32 Hessian-vector products on each node and 16 all-reduces. objective: the
+    training loss with weight decay; for the models linear and logistic, also how far that is from the optimum."""
     target: float | None = None
     """Target score: least accuracy or, for regression, largest test loss. For a loss or a perplexity with classes, give
     `metric` the target."""
     target_model: Literal["merged", "every-node"] = "every-node"
-    """Which time to the target leads; tables have both. merged: until the mean of all models has it, with the time of
-    one merge. every-node: until every node's own model has it."""
+    """The model whose time to the target ranks the methods. merged: the mean of all models, including the time to
+    compute it once. every-node: the worst of the nodes' own models. The report has both times."""
     metric: Annotated[Metric, NameShorthand] | None = None
     """A score beside accuracy: loss, perplexity, or your own as `module:function`."""
     dtype: Literal["float32", "float64"] = "float32"
@@ -230,13 +230,13 @@ class Experiment(Section):
     threads: int = Field(1, ge=1, le=256)
     """Threads of torch per rank, the same in train and simulate, since the last bits of a sum depend on them."""
     vectorize: bool | None = None
-    """Whether the simulator computes all nodes' gradients of a round in one batch, by `torch.func`; a notice says why
-    if it cannot. Results then differ from those of real ranks by rounding. By default sweeps and the trials of tuning
-    do so."""
+    """Whether the simulator computes the gradients of all nodes in one batch, by `torch.func`. Results then differ
+    from those of real ranks by rounding. It is on by default in sweeps and in the trials of tuning. If it is not
+    possible, a notice says why."""
     data: Data
     targets: Literal["classes", "numbers"] | None = None
-    """Targets of your own data: classes, or numbers to predict. By default integers and one-hot rows are classes; in
-    a table, integers such as prices, of which many occur only once, are numbers."""
+    """Whether the targets of your own data are classes or numbers. By default, integers and one-hot rows are classes.
+    But a table's integers are numbers if many of them occur only once, as prices do."""
     workers: int = Field(0, ge=0, le=256)
     """Processes per rank that load samples ahead, if your own data returns data sets of torch; simulated nodes share
     them."""
@@ -252,8 +252,8 @@ class Experiment(Section):
     model: Models
     optimizer: Annotated[Optimizer, NameShorthand] = Optimizer()
     max_grad_norm: float | None = Field(None, gt=0)
-    """Norm to which a node's gradient is clipped, for all methods; ddp clips the mean of all nodes'. streaming
-    raises it for SGD, to the same effect."""
+    """Norm to which each node clips its gradient; ddp clips the mean gradient. With SGD, streaming raises the norm, so
+    that clipping slows it no more than it slows ddp."""
     regularizers: Regularizers | None = None
     """Noise in the model's layers and penalties on its weights: one, or a list; none by default."""
     sparsity: SparsitySection | None = None
@@ -264,9 +264,9 @@ class Experiment(Section):
     """Share of the nodes that take part at a time, such as 0.1, or a file that says when each is available. All take
     part by default, and in the baselines allreduce and ddp."""
     weight_matching: Annotated[Matching, NameShorthand] | None = None
-    """Averages before which hidden units are put into a common order: evaluation, or mixing; none by default."""
+    """When hidden units are put into a common order before an average: in evaluation, or also in mixing."""
     order: DataOrder | None = None
-    """Order in which a node visits its samples; by default shuffled epochs without a rest that fills no minibatch."""
+    """Order in which a node visits its samples; by default shuffled epochs, without incomplete minibatches."""
     compare: list[Method] = Field([])
     """Further methods that `speedup` runs beside the file's own."""
     baselines: list[Method] = Field(
@@ -274,8 +274,8 @@ class Experiment(Section):
     )
     """Centralized methods that `speedup` compares with."""
     limit: bool = False
-    """Whether `speedup` also simulates all-reduce over a network that costs nothing. Its time to the target over that
-    of a method is the method's efficiency; with `budget_s` and no target, its time to the method's last test loss."""
+    """Whether `speedup` also simulates the limit: all-reduce over a network that costs nothing. A method's efficiency
+    is the limit's time divided by the method's, to reach the target or else the method's last test loss."""
     tune: Tune | None = None
     """Trials by which `speedup --tune` chooses the settings of each method; other commands ignore them."""
     sweep: dict[str, Any] = Field({}, exclude=True)
@@ -286,11 +286,11 @@ class Experiment(Section):
     clock: Clock | None = None
     """Virtual time of simulated runs, which have none by default; real processes use wall-clock time."""
     stragglers: list[SlowTime] = Field([])
-    """Nodes that are slowed down. Real processes sleep after each gradient, in proportion to its time, or with cpu get
-    that share of one core. Random intervals depend on the seed, and are the same in simulated runs with a clock."""
+    """Nodes that are slowed down. A real process sleeps after each gradient, in proportion to its time; with `cpu` it
+    gets that share of one core instead. Random intervals follow from the seed, in simulations too."""
     least_gradient_s: float | None = Field(None, gt=0)
-    """Minimum seconds per gradient on real processes, which sleep for the rest, so that more nodes than cores do not
-    wait for a core. Stragglers are slower than this; simulated runs have clock.gradient_s."""
+    """Least seconds that a gradient takes on a real process, which sleeps for the rest. Use it to run more nodes than
+    you have cores. Stragglers are slower still. In simulated runs, set `clock.gradient_s` instead."""
     checkpoint: Checkpoint = Checkpoint()
     """Times and number of checkpoints."""
     tensorboard: bool = False

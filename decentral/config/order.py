@@ -10,7 +10,7 @@ Pacing = Literal["linear", "quadratic", "root", "step", "exponential", "logarith
 
 
 class DefaultOrder(Section):
-    """As without the key: a new permutation in each epoch, whose rest is skipped if it fills no minibatch."""
+    """The default: a new permutation in each epoch. Its last samples are skipped if they fill no minibatch."""
 
     name: Literal["default"]
 

@@ -330,7 +330,7 @@ class Peer:
         return weighted_sum(self.row(turn).weights, vectors, out=torch.empty_like(x))
 
     def drift(self, x: Tensor, received: Mapping[int, Payload], turn: int | None = None, *, out: Tensor) -> Tensor:
-        """Write `sum_j w_ij x_j - x_i`, the change of `x: (d,)` by mixing, into `out: (d,)` in one pass."""
+        """Write `sum_j w_ij x_j - x_i`, the change of `x: (d,)` by mixing, into `out: (d,)` in one sweep."""
         weights = dict(self.row(turn).weights)
         weights[self.node] -= 1
         return weighted_sum(weights, first_tensors(self.node, x, received), out)

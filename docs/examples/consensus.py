@@ -1,4 +1,4 @@
-"""Average consensus: `torchrun --nproc-per-node 4 consensus.py`, or `mpirun -n 4 python consensus.py`."""
+"""Average consensus: `torchrun --master-port 29500 --nproc-per-node 4 consensus.py`, or by mpirun."""
 
 import torch
 

@@ -35,7 +35,7 @@ def read_header(path: Path) -> dict[str, str]:
 def run_example(path: Path) -> str:
     """Type the command of an example's header in its folder; return the last line that it prints."""
     folder = path.parent
-    done = type_commands(read_header(path)["Run"].replace("torchrun", "torchrun --standalone") + " 2> log", folder)
+    done = type_commands(read_header(path)["Run"] + " 2> log", folder)
     if done.returncode:
         raise subprocess.SubprocessError((folder / "log").read_text()[-3000:])
     return done.stdout.splitlines()[-1]

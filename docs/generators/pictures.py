@@ -1,6 +1,6 @@
 """Draws the pictures of the manual: `python -m docs.generators.pictures`, or with some names for those alone.
 
-`curves` needs Fashion-MNIST, and `report` needs Chromium.
+`report` needs Chromium.
 """
 
 import json
@@ -21,9 +21,6 @@ from PIL import Image
 import decentral
 from decentral.topology.drawing.layout import compute_layout
 from launch.benchmarks.fine_tuning_summaries import find_best, read_summaries
-from launch.benchmarks.situations.cells import read_cells, select
-from launch.benchmarks.situations.runs import repeat
-from launch.benchmarks.situations.table import METHODS
 
 ROOT = Path(__file__).parents[2]
 BLUE, ORANGE, GRAY, RED = "#3b82d6", "#e59a2b", "#55606e", "#d6452f"
@@ -72,21 +69,6 @@ def draw_timeline(path: Path, scratch: Path) -> None:
         axes.tick_params(length=0)
         axes.spines[:].set_visible(False)
     axes.set_xlabel("time \N{RIGHTWARDS ARROW}", loc="right")
-    save(figure, path)
-
-
-def draw_curves(path: Path, _: Path) -> None:
-    figure = Figure(figsize=(8, 3.2), layout="constrained")
-    axes = figure.add_subplot(xlabel="virtual seconds", ylabel="test loss of the merged model", yscale="log")
-    axes.set_yticks([0.4, 0.6, 1, 2], ["0.4", "0.6", "1", "2"])
-    axes.minorticks_off()
-    cells = select(read_cells(), "one_slow_link")
-    for name in (name for name in METHODS if name in cells):
-        title, color, marker = METHODS[name]
-        seconds, loss = zip(*((row.seconds, row.test_loss) for row in repeat(cells[name])[1:]), strict=True)
-        axes.plot(seconds, loss, marker=marker, color=color, markersize=4, label=title.replace("`", ""))
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside right upper", frameon=False, fontsize=9)
     save(figure, path)
 
 
@@ -206,7 +188,6 @@ def draw_paper(name: str, y: str, x: str, path: Path, scratch: Path) -> None:
 PICTURES: dict[str, Callable[[Path, Path], None]] = {
     "graphs": draw_graphs,
     "timeline": draw_timeline,
-    "curves": draw_curves,
     "fine-tuning": draw_fine_tuning,
     "step": draw_step,
     "fragment": draw_fragment,

@@ -67,7 +67,7 @@ def main(kills: int, every_s: float) -> None:
     random, killed = np.random.default_rng(0), 0
     with TemporaryDirectory() as name:
         folder = Path(name)
-        command = ["torchrun", "--standalone", "--nproc-per-node", str(NODES), f"--max-restarts={kills}", __file__]
+        command = ["torchrun", "--master-port=29500", f"--nproc-per-node={NODES}", f"--max-restarts={kills}", __file__]
         job = subprocess.Popen([*command, name], stderr=subprocess.DEVNULL)
         steps, due_s = folder / "steps", 0.0
         while job.poll() is None and (killed < kills or time.time() < due_s):

@@ -1,6 +1,6 @@
 """Failures on hosts of the lab: `python -m launch.benchmarks.failures power|steps|accidents`, as root.
 
-Tests of tests/hosts run fewer or smaller jobs of the same kinds. docs/results/failures.md has the tables.
+Tests of tests/hosts run fewer or smaller jobs of the same kinds. docs/results/accidents.md has a table.
 """
 
 import sys

@@ -1,6 +1,6 @@
 """Emulated links, plans and bits in the lab: `python -m launch.benchmarks.networks [PART]...`, as root.
 
-The parts are `paced`, `plans` and `drop`. docs/results/streaming.md has the tables.
+The parts are `paced`, `plans` and `drop`.
 """
 
 import json

@@ -1,7 +1,7 @@
 """torchft and hivemind beside decentral, on one loop in the lab: `python -m launch.benchmarks.peers --help`, as root.
 
 Each is installed into an environment of its own. No run is made twice.
-docs/results/situations.md says what the columns mean.
+docs/results/peers.md says what the columns mean.
 """
 
 import json

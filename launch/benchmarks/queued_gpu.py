@@ -1,6 +1,6 @@
 """Steps of a pass behind queues of several lengths, on the stand-in for a GPU's timing.
 
-torchrun --standalone --nproc-per-node 2 -m launch.benchmarks.queued_gpu
+torchrun --master-port 29500 --nproc-per-node 2 -m launch.benchmarks.queued_gpu
 """
 
 import decentral

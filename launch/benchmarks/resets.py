@@ -1,6 +1,6 @@
 """A small ReLoRA by DDP and by streams, and what watching for resets costs a step.
 
-torchrun --standalone --nproc-per-node 2 -m launch.benchmarks.resets relora
+torchrun --master-port 29500 --nproc-per-node 2 -m launch.benchmarks.resets relora
 python -m launch.benchmarks.resets cost
 """
 

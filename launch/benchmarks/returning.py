@@ -1,7 +1,7 @@
 """How soon a killed host trains again: `python -m launch.benchmarks.returning`, as root.
 
 Three hosts of the lab train by `streaming` and AdamW, with a sleep for the gradient.
-docs/results/links.md has the table.
+docs/results/coming-back.md has the table.
 """
 
 import re

@@ -1,4 +1,4 @@
-# my_loop.py: python my_loop.py, or torchrun --standalone --nproc-per-node 4 my_loop.py
+# my_loop.py: python my_loop.py, or torchrun --master-port 29500 --nproc-per-node 4 my_loop.py
 import torch
 from sklearn.datasets import load_digits  # of scikit-learn: pip install 'decentral[data]'
 from torch import nn

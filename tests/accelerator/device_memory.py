@@ -1,6 +1,6 @@
 """Peak bytes a parameter on a GPU, by torch's allocator, with AdamW and a trainer's checkpoint.
 
-    torchrun --standalone --nproc-per-node 2 -m tests.accelerator.device_memory
+    torchrun --master-port 29500 --nproc-per-node 2 -m tests.accelerator.device_memory
 
 It prints one JSON mapping, by the parameters' dtype.
 """

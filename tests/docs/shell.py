@@ -2,6 +2,7 @@
 
 import os
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -23,7 +24,10 @@ def copy_checkout(folder: Path) -> None:
 
 
 def type_commands(commands: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    """Run them in bash, which stops at the first that fails."""
+    """Run them in bash, which stops at the first that fails. The manual's port becomes a free one."""
+    with socket.socket() as free:
+        free.bind(("", 0))
+        commands = commands.replace("--master-port 29500", f"--master-port {free.getsockname()[1]}")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     return subprocess.run(
         ["bash", "-e", "-c", commands],

@@ -58,6 +58,13 @@ def test_no_line_begins_with_a_percent_sign(page: Path) -> None:
 
 
 @every_page
+def test_no_command_lets_strangers_run_code(page: Path) -> None:
+    """Without a port of its own, torchrun on one host uses the rendezvous that unpickles what it is sent."""
+    commands = [line for text in blocks(page, "sh") for line in text.splitlines() if "torchrun --" in line]
+    assert not [line for line in commands if "--master-port" not in line and "netlab" not in line]
+
+
+@every_page
 def test_programs_are_valid_and_import_what_there_is(page: Path) -> None:
     for program in blocks(page, "python"):
         for node in ast.walk(ast.parse(program)):
@@ -125,4 +132,4 @@ def test_the_ways_of_the_design_page_name_functions_that_exist() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 170
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 150

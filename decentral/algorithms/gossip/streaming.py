@@ -43,8 +43,8 @@ class Streaming(StreamingMethod):
     """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
-    """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
-    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum. With
+    """mu: Nesterov's momentum on a fragment's change between two averages; at most k / (k + 3) in the k-th.
+    By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum. With
     `schedule: auto` or `pass_steps`, 0.9 for Adam or AdamW, and 0.5 for a model with Muon. 0 for other optimizers,
     and with `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1

@@ -85,10 +85,10 @@ class GossipOptimizer(Optimizer):
     ) -> Iterator[int]:
         """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
 
-        With most methods this is `range(steps)`. With token methods a node has a pass for each visit. With
-        asynchronous ones the step is that of the mean node: a fast rank has more passes, and all ranks end together.
+        With most methods this is `range(steps)`. With token methods a node has an iteration for each visit. With
+        asynchronous ones the step is that of the mean node: a fast rank has more iterations, and all end together.
 
-        Each pass calls `step()` once. A pass that does not, as after a bad minibatch, is a step in which this node
+        Each iteration calls `step()` once. One that does not, as after a bad minibatch, is a step in which this node
         communicates, but has no gradient of its own.
 
         Calls follow each other: the second `steps(100)` yields 100 to 199. Steps that are done are skipped, after

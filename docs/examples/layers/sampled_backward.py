@@ -9,7 +9,7 @@ c minimizes (1 - P) / (k - c). The forward pass does not know |g_j| yet, and tak
 Covers: the estimator, in linear layers; not the memory of transformers.
 Our form: D-SGD on a ring; each node has its own k and its own stored norms.
 Checked against: authors' code (zirui-ray-liu/WTACRS).
-Run: torchrun --nproc-per-node 4 sampled_backward.py
+Run: torchrun --master-port 29500 --nproc-per-node 4 sampled_backward.py
 """
 
 import torch

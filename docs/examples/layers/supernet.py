@@ -9,7 +9,7 @@ authors' code, the loss is not divided by p, so its gradient is biased.
 Covers: both samplers. Nine paths are too few to show that the ranking improves.
 Our form: weights gossip by D-SGD, the operations' scores are mixed once an epoch, and those of samples stay local.
 Checked against: authors' code (ShunLu91/PA-DA).
-Run: torchrun --nproc-per-node 4 supernet.py
+Run: torchrun --master-port 29500 --nproc-per-node 4 supernet.py
 """
 
 from itertools import product

@@ -9,7 +9,7 @@ Covers: the surrogate, with steps of a fixed rate in place of the authors' line 
 Our form: D-SGD with `every: m`, so that one message also serves m steps.
 Checked against: authors' code (WilderLavington/Target-Based-Surrogates-For-Stochastic-Optimization),
 which scales the terms otherwise.
-Run: torchrun --nproc-per-node 4 surrogates.py
+Run: torchrun --master-port 29500 --nproc-per-node 4 surrogates.py
 """
 
 from functools import partial

@@ -8,7 +8,7 @@ detached. The last layer minimizes the task's loss.
 Covers: linear layers; not convolutions or recurrent networks.
 Our form: each layer is wrapped by itself and trained in its turn, so that only one is sent at a time. P_l is common.
 Checked against: nothing yet; it follows a summary of the paper.
-Run: torchrun --nproc-per-node 4 target_projection.py
+Run: torchrun --master-port 29500 --nproc-per-node 4 target_projection.py
 """
 
 import torch

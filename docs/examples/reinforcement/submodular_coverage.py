@@ -8,7 +8,7 @@ log-probability is weighted by F(whole path) - F(path before the action), less a
 Covers: the estimator, with a table of logits by time and cell; not policies that see their history.
 Our form: D-SGD on a ring; each node starts in another corner of a grid.
 Checked against: nothing yet. The weights in `main.py` of manish-pra/non-additive-RL differ, and give another gradient.
-Run: torchrun --nproc-per-node 4 submodular_coverage.py
+Run: torchrun --master-port 29500 --nproc-per-node 4 submodular_coverage.py
 """
 
 import torch

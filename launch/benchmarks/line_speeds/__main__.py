@@ -60,18 +60,22 @@ def measure_point(curve: str, ratio: float, seeds: int) -> float:
 
 
 def draw(speedups: dict[str, list[float]]) -> None:
-    figure = Figure(figsize=(8, 4.4), layout="constrained")
+    figure = Figure(figsize=(8, 3.8), layout="constrained")
     axes = figure.subplots()
-    for (curve, points), marker in zip(speedups.items(), "o.s^vDPX*", strict=True):
+    for (curve, points), marker in zip(speedups.items(), "o.s^v.DPX*", strict=True):
         style = {"linewidth": 3, "zorder": 3} if curve == AUTO else {"linewidth": 1.2, "markersize": 5}
-        if curve != FIXED:
+        if curve not in (FIXED, "accumulating DDP"):
             axes.loglog(RATIOS, points, marker=marker, linestyle="--" if "DDP" in curve else "-", label=curve, **style)
     axes.axhline(1, color="black", linewidth=1, label="DDP in 16 bits")
     axes.minorticks_off()
     axes.set_xticks(RATIOS, map(str, RATIOS))
     ticks = (0.25, 0.5, 1, 2, 4, 8)
     axes.set_yticks(ticks, [f"{tick}x" for tick in ticks])
-    axes.set(xlabel="steps that a model of 32 bits takes over a line", ylabel="speed-up to the same loss")
+    axes.set(xlabel="steps that a model of 32 bits takes over a host's line", ylabel="speed-up to the same loss")
+    rates = axes.secondary_xaxis("top")
+    rates.minorticks_off()
+    rates.set_xticks(RATIOS, [f"{32 / ratio:g}" for ratio in RATIOS])
+    rates.set_xlabel("Gbit/s of that line, for a billion parameters and steps of 1 s")
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside right center", frameon=False, fontsize=9)

@@ -42,6 +42,7 @@ CURVES: dict[str, list[Contender]] = {
         *(Centralized(POWERSGD | {"rank": rank}) for rank in (4, 8, 16)),
         Centralized(POWERSGD | {"rank": 8, "every": 2}),
     ],
+    "accumulating DDP": [Centralized(DDP | {"every": every}) for every in (2, 4)],
     "choco": [
         *(Contender(CHOCO, "complete", scale_rate(factor)) for factor in (1, 2, 4)),
         Contender(CHOCO | OVERLAPPED, "complete", scale_rate(0.5)),

@@ -26,34 +26,23 @@ BY_HAND = ("two levels", "slow nodes left out")
 """Rivals that are our own method, with groups that were chosen by hand."""
 USUAL = ("DDP", "DDP, accumulating", "one node")
 """What people would run without decentral."""
-PLAIN_WORDS = {
-    "fast_links": "all links are fast",
-    "slow_links": "all links are slow",
-    "one_slow_link": "one node has a slow link",
-    "two_sites": "two sites, with slow links between them",
-    "cloud_regions": "eight cloud regions",
-    "unequal_speeds": "half of the nodes compute slowly",
-    "skewed_data": "each node has few classes",
-    "come_and_go": "nodes fail and come back",
-    "64_nodes": "64 nodes with slow links",
-    "slow_links_text": "text: all links are slow",
-    "one_slow_link_text": "text: one node has a slow link",
-    "two_sites_text": "text: two sites",
+IN_README = {
+    "one_slow_link": "one of 8 nodes has a very slow link",
+    "two_sites": "two sites, slow links between them",
+    "skewed_data": "slow links, each node has few classes",
 }
 
 
 def build_summary(cells: list[Cell]) -> list[str]:
-    """Return the lines of the README's table: over the best of DDP and one node, and over the best published rival."""
-    titles = ["situation", "our efficiency", "best of DDP and one node", "speed-up over that"]
-    titles += ["best published rival", "speed-up over that"]
+    """Return the README's rows: over the best of DDP and one node, and over the best published rival."""
     rows = []
-    for situation, words in PLAIN_WORDS.items():
-        if row := select(cells, situation):
-            usual = _find_best([cell for name, cell in row.items() if name in USUAL])
-            best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
-            over_usual = [usual["method"], f"{_compare(row[OURS], usual).median:.1f}x"]
-            rows.append([words, _format_efficiency(row[OURS]), *over_usual, best["method"], _describe(row[OURS], best)])
-    return _format_table(titles, rows)
+    for situation, words in IN_README.items():
+        row = select(cells, situation)
+        usual = _find_best([cell for name, cell in row.items() if name in USUAL])
+        best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
+        gains = [f"{_compare(row[OURS], rival).median:.1f}x ({rival['method']})" for rival in (usual, best)]
+        rows.append(f"| {words} | `streaming` | {' | '.join(gains)} |")
+    return rows
 
 
 def build_table(cells: list[Cell]) -> list[str]:

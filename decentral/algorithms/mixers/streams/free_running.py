@@ -72,8 +72,8 @@ class PacingOptions:
     """Options that set the pace of free-running streams; the method `streaming` has them too."""
 
     window: Annotated[int | None, Field(ge=1)] = None
-    """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own,
-    or over an eighth with `bits: auto`. Raise it if a round trip takes longer than sending one."""
+    """Fragments that each owner has in flight in a stream. The default is 2, or 1 for an owner of fewer than 8
+    fragments (16 with `bits: auto`). Raise it if a round trip takes longer than sending a fragment."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
     """Share of the training's time that a node's messages may take from it, which slows the streams on fast links.
     Cores that the training leaves idle are free."""

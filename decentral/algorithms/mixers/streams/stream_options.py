@@ -50,9 +50,8 @@ class StreamOptions:
     stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan. With
     `schedule: auto` or `pass_steps`, the schedule gives them by default."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least. From 32 M parameters on, size
-    and number grow alike. A group gets eight for each member, down to 131,072 numbers; one that contains another gets
-    four, down to 256. A `schedule` takes as many as its pace needs."""
+    """Numbers in a fragment. By default a model has 32 fragments of at least about 1,000 numbers, and more from 32 M
+    parameters on. Large groups get more fragments, and a `schedule` as many as its pace needs."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0

@@ -27,8 +27,8 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 
 LONE_SKIP = (
-    "only some ranks of ddp have skipped a pass, and step with the others' gradient; their models stay equal only if "
-    "the part of the pass that they skip changes neither gradients nor learning rates"
+    "only some ranks of ddp have skipped an iteration, and step with the others' gradient; their models stay equal "
+    "only if the part of it that they skip changes neither gradients nor learning rates"
 )
 
 
@@ -209,7 +209,7 @@ class PlainRounds(RoundProgress):
         if not self._have_all_skipped(self.step_count):
             self.end("a step was skipped on some ranks only")
             raise ConfigError(
-                f"found a pass of node {self.node.peer.node} that ended without optimizer.step() after its backward "
+                f"found an iteration of node {self.node.peer.node} without optimizer.step() after its backward "
                 "pass, whose gradient the other ranks of ddp have stepped with; skip before backward(), or on all ranks"
             )
 
@@ -222,9 +222,9 @@ class PlainRounds(RoundProgress):
         if self._has_stepped_for_others and self._reducer is not None and self._reducer.has_edited_average:
             self.end("a step was skipped on some ranks only")
             raise ConfigError(
-                f"found a pass that only some ranks of ddp skipped, node {self.node.peer.node} among them, in a loop "
-                "that clips or scales the averaged gradient, so models would differ; draw another minibatch in that "
-                "pass, or skip it on all ranks"
+                f"found an iteration that only some ranks of ddp skipped, node {self.node.peer.node} among them, in a "
+                "loop that clips or scales the averaged gradient, so models would differ; draw another minibatch in "
+                "that iteration, or skip it on all ranks"
             )
 
     def finish_without_gradient(self) -> None:

@@ -49,16 +49,16 @@ class SkippedPasses:
             is_stepped_too = other is not self._rounds and other.answer_total > self._answers_before.get(number, 0)
             if is_stepped_too and not other.is_asynchronous and self._world.size > 1:
                 raise ConfigError(
-                    "found a pass of `optimizer.steps` without optimizer.step() in a loop that steps a second wrapped "
-                    "optimizer, for whose step other ranks would wait; draw another minibatch within the pass"
+                    "found an iteration of `optimizer.steps` without optimizer.step() in a loop that steps a second "
+                    "wrapped optimizer, for whose step other ranks would wait; draw another minibatch in the iteration"
                 )
         is_expected = self.is_expected
         self.is_expected = False
         if not (self._has_warned or is_expected):
             self._has_warned = True
             warnings.warn(
-                f"node {self._world.rank} has ended a pass of `optimizer.steps` without optimizer.step(), so it takes "
-                "part in that step without a gradient; to accumulate gradients, loop within one pass",
+                f"node {self._world.rank} has ended an iteration of `optimizer.steps` without optimizer.step(), so it "
+                "takes part in that step without a gradient; to accumulate gradients, loop within one iteration",
                 Notice,
                 stacklevel=find_stack_level(),
             )

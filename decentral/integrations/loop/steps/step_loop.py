@@ -171,7 +171,7 @@ class StepLoop:
         """Raise ConfigError if `action`, a call of all ranks, is made in a loop whose passes differ by rank."""
         if self._rounds.is_in_loop and self._rounds.has_own_pace:
             raise ConfigError(
-                f"found {action} within `optimizer.steps`, whose passes differ from rank to rank with this method; "
+                f"found {action} within `optimizer.steps`, whose iterations differ by rank with this method; "
                 "call it between two loops, or in a function of `every`; after a `break`, delete a variable that holds "
                 "the loop, such as a progress bar"
             )
@@ -365,8 +365,8 @@ class StepLoop:
         self._has_found_schedulers = True
         if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
             self._warn(
-                "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
-                "in each pass, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
+                "with this method a node may have no iteration in a step, so its scheduler may lag; if that is stepped "
+                "in each iteration, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
             )
 
     def _warn(self, text: str) -> None:
