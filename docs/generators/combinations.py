@@ -28,7 +28,7 @@ FURTHER_KEYS: dict[str, Callable[[Any], Settings]] = {
     "in [`robust`](../guides/byzantine.md)": lambda of: {
         "algorithm": {"name": "robust", "of": of, "aggregation": ANY_GRAPH_RULE, "check_agreement": False}
     },
-    "in [`consensus-control`](methods.md#consensus-control)": lambda of: {
+    "in [`consensus-control`](methods/gossip.md#consensus-control)": lambda of: {
         "algorithm": {"name": "consensus-control", "of": of, "target": 1}
     },
 }

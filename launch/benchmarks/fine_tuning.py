@@ -2,8 +2,8 @@
 
     python -m launch.benchmarks.fine_tuning --help
 
-decentral runs beside DDP, torchft and hosts that train alone, each with three learning rates. With its best rate,
-decentral then loses a host halfway. No run is made twice. docs/results/fine-tuning.md has the results.
+decentral runs beside DDP, torchft and hosts that train alone, each at its best learning rate. In a last run,
+decentral loses a host halfway. No run is made twice. docs/results/fine-tuning.md has the results.
 """
 
 import gzip
@@ -26,7 +26,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from launch.benchmarks.cluster import Cluster, keep, open_cluster, read_kept
 from launch.benchmarks.fine_tuning_rank import SNAPSHOTS
-from launch.benchmarks.fine_tuning_summaries import Summary, find_best, write_summaries
+from launch.benchmarks.fine_tuning_summaries import Summary, write_summaries
 
 MODEL = "distilbert/distilgpt2"
 TEXT = Path("/usr/share/dictd/gcide.dict.dz")
@@ -35,12 +35,9 @@ TOKENS = 128  # of a sample, which is a host's minibatch
 HELD_OUT = 32  # samples
 LINES = (500, 500, 50)  # Mbit/s
 KILLED = 1  # a host with a fast line
-RATES = {
-    "decentral": (2e-4, 4e-4, 8e-4),
-    "torchft": (1e-4, 2e-4, 4e-4),
-    "alone": (1e-4, 2e-4, 4e-4),
-    "DDP": (2e-4, 4e-4, 8e-4),
-}
+RATES = {"decentral": 4e-4, "torchft": 2e-4, "alone": 2e-4, "DDP": 4e-4}
+"""Each program's best of three learning rates: this one, its half and its double."""
+FACTORS = (0.5, 1, 2)
 TORCHFT = {"outer_lr": 1.0, "outer_momentum": 0.7, "every": 26, "overlap": 0.5}
 """Its best outer step and overlap in `peers.py`. A fragment needs 35 s on the slow line, or 13 steps on two cores."""
 
@@ -155,25 +152,24 @@ def summarize(program: str, rate: float, curve: Curve, is_killed: bool = False) 
     )
 
 
-def compare(study: Study, programs: Sequence[str]) -> Iterator[Summary]:
-    """Make the runs of some programs, and yield the summary of each."""
+def compare(study: Study, programs: Sequence[str], tunes: bool) -> Iterator[Summary]:
+    """Make the runs of some programs, and yield the summary of each. Hosts that train alone always try three rates."""
     for program in programs:
-        rates = RATES[program]
+        rates = [RATES[program] * factor for factor in FACTORS if tunes or factor == 1 or program == "alone"]
         if program == "alone":
             curves = study.run(program, rates)
         else:
             curves = [study.run(program, [rate] * len(LINES))[0] for rate in rates]
-        runs = [summarize(program, rate, curve) for rate, curve in zip(rates, curves, strict=True)]
-        yield from runs
-        if program == "decentral":
-            best_rate = find_best(runs).rate
-            (curve,) = study.run(program, [best_rate] * len(LINES), kills=True)
-            yield summarize(program, best_rate, curve, is_killed=True)
+        yield from (summarize(program, rate, curve) for rate, curve in zip(rates, curves, strict=True))
+    if "decentral" in programs:
+        (curve,) = study.run("decentral", [RATES["decentral"]] * len(LINES), kills=True)
+        yield summarize("decentral", RATES["decentral"], curve, is_killed=True)
 
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--programs", nargs="+", choices=list(RATES), default=list(RATES))
+    parser.add_argument("--tune", action="store_true", help="also run half and twice each learning rate")
     parser.add_argument("--seconds", type=float, default=900.0, help="of a run")
     parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="for environments and results")
     parser.add_argument("--out", type=Path, help="a JSON file for the summaries of all runs")
@@ -181,7 +177,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too
     asked.runs.mkdir(parents=True, exist_ok=True)
     runs = []
-    for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs):
+    for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs, asked.tune):
         print(run.format_row(), flush=True)
         runs.append(run)
     if asked.out:

@@ -31,7 +31,7 @@ def test_messages_of_any_size_and_batching_arrive_across_new_keys(
         pool.submit(lambda: [sender.send(*batch) for batch in batches])
         for message in (message for batch in batches for message in batch):
             assert receiver.receive(len(message)) == message
-    assert receiver._receiving._key != ends[1].receive_key
+    assert receiver._receiving.cipher._key != ends[1].receive_key
     assert receiver._receiving._turns > connections
 
 
