@@ -140,8 +140,8 @@ def test_an_unknown_name_or_another_kind_of_value(text: str, expected: str) -> N
 NODES = "an integer, at least 1, at most 100000"
 SEEDS = "a list, not empty, each an integer, at least 0, below 2147483648"
 METHOD = (
-    "a mapping with label, algorithm, topology, optimizer, first_seeds, participation, nodes, order, adaptive_batch, sparsity, "
-    "regularizers, weight_matching"
+    "a mapping with label, algorithm, topology, optimizer, first_seeds, participation, nodes, order, "
+    "adaptive_batch, sparsity, regularizers, weight_matching"
 )
 
 
