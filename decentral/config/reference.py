@@ -219,7 +219,7 @@ class Sections:
                 _, first = self._places[next(_find_references(options))]
                 if (kind := first.partition(":")[0]) in self._elsewhere:
                     return f"a [method]({self._elsewhere[kind]})"
-                return f"one of the sections from [{first}]({self._link(first)}) on"
+                return f"one of the [{kind} sections]({self._link(first)})"
             return " or ".join(dict.fromkeys(map(self._describe_type, options)))
         if "enum" in schema or "const" in schema:
             return ", ".join(f"`{one}`" for one in schema.get("enum", [schema.get("const")]))
