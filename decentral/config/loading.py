@@ -35,8 +35,15 @@ from decentral.config.shipped import list_shipped_experiments
 from decentral.config.strict_yaml import Unquoted, format_value, one_line
 from decentral.errors import ConfigError, suggest_name
 
-_PLACEHOLDERS = {"nodes": 1, "rounds": 1, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
-_PLACEHOLDERS["baselines"] = []  # to check the default ones would import their methods
+_PLACEHOLDERS = {
+    "nodes": 1,
+    "rounds": 1,
+    "data": "digits",
+    "model": "linear",
+    "algorithm": "dsgd",
+    "topology": "ring",
+    "baselines": [],  # to check the default ones would import their methods
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -83,11 +83,11 @@ class Network(Section):
         Raises:
             ConfigError: a value or a file is invalid, or of another number of nodes.
         """
+        from decentral.config.link_matrices import LATENCIES, RATES
+
         link, numbers = PRESETS[self.preset] if self.preset else lambda *_: (inf, 0.0), range(nodes)
         links = [[link(i, j, nodes) for j in numbers] for i in numbers]
         tables = []
-        from decentral.config.link_matrices import LATENCIES, RATES
-
         for place, (key, quantity) in enumerate((("rates", RATES), ("latencies", LATENCIES))):
             with locate_at((*self.path, key)):
                 given = _read(getattr(self, key), quantity, nodes, folder)

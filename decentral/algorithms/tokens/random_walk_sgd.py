@@ -60,8 +60,8 @@ class RandomWalkSGD(TokenMethod):
     """Added by adam to the root of the second moment."""
     fork_below: Annotated[float | None, Field(gt=0)] = None
     """Epsilon: if half the estimated number of tokens is below it, a token forks at a visit with probability
-    1 / tokens. By default none forks.
-    With 10 tokens, 2 makes up for losses; `decentral topology population` tests it."""
+    1 / tokens. By default none forks. With 10 tokens, 2 makes up for losses; `decentral topology population` tests
+    it."""
     drop_above: Annotated[float | None, Field(gt=0)] = None
     """Epsilon_2: a token drops out if half the estimated number is above; use at least three times fork_below."""
     loss: Annotated[float, Field(ge=0, lt=1)] = 0.0

@@ -46,9 +46,8 @@ class SASRRW(RandomWalkSGD):
     decay: Annotated[float, Field(ge=0, le=1)] = 0.9
     """b: visit t = 0, 1, ... uses the learning rate times (t + 2)^-b."""
     gamma_decay: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """a: visit t enters the counts with the weight (t + 2)^-a; with 1, all visits count equally.
-    alpha helps most if this is
-    smaller than decay."""
+    """a: visit t enters the counts with the weight (t + 2)^-a; with 1, all visits count equally. alpha helps most if
+    this is smaller than decay."""
 
     def initial_counts(self) -> Tensor | None:
         counts = super().initial_counts()

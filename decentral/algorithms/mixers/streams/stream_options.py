@@ -53,7 +53,7 @@ class StreamOptions:
     """Numbers in a fragment. By default a model has 32 fragments of at least about 1,000 numbers, and more from 32 M
     parameters on. Large groups get more fragments, and a `schedule` as many as its pace needs."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
+    """mu: Nesterov's momentum on a fragment's change between two averages."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
     """eta: size of that outer step. Any other than 1 takes the memory of one more model."""
 
