@@ -73,22 +73,21 @@ def draw_timeline(path: Path, scratch: Path) -> None:
 
 
 def draw_fine_tuning(path: Path, _: Path) -> None:
-    """Draw each program's best run of `launch.benchmarks.fine_tuning`, and the run in which a host is killed."""
+    """Draw each program's best run of `launch.benchmarks.fine_tuning`."""
     runs = read_summaries(ROOT / "docs" / "results" / "fine-tuning.json")
     lines = [
-        ("DDP", False, "DDP", "#111111"),
-        ("alone", False, "one host alone", GRAY),
-        ("torchft", False, "torchft", BLUE),
-        ("decentral", True, "decentral, a host killed halfway", ORANGE),
-        ("decentral", False, "decentral", RED),
+        ("DDP", "DDP", "#111111"),
+        ("alone", "one host alone", GRAY),
+        ("torchft", "torchft", BLUE),
+        ("decentral", "decentral", RED),
     ]
     figure = Figure(figsize=(8, 3), layout="constrained")
     axes = figure.add_subplot(xlabel="minutes", ylabel="held-out loss")
-    for program, is_killed, title, color in lines:
-        best = find_best(run for run in runs if (run.program, run.is_killed) == (program, is_killed))
+    for program, title, color in lines:
+        best = find_best(run for run in runs if run.program == program and not run.is_killed)
         minutes = np.divide(best.seconds, 60)
         label = f"{title}: {best.losses[-1]:.2f}"
-        axes.plot(minutes[1:], best.losses[1:], "o--" if is_killed else "o-", color=color, markersize=3, label=label)
+        axes.plot(minutes[1:], best.losses[1:], "o-", color=color, markersize=3, label=label)
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside right center", frameon=False, fontsize=9)
     save(figure, path)

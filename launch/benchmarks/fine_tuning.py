@@ -2,8 +2,8 @@
 
     python -m launch.benchmarks.fine_tuning --help
 
-decentral runs beside DDP, torchft and hosts that train alone, each at its best learning rate. In a last run,
-decentral loses a host halfway. No run is made twice. docs/results/fine-tuning.md has the results.
+decentral runs beside DDP, torchft and hosts that train alone, each at its best learning rate. No run is made
+twice. docs/results/fine-tuning.md has the results.
 """
 
 import gzip
@@ -152,7 +152,7 @@ def summarize(program: str, rate: float, curve: Curve, is_killed: bool = False) 
     )
 
 
-def compare(study: Study, programs: Sequence[str], tunes: bool) -> Iterator[Summary]:
+def compare(study: Study, programs: Sequence[str], tunes: bool, kills: bool) -> Iterator[Summary]:
     """Make the runs of some programs, and yield the summary of each. Hosts that train alone always try three rates."""
     for program in programs:
         rates = [RATES[program] * factor for factor in FACTORS if tunes or factor == 1 or program == "alone"]
@@ -161,7 +161,7 @@ def compare(study: Study, programs: Sequence[str], tunes: bool) -> Iterator[Summ
         else:
             curves = [study.run(program, [rate] * len(LINES))[0] for rate in rates]
         yield from (summarize(program, rate, curve) for rate, curve in zip(rates, curves, strict=True))
-    if "decentral" in programs:
+    if kills:
         (curve,) = study.run("decentral", [RATES["decentral"]] * len(LINES), kills=True)
         yield summarize("decentral", RATES["decentral"], curve, is_killed=True)
 
@@ -170,6 +170,7 @@ def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--programs", nargs="+", choices=list(RATES), default=list(RATES))
     parser.add_argument("--tune", action="store_true", help="also run half and twice each learning rate")
+    parser.add_argument("--kill", action="store_true", help="also let decentral lose a host halfway")
     parser.add_argument("--seconds", type=float, default=900.0, help="of a run")
     parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="for environments and results")
     parser.add_argument("--out", type=Path, help="a JSON file for the summaries of all runs")
@@ -177,7 +178,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too
     asked.runs.mkdir(parents=True, exist_ok=True)
     runs = []
-    for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs, asked.tune):
+    for run in compare(Study(asked.runs.resolve(), asked.seconds), asked.programs, asked.tune, asked.kill):
         print(run.format_row(), flush=True)
         runs.append(run)
     if asked.out:
