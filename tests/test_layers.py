@@ -3,7 +3,6 @@
 import ast
 import gc
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -21,6 +20,7 @@ from decentral.experiment.benchmarks.startup import EXPERIMENT
 from decentral.interface import Algorithm
 from decentral.moved_modules import find_new_path
 from tests.support.loaded_modules import loaded_by
+from tests.support.ports import find_port
 
 PACKAGE = Path(__file__).parents[1] / "decentral"
 
@@ -556,9 +556,7 @@ assert decentral.nn.WeightMatching and decentral.optim.Muon
 @pytest.mark.processes
 @pytest.mark.unforked
 def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
     variables = [os.environ | job | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(2)]
     with ExitStack() as stack:
         ranks = [subprocess.Popen([sys.executable, "-c", SCRIPT], cwd=tmp_path, env=each) for each in variables]

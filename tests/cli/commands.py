@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -11,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support.forking.process_tree import list_children
+from tests.support.ports import find_port
 
 Process = subprocess.Popen[str]
 
@@ -39,10 +39,7 @@ def finished(folder: Path, *arguments: str) -> tuple[int, str, str]:
 @contextmanager
 def ranks(folder: Path, count: int, *arguments: str) -> Iterator[list[Process]]:
     """Ranks without a launcher, as a scheduler would start them: nobody ends the others when one dies."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    where = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    where = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
     processes = [start(folder, *arguments, RANK=str(rank), **where) for rank in range(count)]
     try:
         yield processes

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -132,8 +131,3 @@ def list_family(pid: int) -> list[int]:
     with suppress(OSError):  # it may have ended
         children = Path(f"/proc/{process}/task/{process}/children").read_text().split()
     return [*{pid, process}, *(each for child in children for each in list_family(int(child)))]
-
-
-def find_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return str(probe.getsockname()[1])

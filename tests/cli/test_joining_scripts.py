@@ -8,9 +8,10 @@ import pytest
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from tests.cli.conftest import Command
-from tests.cli.paced_jobs import DECENTRAL, Jobs, find_port, jobs  # noqa: F401  a fixture
+from tests.cli.paced_jobs import DECENTRAL, Jobs, jobs  # noqa: F401  a fixture
 from tests.hosts.streaming_script import SCRIPT
 from tests.runtime.transport.tcp.endpoints import open_job
+from tests.support.ports import find_port
 
 
 @pytest.mark.processes

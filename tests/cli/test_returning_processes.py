@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.paced_jobs import DECENTRAL, TRAIN, Jobs, find_port, list_family
+from tests.cli.paced_jobs import DECENTRAL, TRAIN, Jobs, list_family
 from tests.cli.paced_jobs import jobs as jobs
 from tests.support.forking.process_tree import list_alive
+from tests.support.ports import find_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 

@@ -6,8 +6,9 @@ import sys
 
 import pytest
 
-from tests.cli.paced_jobs import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
+from tests.cli.paced_jobs import TRAIN, Jobs, jobs  # noqa: F401  a fixture
 from tests.support.forking.process_tree import find_process
+from tests.support.ports import find_port
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 

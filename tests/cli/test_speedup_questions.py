@@ -14,7 +14,8 @@ from decentral.experiment.report.headline import build_headline
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
 from tests.cli.conftest import Command
-from tests.cli.paced_jobs import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
+from tests.cli.paced_jobs import TRAIN, Jobs, jobs  # noqa: F401  a fixture
+from tests.support.ports import find_port
 
 BUDGET = """\
 nodes: 4

@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from collections import Counter
@@ -17,6 +16,7 @@ from decentral.runtime.timeline import DEFAULT_ROUNDS
 from tests.cli.commands import finished
 from tests.cli.conftest import Command
 from tests.cli.trace_events import events
+from tests.support.ports import find_port
 
 
 def models(run: Path) -> list[bytes]:
@@ -90,10 +90,7 @@ def can_have_another_clock() -> bool:
 @pytest.mark.skipif(not can_have_another_clock(), reason="needs root and Linux's time namespaces")
 def test_ranks_whose_clocks_differ_are_merged_on_one(small: Path, decentral: Command) -> None:
     """As on two hosts that have not been up for the same time: every message must arrive after it was sent."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    where = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
+    where = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port(), "OMP_NUM_THREADS": "1"}
     train = (sys.executable, "-m", "decentral", "train", small.name, "-s", "nodes=2", "--trace", "--out", "run")
     processes = [
         subprocess.Popen(

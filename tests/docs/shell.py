@@ -2,13 +2,13 @@
 
 import os
 import re
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 from tests.docs.pages import ROOT
 from tests.support.mpirun import environment
+from tests.support.ports import find_port
 
 BLOCK = re.compile(
     r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```\n(?:\n```text\n(decentral: .*?)^```)?", re.DOTALL | re.MULTILINE
@@ -25,9 +25,7 @@ def copy_checkout(folder: Path) -> None:
 
 def type_commands(commands: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run them in bash, which stops at the first that fails. The manual's port becomes a free one."""
-    with socket.socket() as free:
-        free.bind(("", 0))
-        commands = commands.replace("--master-port 29500", f"--master-port {free.getsockname()[1]}")
+    commands = commands.replace("--master-port 29500", f"--master-port {find_port()}")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     return subprocess.run(
         ["bash", "-e", "-c", commands],

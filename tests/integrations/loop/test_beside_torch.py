@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +14,7 @@ from torch.utils.data import DistributedSampler, TensorDataset
 
 import decentral
 from tests.integrations.trainers.ranks import TORCHRUN
+from tests.support.ports import find_port
 
 pytestmark = pytest.mark.usefixtures("without_launcher")
 SCRIPT = """
@@ -133,9 +133,7 @@ def test_the_job_ends_with_the_error_of_the_rank_that_failed(tmp_path: Path) -> 
 def test_processes_that_torch_spawns_are_ranks(tmp_path: Path) -> None:
     """Symptom: each trained alone as the only node, since no launcher had set variables."""
     (tmp_path / "spawned.py").write_text(SPAWNED)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        environment = os.environ | {"FREE_PORT": str(probe.getsockname()[1])}
+    environment = os.environ | {"FREE_PORT": find_port()}
     command = [sys.executable, "spawned.py"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr

@@ -1,7 +1,6 @@
 """Gossip in the loops of transformers, trl, Lightning and accelerate, on real processes."""
 
 import json
-import socket
 import sys
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from tests.integrations.loop.launchers import SUPERVISE, run
 from tests.integrations.trainers.ranks import TORCHRUN, start, trainer_takes_fsdp2
 from tests.integrations.trainers.trainer_server import imported_trainers as imported_trainers
 from tests.integrations.trainers.trainer_server import trainer_server as trainer_server
+from tests.support.ports import find_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -183,8 +183,7 @@ for _ in range(2):
 def test_lightning_fits_twice_with_variables_that_are_set_by_hand(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     (tmp_path / "train.py").write_text(FITTING_TWICE.format(root=str(Path(__file__).parents[3])))
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        shared = f"WORLD_SIZE=2 MASTER_ADDR=127.0.0.1 MASTER_PORT={server.getsockname()[1]}"
+    shared = f"WORLD_SIZE=2 MASTER_ADDR=127.0.0.1 MASTER_PORT={find_port()}"
     first, second = (f"{shared} RANK={rank} LOCAL_RANK={rank} {sys.executable} train.py" for rank in (0, 1))
     code, log = run(tmp_path, "sh", "-c", f"{second} & {first} && wait $!")
     assert code == 0, log

@@ -12,6 +12,7 @@ from decentral.errors import ConfigError, DivergedError, LostNeighborError, Miss
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
+from tests.support.ports import find_port
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -19,9 +20,7 @@ pytestmark = pytest.mark.timeout(90)
 @pytest.fixture
 def meeting(monkeypatch: pytest.MonkeyPatch) -> str:
     """A free port, in the variable that `join` reads."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = str(free.getsockname()[1])
+    port = find_port()
     monkeypatch.setenv("MASTER_PORT", port)
     return port
 

@@ -12,6 +12,7 @@ import pytest
 
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from tests.support.ports import find_port
 
 SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist, decentral
@@ -45,8 +46,7 @@ def is_port_free(host: str, port: int) -> bool:
 @pytest.mark.processes
 @pytest.mark.parametrize(("end", "code"), [("in peace", 0), ("killed", -9)])
 def test_the_port_is_free_after_a_job_that_was_started_by_hand(end: str, code: int) -> None:
-    with socket.create_server((LOOPBACK, 0)) as free:
-        port = free.getsockname()[1]
+    port = int(find_port())
     job = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(port)}
     ranks = [subprocess.Popen([sys.executable, "-c", SCRIPT, end], env=job | {"RANK": rank}) for rank in "01"]
     assert [rank.wait(120) for rank in ranks] == [code] * 2
