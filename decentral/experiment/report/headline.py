@@ -89,6 +89,8 @@ def _compare_times(method: MethodResult, over_best: Speedup, comparison: Compari
     if method.over_one_node and _beats_ddp(alone := baselines[method.over_one_node.over]):
         assert alone.over_ddp is not None
         verdict += f" One node that sends nothing beats {format_name(alone.over_ddp.over)} too"
+        if alone.over_ddp.pairs < min(over_best.pairs, FEWEST_PAIRS):
+            verdict += f" (at {alone.over_ddp.pairs} of the {over_best.pairs} seeds)"
         is_named = method.over_one_node.over == over_best.over
         verdict += "." if is_named else f"; {format_name(method.name)} {describe(method.over_one_node)}."
     if over_best.pairs < FEWEST_PAIRS:

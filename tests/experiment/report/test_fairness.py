@@ -73,6 +73,15 @@ def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, ending
     assert re.search(f"{ending}$", verdict), verdict
 
 
+def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(tmp_path: Path) -> None:
+    alone = replace(DDP, name="one node", algorithm="allreduce", round_s=0.05)
+    comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
+    ours, once, *others = comparison.methods
+    once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
+    methods = compare_with_best_baseline([ours, once, *others])
+    assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
+
+
 def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
     comparison = compare(
         tmp_path,
