@@ -31,6 +31,7 @@ class Wrapper(Algorithm):
     needs_whole_model = _forward("needs_whole_model")
     takes_all_samples = _forward("takes_all_samples")
     stepping_method = _forward("stepping_method")
+    warmup_rounds = _forward("warmup_rounds")
 
     @classmethod
     @abstractmethod
