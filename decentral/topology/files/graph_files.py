@@ -41,7 +41,7 @@ from decentral.topology.files.file_graph import (
     parse_label,
     resolve_directed,
 )
-from decentral.topology.files.formats import find_format
+from decentral.topology.files.formats import FORMATS_WITH_DIRECTED, find_format
 from decentral.topology.files.matrix_graph import build_matrix_graph
 
 MAX_BYTES = 64 * 2**20
@@ -196,8 +196,8 @@ PARSERS: dict[str, Callable[..., FileGraph]] = {
 }
 
 
-TEXT_PARSERS = (parse_edges, parse_adjacency_list, parse_node_link, parse_dot, parse_gml)
-"""Parsers of formats that do not specify their encoding."""
+_FORMATS_WITHOUT_ENCODING = (*FORMATS_WITH_DIRECTED, "dot", "gml")
+"""Formats of text that do not specify their encoding."""
 
 _EXPECTED: dict[Callable[..., FileGraph], str] = {
     parse_graphml: "GraphML without DTD or entities, its node ids 0..nodes-1",
@@ -235,7 +235,7 @@ def read_file(path: Path, *, directed: bool | None = None) -> FileGraph:
         found = number_nodes(reader(content, **options))
     except Exception as error:
         raise ConfigError(f"cannot read {path}: {_reason(error)}; expected {_EXPECTED[reader]}") from error
-    return _note_encoding(found, content) if reader in TEXT_PARSERS else found
+    return _note_encoding(found, content) if name in _FORMATS_WITHOUT_ENCODING else found
 
 
 def _note_encoding(found: FileGraph, content: bytes) -> FileGraph:
