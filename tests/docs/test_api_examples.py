@@ -12,10 +12,11 @@ from docs.generators import api_page
 from tests.integrations.loop.conftest import without_launcher  # noqa: F401
 
 DEFINITIONS = {
-    each.name: (module, each) for path in api_page.PUBLIC for module, _, each in api_page.list_definitions(path)
+    (module, each.name): each for path in api_page.PUBLIC for module, _, each in api_page.list_definitions(path)
 }
-EXAMPLES = {name: text for name, (_, each) in DEFINITIONS.items() if ">>>" in (text := ast.get_docstring(each) or "")}
-SLOW = {"train", "wrap_trainer", "wrap_accelerator", "GossipStrategy"}
+EXAMPLES = {key: text for key, each in DEFINITIONS.items() if ">>>" in (text := ast.get_docstring(each) or "")}
+PACKAGES = {"wrap_trainer": "transformers", "wrap_accelerator": "accelerate", "GossipStrategy": "lightning"}
+SLOW = {"train", *PACKAGES}
 
 
 def choose_marks(name: str) -> list[pytest.MarkDecorator]:
@@ -29,22 +30,20 @@ def choose_marks(name: str) -> list[pytest.MarkDecorator]:
 
 
 def test_every_function_has_an_example() -> None:
-    functions = {name for name, (_, each) in DEFINITIONS.items() if isinstance(each, ast.FunctionDef)}
+    functions = {key for key, each in DEFINITIONS.items() if isinstance(each, ast.FunctionDef)}
     assert functions - EXAMPLES.keys() == set()
 
 
 @pytest.mark.usefixtures("without_launcher")
 @pytest.mark.filterwarnings("ignore:The `srun` command is available")  # Lightning says so wherever Slurm is installed
-@pytest.mark.parametrize("name", [pytest.param(name, marks=choose_marks(name)) for name in EXAMPLES])
-def test_an_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = DEFINITIONS[name][0]
-    if name in SLOW - {"train"} and find_spec(extra := module.rpartition(".")[2]) is None:
-        pytest.skip(f"needs {extra}")
+@pytest.mark.parametrize(("module", "name"), [pytest.param(*key, marks=choose_marks(key[1])) for key in EXAMPLES])
+def test_an_example_runs(module: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name in PACKAGES and find_spec(PACKAGES[name]) is None:
+        pytest.skip(f"needs {PACKAGES[name]}")
+    example = EXAMPLES[module, name]
     monkeypatch.chdir(tmp_path)
     names = dict(vars(import_module(module)))
-    is_wrapped = "decentral.init(" not in EXAMPLES[name] and name not in SLOW
+    is_wrapped = "decentral.init(" not in example and name not in SLOW
     exec(api_page.SETUP + api_page.WRAPPING * is_wrapped, names)
-    assert (
-        doctest.DocTestRunner().run(doctest.DocTestParser().get_doctest(EXAMPLES[name], names, name, None, 0)).failed
-        == 0
-    )
+    test = doctest.DocTestParser().get_doctest(example, names, name, None, 0)
+    assert doctest.DocTestRunner().run(test).failed == 0
