@@ -53,7 +53,7 @@ class StackedModel:
         scales = torch.full_like(losses, self._precision.loss_scale)
         blocks = torch.autograd.grad(losses, list(parameters.values()), scales, materialize_grads=True)
         for part, block in zip(out.split_with_sizes(self._sizes, dim=1), blocks, strict=True):
-            part.view(block.shape).copy_(block)
+            part.view(block.shape).copy_(block.detach())  # in torch 2.8, materialized zeros require a gradient
         self._precision.unscale_([out])
         return losses.detach()
 
