@@ -54,7 +54,8 @@ class Regression(lightning.LightningModule):
 
 
 def fit(model: Regression, algorithm: Any, epochs: int = 1, resume: Any = None, **options: Any) -> lightning.Trainer:
-    strategy = GossipStrategy(algorithm=algorithm, buffers="average")
+    """Train by an algorithm; for None, by Lightning's own DDP."""
+    strategy = "ddp" if algorithm is None else GossipStrategy(algorithm=algorithm, buffers="average")
     options = QUIET | {"devices": torch.distributed.get_world_size()} | options
     trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=epochs, **options)
     trainer.fit(model, DataLoader(INPUTS, batch_size=4), DataLoader(INPUTS, batch_size=12), ckpt_path=resume)
@@ -197,15 +198,17 @@ def names_what_no_configured_optimizer_trains() -> None:
 
 
 def finds_a_learning_rate() -> None:
-    for algorithm in ("dsgd", {"name": "streaming", "schedule": "auto"}, "streaming"):
+    """DDP is the oracle: Lightning 2.4 leaves out two steps after the search, and does not apply the rate."""
+    results = []
+    for algorithm in (None, "dsgd", {"name": "streaming", "schedule": "auto"}, "streaming"):
         model = Regression()
         first = flatten(model)
         trainer = fit(model, algorithm, 4, callbacks=[LearningRateFinder(1e-4, 0.1, num_training_steps=20)])
-        assert trainer.global_step == 24
+        results.append((trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"] == model.lr))
         assert model.lr != 0.01
-        assert trainer.optimizers[0].param_groups[0]["lr"] == model.lr
         assert is_same_on_ranks(flatten(model))
         assert not torch.equal(flatten(model), first)
+    assert results[1:] == results[:1] * 3, results
 
 
 class Recording(Regression):
