@@ -51,8 +51,9 @@ def test_one_node_with_all_samples_is_gradient_descent_at_rates_of_one_over_t(
 
 
 def test_objective_and_distances_are_those_of_all_samples(experiment: dict[str, Any], tmp_path: Path) -> None:
-    solver = LogisticRegression(C=1 / (DECAY * len(LABELS)), fit_intercept=False, tol=1e-12, solver="newton-cg")
-    optimum = solver.fit(FEATURES, LABELS).coef_[0]
+    solver = LogisticRegression(fit_intercept=False, tol=1e-12, solver="newton-cg")
+    weight = 1 / (DECAY * len(LABELS))  # in place of the argument C, which scikit-learn 1.10 deprecates
+    optimum = solver.fit(FEATURES, LABELS, sample_weight=[weight] * len(LABELS)).coef_[0]
     compared = decentral.speedup(experiment, simulated=True, baselines=[], out=tmp_path / "run")
     ((run,),) = compared.runs.values()
     x = next(run.model().parameters()).detach().numpy()[0]
