@@ -53,9 +53,13 @@ class Regression(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=self.lr)
 
 
+def choose_strategy(algorithm: Any) -> GossipStrategy | str:
+    """Return the strategy of an algorithm; for None, Lightning's own DDP."""
+    return "ddp" if algorithm is None else GossipStrategy(algorithm=algorithm, buffers="average")
+
+
 def fit(model: Regression, algorithm: Any, epochs: int = 1, resume: Any = None, **options: Any) -> lightning.Trainer:
-    """Train by an algorithm; for None, by Lightning's own DDP."""
-    strategy = "ddp" if algorithm is None else GossipStrategy(algorithm=algorithm, buffers="average")
+    strategy = choose_strategy(algorithm)
     options = QUIET | {"devices": torch.distributed.get_world_size()} | options
     trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=epochs, **options)
     trainer.fit(model, DataLoader(INPUTS, batch_size=4), DataLoader(INPUTS, batch_size=12), ckpt_path=resume)
@@ -209,6 +213,8 @@ def finds_a_learning_rate() -> None:
         assert is_same_on_ranks(flatten(model))
         assert not torch.equal(flatten(model), first)
     assert results[1:] == results[:1] * 3, results
+    if not is_older("lightning", "2.6"):
+        assert results[0] == (24, True)
 
 
 class Recording(Regression):
@@ -239,7 +245,7 @@ def saves_and_resumes_as_under_ddp() -> None:
     def train(algorithm: Any, data: Any, saving: dict[str, Any], folder: str, resume: Any = None) -> list[list[float]]:
         saving = dict(saving)
         model = Recording(saving.pop("last_step", -1))
-        strategy = "ddp" if algorithm is None else GossipStrategy(algorithm=algorithm, buffers="average")
+        strategy = choose_strategy(algorithm)
         options = QUIET | {"enable_checkpointing": True, "callbacks": [ModelCheckpoint(folder, **saving)]}
         trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=2, **options)
         with suppress(SystemExit):
