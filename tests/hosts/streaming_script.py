@@ -1,4 +1,4 @@
-"""The loop of the manual with `streaming`, as a script for hosts; slow until a file `hurry` appears."""
+"""The loop of the manual with `streaming`, as a script for hosts; a file `hurry` or `linger` sets its pace."""
 
 import sys
 from collections.abc import Sequence
@@ -36,6 +36,8 @@ with open(f"steps-{decentral.rank()}", "a", buffering=1) as log:
             optimizer.step()
             print(step, decentral.stats(optimizer)["living_neighbors"], time.monotonic(), file=log)
             time.sleep(0.005 if Path("hurry").exists() else float(os.environ.get("STEP_S", 0.05)))
+            if Path("linger").exists():
+                time.sleep(1)
 with decentral.evaluate_averaged(model), torch.no_grad():
     loss = cross_entropy(model(test), (test @ teacher).argmax(1)).item()
 Path(f"result-{decentral.rank()}").write_text(json.dumps([loss, scheduler.get_last_lr()[0]]))

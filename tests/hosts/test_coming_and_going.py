@@ -43,10 +43,13 @@ def test_a_job_of_two_hosts_grows_to_five_and_loses_its_first_two(create_hosts: 
     hosts.start_ranks(SUPERVISE, range(2), **JOB, **most)
     wait_until(lambda: count_living(hosts, [0, 1]) == {1})
     paces = [take_steps(hosts, [0, 1], 20)]
+    hosts.write("linger", "")  # or the load of the processor would decide at which step they join, and so the loss
     newcomers = [join(hosts, host, hosts.get_address(host - 2), **most) for host in (2, 3)]
     wait_until(lambda: count_living(hosts, range(4)) == {3})
     newcomers.append(join(hosts, 4, hosts.get_address(3), **most))
     wait_until(lambda: count_living(hosts, range(5)) == {4})
+    for host in range(5):
+        (hosts.get_disk(host) / "linger").unlink()
     paces.append(take_steps(hosts, [*range(5)], 20))
     hosts.power_off(0)
     hosts.kill(1)
