@@ -1,5 +1,6 @@
 """A job that loses each of its hosts in turn."""
 
+from time import monotonic, sleep
 from typing import Any
 
 from tests.hosts.hosts import Hosts
@@ -18,9 +19,13 @@ from tests.hosts.jobs import (
 
 
 def lose_each_host(hosts: Hosts, method: str, rounds: int) -> tuple[dict[str, Any], dict[str, Any], float]:
-    """Return the last evaluation of that job and of an undisturbed one, and the longest pause of a living node."""
+    """Return the last evaluation of that job and of an undisturbed one, and the longest pause of a living node.
+
+    Both jobs begin to hurry after the same time, since `streaming` learns differently with more steps in a pass.
+    """
     everyone, pauses, settings = range(hosts.count), [], {"rounds": rounds, "algorithm": f"paced:{method}"}
     write_job(hosts, ring(hosts.count), **settings)
+    start_s = monotonic()
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, everyone, 5)
     for host in everyone:
@@ -33,8 +38,13 @@ def lose_each_host(hosts: Hosts, method: str, rounds: int) -> tuple[dict[str, An
         commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % hosts.count)
         commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
         train_on(hosts, everyone, 5)
+    slow_s = monotonic() - start_s
     finish(hosts, commands)
     pause_s, last = max(*pauses, find_pause(hosts, everyone)), read_rows(hosts, 0)[-1]
     assert (last["round"], None in last["node_accuracy"]) == (rounds, False)
-    finish(hosts, hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES))
+    for host in everyone:
+        (hosts.get_disk(host) / "hurry").unlink()
+    commands = hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES)
+    sleep(slow_s)
+    finish(hosts, commands)
     return last, read_rows(hosts, 0, "calm")[-1], pause_s

@@ -53,7 +53,9 @@ Path("average").write_text(repr(average))
 def test_each_host_in_turn_loses_power_and_comes_back_with_an_empty_disk(
     create_hosts: CreateHosts, method: str
 ) -> None:
+    """Run with -s for the losses."""
     last, calm, _ = lose_each_host(create_hosts(3), method, 300)
+    print(f"loss {last['test_loss']:.4f}, undisturbed {calm['test_loss']:.4f}")  # noqa: T201
     assert last["test_loss"] < 1.1 * calm["test_loss"]
 
 
