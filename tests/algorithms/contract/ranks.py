@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from traceback import format_exception
 from typing import Any, TypeVar
 
@@ -34,6 +34,12 @@ def spread_over_wires(cases: Sequence[T]) -> list[tuple[T, str]]:
     return [(cases[turn % len(cases)], WIRES[turn % len(WIRES)]) for turn in range(max(len(cases), len(WIRES)))]
 
 
+@cache
+def _get_device() -> Any:
+    """Return the device that all tests share. Each device has a thread that polls, also after its test."""
+    return create_gloo_device(None, one_machine=True)
+
+
 def _gloo_group(device: Any, store: Store, rank: int, size: int, connect_s: float) -> Any:
     return create_gloo_group(store, rank, size, device, connect_s)
 
@@ -46,7 +52,7 @@ def on_ranks(
     store.set_timeout(timedelta(seconds=max(timeout_s, 60)))  # or the test would time out, and hide a rank's error
     name = "nccl" if wire == "colored" else wire
     transport = Transport(name=name, timeout_s=timeout_s, connect_timeout_s=timeout_s, survive=survive)
-    device = create_gloo_device(None, one_machine=True)
+    device = _get_device()
     engine = Backend("gloo, colored", partial(_gloo_group, device), BlockingStream()) if wire == "colored" else None
     ports = [OwnPort(Place(LOOPBACK), store) for _ in range(nodes)]
     worlds = [World(rank, nodes, store, device, transport, ports[rank], backend=engine) for rank in range(nodes)]
