@@ -96,6 +96,11 @@ class Hosts:
         for host in range(self.count):
             (self.get_disk(host) / name).write_text(text)
 
+    def remove(self, name: str) -> None:
+        """Take a file from every disk."""
+        for host in range(self.count):
+            (self.get_disk(host) / name).unlink()
+
     def start(self, host: int, words: Sequence[str], environment: Mapping[str, str] | None = None) -> Command:
         """Run a command on a host, in a session of its own."""
         log, disk = self._folder / f"{len(self._commands)}-host{host}.log", self.get_disk(host)

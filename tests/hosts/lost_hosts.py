@@ -42,8 +42,7 @@ def lose_each_host(hosts: Hosts, method: str, rounds: int) -> tuple[dict[str, An
     finish(hosts, commands)
     pause_s, last = max(*pauses, find_pause(hosts, everyone)), read_rows(hosts, 0)[-1]
     assert (last["round"], None in last["node_accuracy"]) == (rounds, False)
-    for host in everyone:
-        (hosts.get_disk(host) / "hurry").unlink()
+    hosts.remove("hurry")
     commands = hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES)
     sleep(slow_s)
     finish(hosts, commands)

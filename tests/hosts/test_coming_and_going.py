@@ -48,8 +48,7 @@ def test_a_job_of_two_hosts_grows_to_five_and_loses_its_first_two(create_hosts: 
     wait_until(lambda: count_living(hosts, range(4)) == {3})
     newcomers.append(join(hosts, 4, hosts.get_address(3), **most))
     wait_until(lambda: count_living(hosts, range(5)) == {4})
-    for host in range(5):
-        (hosts.get_disk(host) / "linger").unlink()
+    hosts.remove("linger")
     paces.append(take_steps(hosts, [*range(5)], 20))
     hosts.power_off(0)
     hosts.kill(1)
