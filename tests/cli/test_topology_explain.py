@@ -151,10 +151,10 @@ def test_hostile_files_end_in_one_line(
 @pytest.mark.long
 @pytest.mark.processes
 def test_a_million_edges_end_in_an_answer(tmp_path: Path) -> None:
-    """In a process of its own, whose time is bounded: 1,415 nodes, each with all others."""
+    """In a process of its own, which the limit of long tests can end: 1,415 nodes, each with all others."""
     complete(tmp_path / "g.py")
     command = [sys.executable, "-m", "decentral", "topology", "explain", "./g.py", "--nodes", "1415", "--json"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)
     assert document["edges"] == 1415 * 1414 // 2
