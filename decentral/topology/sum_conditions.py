@@ -1,7 +1,7 @@
 """Requirements of push-sum and RelaySum on a topology, which their methods and `topology explain` check."""
 
-import networkx as nx
 import numpy as np
+from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import ConfigError
 from decentral.topology.mixing import MixingMatrix
@@ -65,15 +65,18 @@ def check_relay_sum(graph: Topology, trees: int | None = None) -> None:
 
 
 def _check_tree(matrix: MixingMatrix, where: str) -> None:
-    arcs = nx.from_scipy_sparse_array(matrix.sparse, create_using=nx.DiGraph)
-    arcs.remove_edges_from([*nx.selfloop_edges(arcs)])
-    for i, j in arcs.edges:
-        if not arcs.has_edge(j, i):
-            raise ConfigError(f"RelaySum needs undirected links, found {j} -> {i} alone in {where}; try tree")
-    links = arcs.to_undirected()
-    surplus = links.number_of_edges() - matrix.n + 1
-    if not nx.is_connected(links):
+    arcs = matrix.sparse.copy()
+    arcs.data[:] = 1  # a stored weight of 0 is a link too
+    receivers, senders = (arcs > arcs.T).nonzero()
+    if len(senders):
+        raise ConfigError(
+            f"RelaySum needs undirected links, found {senders[0]} -> {receivers[0]} alone in {where}; try tree"
+        )
+    components, _ = connected_components(arcs, directed=False)
+    if components > 1:
         raise ConfigError(f"RelaySum needs a tree, and {where} does not connect all nodes; try tree")
+    links = (arcs.nnz - np.count_nonzero(arcs.diagonal())) // 2
+    surplus = links - matrix.n + 1
     if surplus:
         raise ConfigError(
             f"RelaySum needs a tree, found {surplus} edge(s) more than one has in {where}: sums would count nodes "
