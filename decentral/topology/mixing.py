@@ -67,6 +67,12 @@ class MixingMatrix:
     def n(self) -> int:
         return int(self.sparse.shape[0])
 
+    @property
+    def pattern(self) -> csr_array:
+        """Boolean matrix that is True at every stored entry, also where its weight is 0."""
+        W = self.sparse
+        return csr_array((np.ones(W.nnz, bool), W.indices, W.indptr), shape=W.shape)
+
     @cached_property
     def kind(self) -> MatrixKind:
         """Kind of the matrix.

@@ -65,8 +65,7 @@ def check_relay_sum(graph: Topology, trees: int | None = None) -> None:
 
 
 def _check_tree(matrix: MixingMatrix, where: str) -> None:
-    arcs = matrix.sparse.copy()
-    arcs.data[:] = 1  # a stored weight of 0 is a link too
+    arcs = matrix.pattern
     receivers, senders = (arcs > arcs.T).nonzero()
     if len(senders):
         raise ConfigError(

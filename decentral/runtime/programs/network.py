@@ -6,7 +6,6 @@ from math import ceil
 from typing import Any
 
 import numpy as np
-from scipy.sparse import csr_array
 
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
@@ -93,7 +92,5 @@ class Network:
         for turn in range(MAX_TURNS):
             if knows.all():
                 return turn
-            matrix = self.topology.schedule.matrix(turn).sparse
-            links = csr_array((np.ones(matrix.nnz, bool), matrix.indices, matrix.indptr), matrix.shape)
-            knows |= links @ knows
+            knows |= self.topology.schedule.matrix(turn).pattern @ knows
         raise ConfigError(f"the first {MAX_TURNS} turns of {self.topology.name} do not connect all nodes")

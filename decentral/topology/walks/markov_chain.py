@@ -7,7 +7,6 @@ from typing import Literal
 
 import networkx as nx
 import numpy as np
-from scipy.sparse import csr_array
 
 from decentral.errors import ConfigError, suggest_name
 from decentral.topology.topology import Topology
@@ -112,9 +111,9 @@ def build_walk_graph(topology: Topology, kernel: str) -> nx.Graph:
                 "without a schedule, or kernel simple"
             )
         return topology.graph
-    W = topology.schedule.matrix(0).sparse
-    links = csr_array((np.ones(W.nnz), W.indices, W.indptr), shape=W.shape)
-    senders, receivers = (links - links.T).nonzero()
+    matrix = topology.schedule.matrix(0)
+    links = matrix.pattern
+    senders, receivers = (links != links.T).nonzero()
     if len(senders):
         edge = f"{senders[0]}-{receivers[0]}"
         raise ConfigError(f"{name} is directed, with the edge {edge} one way only; walks need an undirected graph")
@@ -125,7 +124,7 @@ def build_walk_graph(topology: Topology, kernel: str) -> nx.Graph:
             f"kernel weighted needs equal weights in both directions of an edge, which {name} does not have; use "
             "weights: metropolis, or kernel simple"
         )
-    graph, entries = topology.graph.copy(), W.tocoo()
+    graph, entries = topology.graph.copy(), matrix.sparse.tocoo()
     graph.add_weighted_edges_from(zip(entries.row.tolist(), entries.col.tolist(), entries.data.tolist(), strict=True))
     return graph
 
