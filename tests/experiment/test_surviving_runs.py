@@ -13,7 +13,8 @@ from torch import Tensor
 from decentral.errors import LostMeetingError
 from decentral.experiment.exporting.export import find_best_node
 from decentral.experiment.results.comparison import Evaluation
-from decentral.experiment.results.run_folder import MetricsWriter
+from decentral.experiment.results.run_folder import MetricsWriter, read_metrics
+from decentral.experiment.results.shared_record import SharedMetricsWriter
 from decentral.experiment.run import _skip_failed_evaluations
 from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.runtime.drivers.lockstep import LockstepDriver
@@ -89,6 +90,20 @@ def test_ranks_with_one_disk_write_each_evaluation_once(tmp_path: Path) -> None:
     second(rows[2])
     second(rows[3])
     assert [*map(Evaluation.model_validate_json, path.read_text().splitlines())] == second.evaluations == rows
+
+
+@pytest.mark.parametrize("recorded", [(0, 10), (0, 10, 20), (0, 10, 20, 30)])
+def test_a_newcomer_that_is_cut_off_records_each_round_once(tmp_path: Path, recorded: tuple[int, ...]) -> None:
+    """It has no rows of its own yet, and goes on from the file that the other part of the job writes."""
+    others = MetricsWriter(tmp_path)
+    for round in recorded:
+        others(row(round, 0.1, [0.1, 0.2]))
+    newcomer = SharedMetricsWriter(tmp_path)
+    own = row(20, 0.3, [0.3, 0.4])
+    newcomer(own)
+    newcomer.share(LockstepDriver([Mock()]), patience_s=0.0)
+    assert newcomer.evaluations == [*others.evaluations[:2], own]
+    assert [each.round for each in read_metrics(tmp_path / "metrics.jsonl")] == [0, 10, 20]  # either part's row
 
 
 def test_the_best_node_lives() -> None:

@@ -41,9 +41,12 @@ class SharedMetricsWriter(MetricsWriter):
         # rank has one, as when all have been restarted, does this rank go on from the rows in its own file.
         on_disk = b"" if self.content else self.read_file()
         histories, new_rows = pool(driver, [self.content, new_row], patience_s)
-        if new_rows and not self._is_asynchronous:  # a rank that has run ahead in a minority has gone back
+        if new_rows and not self._is_asynchronous:
             round = _read_last_round(new_rows[0])
+            # A rank that has run ahead in a minority has gone back.
             histories = [rows for rows in histories if _read_last_round(rows) < round] or histories
+            # Ranks beyond a partition may write to the same file, and may have recorded this round already.
+            on_disk = b"".join(row for row in on_disk.splitlines(keepends=True) if _read_last_round(row) < round)
         history = max(histories, key=len, default=on_disk)
         self.write(history + (new_rows[0] if new_rows else b""))
 
