@@ -4,6 +4,7 @@ import re
 import sys
 from functools import cache
 
+from decentral.algorithms.federated import server_method
 from decentral.config.reference import Key, Sections, find_shared_keys, format_keys, format_shared_table
 from decentral.config.registry import METHODS, MIXERS, class_of
 
@@ -123,6 +124,8 @@ def build_family(family: str) -> str:
     else:
         lines += ["| method | graph | optimizer | checked against |", "|---|---|---|---|"]
         lines += [*map(build_row, members.values()), "", "[Methods](../methods.md) explains these columns."]
+    if family == "federated":
+        lines += ["", "## The symbols of `server_method`", "", server_method.__doc__.strip()]
     for title, name in members.items():
         text = sys.modules[class_of(name).__module__].__doc__.strip()
         text = re.sub(r"arXiv:(\d{4}\.\d{5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
