@@ -1,5 +1,6 @@
 """Nodes call each other through their endpoints, whichever can dial; strangers get nothing and end nothing."""
 
+import gc
 import os
 import socket
 import ssl
@@ -139,8 +140,18 @@ def test_a_ticket_holds_once(monkeypatch: pytest.MonkeyPatch) -> None:
         assert_carries(*streams)
 
 
+@pytest.fixture
+def frequent_collection() -> Iterator[None]:
+    """Collect garbage as often as Python does by default. Only that frees asyncio's buffers of a failed handshake."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(700)
+    yield
+    gc.set_threshold(*thresholds)
+
+
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.long_except("0")
+@pytest.mark.usefixtures("frequent_collection")
 def test_any_bytes_at_the_port_take_bounded_memory_and_disturb_nobody(
     seed: int, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
