@@ -25,6 +25,29 @@ model: linear
 algorithm: dsgd
 topology: ring
 """
+GROUP_RECORDING_MODEL = """\
+import json
+import os
+from pathlib import Path
+
+import torch
+
+from decentral.runtime.cpu_share import CgroupLocation
+
+
+def record_group(model, inputs):
+    if torch.is_grad_enabled():
+        group = CgroupLocation.detect().own
+        limits = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
+        quota = " ".join(limit.read_text() for limit in limits if limit.exists()).split()
+        Path(f"group-{os.environ.get('RANK')}.json").write_text(json.dumps([str(group), quota]))
+
+
+def build():
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    model.register_forward_pre_hook(record_group)
+    return model
+"""
 
 
 @pytest.fixture
@@ -157,15 +180,19 @@ def test_nobody_waits_for_a_slow_process(file: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.long
 @pytest.mark.unforked
-def test_a_process_that_gets_a_tenth_of_a_core_holds_up_nobody_and_leaves_no_group(file: Path) -> None:
-    asked = ("nodes=2", "algorithm=swift", "duration_s=4", "diagnostics=[]", "evaluate_every_s=2")
-    options = [word for setting in asked for word in ("-s", setting)]
+def test_only_the_straggler_trains_with_a_tenth_of_a_core_and_its_group_is_removed(file: Path) -> None:
+    (file.parent / "recording.py").write_text(GROUP_RECORDING_MODEL)
+    asked = ("nodes=2", "model=recording:build", "algorithm=swift", "duration_s=2", "diagnostics=[]")
+    options = [word for setting in (*asked, "evaluate_every_s=2") for word in ("-s", setting)]
     code, _, err = finished(
         file.parent, "train", file.name, "--nproc", "2", "--straggler", "node=1,cpu=0.1", "--out", "run", *options
     )
     if code == 3:
         pytest.skip(err)
     assert code == 0, err
-    other, slow = json.loads((file.parent / "run/metrics.jsonl").read_text().splitlines()[-1])["free_run"]["steps"]
-    assert other >= 3 * slow > 0
-    assert [*CgroupLocation.detect().parent.glob("decentral-*")] == []
+    assert min(json.loads((file.parent / "run/metrics.jsonl").read_text().splitlines()[-1])["free_run"]["steps"]) > 0
+    other_group, _ = json.loads((file.parent / "group-0.json").read_text())
+    slow_group, (quota_us, period_us) = json.loads((file.parent / "group-1.json").read_text())
+    assert Path(other_group) == CgroupLocation.detect().own
+    assert int(quota_us) / int(period_us) == 0.1
+    assert not Path(slow_group).exists()
