@@ -22,7 +22,7 @@ def test_no_step_is_refused(file: Path, decentral: Command) -> None:
     overrides = ("transport.survive=true", "nodes=4", "clock=null", "compare=[]", "baselines=[]", "tune=null")
     overrides += ("rounds=300", "evaluate_every=150")  # the warm-up, and then the whole decay of the rate
     done = decentral("train", str(file), *(word for override in overrides for word in ("-s", override)))
-    if done.code == 3 and "install" in done.err:
+    if done.code == 2 and "apt install" in done.err:
         pytest.skip(done.line)
     assert done.code == 0, done.err
     assert "nothing like it" not in done.err
