@@ -82,6 +82,28 @@ def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(tmp_path: Path) -> None
     assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
 
 
+@pytest.mark.parametrize("rival", ["rival", "DDP"])
+def test_the_verdict_names_the_rival_that_has_too_few_seeds(rival: str, tmp_path: Path) -> None:
+    comparison = write_comparison(tmp_path, [OURS, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
+    methods = [
+        each.model_copy(update={"per_seed": each.per_seed[:1]}) if each.name == rival else each
+        for each in comparison.methods
+    ]
+    verdict = build_headline(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
+    assert verdict.count("95% interval") == 1
+    assert verdict.endswith(f"It takes 6 seeds to show a difference, and the comparison with {rival} has 1.")
+
+
+def test_one_node_has_its_seeds_counted_if_the_best_rival_has_as_few(tmp_path: Path) -> None:
+    alone = replace(DDP, name="one node", algorithm="allreduce", round_s=0.05)
+    comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
+    ours, once, rival, ddp = comparison.methods
+    once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
+    rival = rival.model_copy(update={"per_seed": rival.per_seed[:1]})
+    methods = compare_with_best_baseline([ours, once, rival, ddp])
+    assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
+
+
 def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
     comparison = compare(
         tmp_path,
