@@ -2,8 +2,8 @@
 #   decentral speedup cluster_line
 # Model and line are a cluster's, scaled down: the model takes 2.5 steps over the line, as one of 300 M parameters does
 # over 10 Gbit/s with steps of 0.4 s. `schedule: auto` has the optimizer that is best for DDP. The other methods have
-# their own, from up to seven simulated trials at seeds 7 and 8. Only the methods that the verdict names run at all
-# seeds, so that the comparison takes two minutes.
+# their own, from up to seven simulated trials at seeds 7 and 8. Only `schedule: auto` and DDP run at all seeds, so
+# that the comparison takes two minutes. Remove a method's `first_seeds` to get its confidence interval.
 nodes: 4
 budget_s: 2.2                                 # for each method, at each seed
 rounds: 110                                   # the steps that fit if nothing is sent
@@ -53,6 +53,7 @@ baselines:
     algorithm: {name: streaming-diloco, bits: 4, outer_lr: 1, outer_momentum: 0.7, budget: 1}
     topology: complete
     optimizer: {name: sgd, lr: 0.07, schedule: linear}
+    first_seeds: 1
   - label: accumulating DDP                   # three minibatches for each step
     algorithm: {name: ddp, compression: bf16, every: 3}
     optimizer: {name: sgd, lr: 0.08, momentum: 0.9, schedule: linear}
