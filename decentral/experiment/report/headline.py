@@ -86,24 +86,18 @@ def _compare_times(method: MethodResult, over_best: Speedup, comparison: Compari
     else:
         others = "did better" if len(baselines) > 1 else "was run"
         verdict = f"{subject} {describe(method.over_ddp)}. No other centralized method {others}."
-    seeds = max(over_best.pairs, (method.over_ddp or over_best).pairs)
+    fewer, more = sorted((over_best, method.over_ddp or over_best), key=lambda speedup: speedup.pairs)
     if method.over_one_node and _beats_ddp(alone := baselines[method.over_one_node.over]):
         assert alone.over_ddp is not None
         verdict += f" One node that sends nothing beats {format_name(alone.over_ddp.over)} too"
-        if alone.over_ddp.pairs < min(seeds, FEWEST_PAIRS):
-            verdict += f" (at {alone.over_ddp.pairs} of the {seeds} seeds)"
+        if alone.over_ddp.pairs < min(more.pairs, FEWEST_PAIRS):
+            verdict += f" (at {alone.over_ddp.pairs} of the {more.pairs} seeds)"
         is_named = method.over_one_node.over == over_best.over
         verdict += "." if is_named else f"; {format_name(method.name)} {describe(method.over_one_node)}."
-    return verdict + _describe_too_few_seeds(over_best, method.over_ddp or over_best)
-
-
-def _describe_too_few_seeds(over_best: Speedup, over_ddp: Speedup) -> str:
-    """Return the sentence on a speed-up that has too few seeds for an interval; empty if both have enough."""
-    fewer, more = sorted((over_best, over_ddp), key=lambda speedup: speedup.pairs)
-    if fewer.pairs >= FEWEST_PAIRS:
-        return ""
-    subject = "this comparison" if more.pairs < FEWEST_PAIRS else f"the comparison with {format_name(fewer.over)}"
-    return f" It takes {FEWEST_PAIRS} seeds to show a difference, and {subject} has {fewer.pairs}."
+    if fewer.pairs < FEWEST_PAIRS:
+        compared = "this comparison" if more.pairs < FEWEST_PAIRS else f"the comparison with {format_name(fewer.over)}"
+        verdict += f" It takes {FEWEST_PAIRS} seeds to show a difference, and {compared} has {fewer.pairs}."
+    return verdict
 
 
 def _beats_ddp(method: MethodResult) -> bool:

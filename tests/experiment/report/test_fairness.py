@@ -73,12 +73,14 @@ def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, ending
     assert re.search(f"{ending}$", verdict), verdict
 
 
-def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rival_seeds", [6, 1])
+def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(rival_seeds: int, tmp_path: Path) -> None:
     alone = replace(DDP, name="one node", algorithm="allreduce", round_s=0.05)
     comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
-    ours, once, *others = comparison.methods
+    ours, once, rival, ddp = comparison.methods
     once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
-    methods = compare_with_best_baseline([ours, once, *others])
+    rival = rival.model_copy(update={"per_seed": rival.per_seed[:rival_seeds]})
+    methods = compare_with_best_baseline([ours, once, rival, ddp])
     assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
 
 
@@ -92,16 +94,6 @@ def test_the_verdict_names_the_rival_that_has_too_few_seeds(rival: str, tmp_path
     verdict = build_headline(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
     assert verdict.count("95% interval") == 1
     assert verdict.endswith(f"It takes 6 seeds to show a difference, and the comparison with {rival} has 1.")
-
-
-def test_one_node_has_its_seeds_counted_if_the_best_rival_has_as_few(tmp_path: Path) -> None:
-    alone = replace(DDP, name="one node", algorithm="allreduce", round_s=0.05)
-    comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
-    ours, once, rival, ddp = comparison.methods
-    once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
-    rival = rival.model_copy(update={"per_seed": rival.per_seed[:1]})
-    methods = compare_with_best_baseline([ours, once, rival, ddp])
-    assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
 
 
 def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
