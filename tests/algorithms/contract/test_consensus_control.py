@@ -339,3 +339,12 @@ def test_what_the_method_needs_of_the_graph_is_still_needed() -> None:
         decentlam.adapt_topology(shipped("one_peer_exponential", 8))
     with pytest.raises(ConfigError, match=r"phases that start at \[5, 5\]"):
         ConsensusControl(local=LOCAL, of=DSGD(local=LOCAL), target=1.0, phases=[(5, None), (5, 1.0)])
+
+
+def test_the_method_keeps_its_warm_up() -> None:
+    """Pilot runs need it to count the rounds that fit into a budget."""
+
+    class WarmingUp(DSGD):
+        warmup_rounds = 7
+
+    assert ConsensusControl(local=LOCAL, of=WarmingUp(local=LOCAL), target=1.0).warmup_rounds == 7
