@@ -98,4 +98,4 @@ class Session:
         self.writer.close()
         with suppress(OSError):
             async with asyncio.timeout(_CLOSING_S):
-                await asyncio.shield(self.writer.wait_closed())
+                await self.writer.wait_closed()
