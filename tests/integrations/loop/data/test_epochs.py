@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
+from threading import Event
 from time import sleep
 from typing import Any
 from unittest.mock import patch
@@ -94,8 +95,30 @@ def test_each_epoch_gives_each_sample_once(name: str) -> None:
     first, second = zip(*in_sessions(work), strict=True)
     assert sorted(chain(*first)) == sorted(chain(*second)) == [*SAMPLES]
     assert first[-1] != second[-1]
-    if name == "streaming":
-        assert len(first[0]) < len(SAMPLES) // NODES
+
+
+def test_fast_nodes_take_the_samples_of_a_slow_one() -> None:
+    share = len(SAMPLES) // NODES
+    taken_by_others: list[int] = []
+    has_help = Event()
+
+    def hold_node_0(batches: Iterable[Tensor], node: int) -> Iterator[Tensor]:
+        for batch in batches:
+            if node == 0:
+                assert has_help.wait(60)
+            else:
+                taken_by_others.extend(batch.tolist())
+                if len(taken_by_others) > len(SAMPLES) - share:
+                    has_help.set()
+            yield batch
+
+    def work(session: Session) -> list[int]:
+        loop: Any = Loop.start(session, build_wrap_arguments("streaming"))
+        return train(loop, hold_node_0(loop.optimizer.epoch(load_common(), 0), session.world.rank))
+
+    seen = in_sessions(work)
+    assert sorted(chain(*seen)) == [*SAMPLES]
+    assert len(seen[0]) < share
 
 
 @pytest.mark.parametrize("data", DATA)
