@@ -66,7 +66,7 @@ NOT_FOR_DSGD = (
     *(f"decentral.algorithms.{name}" for name in ("mixers.streams", "tokens", "tracking")),
     *(f"decentral.runtime.{name}" for name in ("simulator", "emulation", "drivers.lockstep", "programs")),
     *(f"decentral.topology.files.{name}" for name in ("graph_files", "dot_files", "edge_lists", "text_matrices")),
-    *(f"decentral.config.{name}" for name in ("link_tables", "text_files", "text_layout")),
+    *(f"decentral.config.{name}" for name in ("link_tables", "strict_yaml", "text_files", "text_layout")),
     *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
     *("decentral.runtime.launch.rendezvous.tls", "cryptography", "decentral.data", "decentral.experiment"),
 )

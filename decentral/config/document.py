@@ -11,17 +11,8 @@ from typing import Any
 
 from decentral.config import KeyPath
 from decentral.config.refusals import RefusedMethodsError
-from decentral.config.strict_yaml import (
-    MAX_BYTES,
-    MAX_DEPTH,
-    Position,
-    RefusedError,
-    decode_text,
-    format_value,
-    one_line,
-    parse_yaml,
-)
 from decentral.config.text_encoding import LEGACY, find_encoding
+from decentral.config.values import MAX_DEPTH, Position, RefusedError, format_value, one_line
 from decentral.errors import ConfigError
 
 _FORM = "required: -s key=value, such as -s optimizer.lr=0.05 or -s compare.0.topology.name=ring"
@@ -57,6 +48,8 @@ class Document:
         Raises:
             ConfigError: no such file, or its content is not one mapping in the strict subset of YAML.
         """
+        from decentral.config.strict_yaml import decode_text, parse_yaml
+
         source = one_line(fspath(path), 4096)
         if not os.path.exists(path):  # Path's method raises an error if a name is too long
             raise ConfigError(f"{source}: no such file{_describe_folder(Path(path))}")
@@ -80,6 +73,8 @@ class Document:
         Raises:
             ConfigError: another form, a key or an entry that cannot be set, or a value that is not YAML.
         """
+        from decentral.config.strict_yaml import parse_yaml
+
         option = f"{self.flag}{one_line(assignment.strip())}"
         key, equals, text = assignment.partition("=")
         keys = [part.strip() for part in key.split(".")]
@@ -166,6 +161,8 @@ def _describe_folder(path: Path) -> str:
 
 
 def _read_bytes(path: Path) -> bytes:
+    from decentral.config.strict_yaml import MAX_BYTES
+
     try:
         with path.open("rb") as file:
             return file.read(MAX_BYTES + 1)

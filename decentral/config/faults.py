@@ -19,7 +19,7 @@ from decentral.config import OWN_CODE, Experiment, KeyPath, NameShorthand, Secti
 from decentral.config.document import Document
 from decentral.config.options import Registered, method_section
 from decentral.config.section import DATA_FOLDER, OWN_CODE_PATTERN, PRETRAINED, TABLE_FILE, UNNAMED_TAGS, ByName
-from decentral.config.strict_yaml import format_value
+from decentral.config.values import format_value
 from decentral.errors import ConfigError, suggest_name
 from decentral.synonyms import OPTIMIZERS
 

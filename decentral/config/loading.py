@@ -32,7 +32,7 @@ from decentral.config.document import Document, format_key_path
 from decentral.config.epochs import count_rounds, measure_epoch, replace_epochs
 from decentral.config.faults import Fault, extract_faults, to_config_error
 from decentral.config.shipped import list_shipped_experiments
-from decentral.config.strict_yaml import Unquoted, format_value, one_line
+from decentral.config.values import Unquoted, format_value, one_line
 from decentral.errors import ConfigError, suggest_name
 
 _PLACEHOLDERS = {

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from decentral.config.experiment import Experiment
 from decentral.config.section import Section
-from decentral.config.strict_yaml import format_value
+from decentral.config.values import format_value
 
 INTRODUCTION = """\
 # The experiment file

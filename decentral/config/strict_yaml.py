@@ -1,8 +1,7 @@
 """A parser of a strict subset of YAML, which returns plain dicts, lists and scalars with their positions.
 
 Scalars follow YAML 1.2: `no` and `12:30` are text, `1e-3` is a number. Tabs may separate, but not indent. Refused:
-anchors and aliases, tags, duplicate keys, keys that are not text, several documents, and text beyond the MAX_ limits
-below.
+anchors and aliases, tags, duplicate keys, keys that are not text, several documents, and text beyond the MAX_ limits.
 """
 
 import re
@@ -13,75 +12,14 @@ import yaml
 
 from decentral.config import KeyPath
 from decentral.config.text_encoding import SPACES, decode, remove_invisible
-
-Position = tuple[int, int]
-"""Line and column, both from 1."""
+from decentral.config.values import MAX_DEPTH, Position, RefusedError, Unquoted, format_value, one_line
 
 MAX_BYTES = 1_000_000
-MAX_DEPTH = 20
 MAX_VALUES = 20_000
 _MAX_DIGITS = 400
 _TAB = "found an indentation with a tab; use spaces"
 _FORBIDDEN_CHARACTERS = re.compile("[\0\ud800-\udfff]")
 _CONSTANTS = {"null": None, "~": None, "": None, "true": True, "false": False}
-_YAML_1_1_CONSTANTS = {"yes": True, "on": True, "y": True, "no": False, "off": False, "n": False, "none": None}
-
-
-class RefusedError(Exception):
-    """Text outside the subset.
-
-    Args:
-        problem: what was found, and what is required instead; put on one line.
-        position: line and column.
-    """
-
-    def __init__(self, problem: str, position: Position = (1, 1)) -> None:
-        super().__init__(" ".join(problem.split()))
-        self.position = position
-
-
-class Unquoted(str):
-    """Unquoted text that YAML 1.1 or Python reads as a constant or a number, such as `no`, `None` or `1_000`."""
-
-    @classmethod
-    def mark(cls, text: str) -> str:
-        """Return the text, as Unquoted if it has another meaning."""
-        try:
-            cls(text).meaning  # noqa: B018
-        except ValueError:
-            return text
-        return cls(text)
-
-    @property
-    def meaning(self) -> bool | int | float | None:
-        """The constant or number, for code that knows the required type."""
-        if self.lower() in _YAML_1_1_CONSTANTS:
-            return _YAML_1_1_CONSTANTS[self.lower()]
-        try:
-            return int(self, 0)
-        except ValueError:
-            return float(self)
-
-    @property
-    def spelling(self) -> str:
-        """The constant or number as YAML 1.2 writes it."""
-        meaning = self.meaning
-        if isinstance(meaning, float):
-            return str(meaning).replace("inf", ".inf").replace("nan", ".nan")
-        return format_value(meaning)
-
-
-def one_line(text: str, limit: int = 60) -> str:
-    """Escape line breaks and control characters, and cut the text to `limit` characters."""
-    plain = text if text.isprintable() else repr(text)[1:-1]
-    return plain if len(plain) <= limit else f"{plain[: limit - 3]}..."
-
-
-def format_value(value: object) -> str:
-    """Format a value on one line, with text in quotes and constants as in YAML."""
-    if value is None or isinstance(value, bool):
-        return "null" if value is None else str(value).lower()
-    return one_line(repr(value))
 
 
 def decode_text(data: bytes) -> str:

@@ -20,9 +20,9 @@ from pydantic import ConfigDict, Field, ValidationError, create_model
 from decentral.config import KeyPath
 from decentral.config.missing_packages import describe_missing_package
 from decentral.config.signatures import read_signature
-from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.config.user_errors import describe_error as describe_error
 from decentral.config.user_errors import is_installed
+from decentral.config.values import Unquoted, format_value
 from decentral.errors import ConfigError, suggest_name
 
 

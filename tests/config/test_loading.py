@@ -9,7 +9,7 @@ import pytest
 from decentral.config import DataFolder, Digits, Experiment, OwnCode, Section, TableFile
 from decentral.config.loading import LoadedExperiment, load_experiment
 from decentral.config.shipped import find_shipped_folder
-from decentral.config.strict_yaml import Unquoted, format_value
+from decentral.config.values import Unquoted, format_value
 from decentral.errors import ConfigError
 from tests.support.combinations import for_each, for_each_row
 

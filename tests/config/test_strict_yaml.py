@@ -5,7 +5,8 @@ from itertools import pairwise
 import pytest
 
 from decentral.config import strict_yaml
-from decentral.config.strict_yaml import MAX_BYTES, RefusedError, Unquoted, decode_text, parse_yaml
+from decentral.config.strict_yaml import MAX_BYTES, decode_text, parse_yaml
+from decentral.config.values import RefusedError, Unquoted
 from tests.support.combinations import for_each, for_each_row
 
 

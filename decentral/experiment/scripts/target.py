@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from math import isnan
 
-from decentral.config.strict_yaml import one_line
+from decentral.config.values import one_line
 from decentral.errors import ConfigError
 from decentral.integrations.loop.measurement.printed_values import find_value
 

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from decentral.config.strict_yaml import RefusedError, one_line, parse_yaml
+from decentral.config.strict_yaml import parse_yaml
+from decentral.config.values import RefusedError, one_line
 from decentral.errors import ConfigError, suggest_name
 from decentral.integrations.loop.arguments.overrides import (
     ALGORITHM,

@@ -12,8 +12,8 @@ from typing import Any
 
 from decentral.config import Experiment, KeyPath
 from decentral.config.loading import LoadedExperiment, validate_document
-from decentral.config.strict_yaml import format_value
 from decentral.config.topology import hide_edges
+from decentral.config.values import format_value
 from decentral.errors import ConfigError
 
 MAX_CELLS = 1000

@@ -11,8 +11,8 @@ import networkx as nx
 from pydantic import Field, ValidationError
 
 from decentral.config.section import Section
-from decentral.config.strict_yaml import RefusedError, parse_yaml
 from decentral.config.text_encoding import decode
+from decentral.config.values import RefusedError
 from decentral.errors import ConfigError
 
 PLAN_FILE, SUFFIXES = "plan.yaml", (".yaml", ".yml")
@@ -57,6 +57,8 @@ class Plan(Section):
         Raises:
             ConfigError: the text is no plan, or its groups do not connect the nodes.
         """
+        from decentral.config.strict_yaml import parse_yaml
+
         try:
             tree, _ = parse_yaml(text)
             if isinstance(tree, dict) and isinstance(groups := tree.get("groups"), list):

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from decentral.config.loading import validate_sections
 from decentral.config.notices import print_stderr
-from decentral.config.strict_yaml import RefusedError, one_line, parse_yaml
+from decentral.config.values import RefusedError, one_line
 from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments.settings import prefix_errors_with_key, resolve_plain_method
 from decentral.integrations.loop.measurement.step_log import Measurement
@@ -156,6 +156,8 @@ def _parse(variables: Mapping[str, str], name: str, check: Callable[[Any], None]
     """Parse the variable `name` as YAML and validate it with `check`; return None if it is not set."""
     if (text := variables.get(name)) is None:
         return None
+    from decentral.config.strict_yaml import parse_yaml
+
     try:
         value, _ = parse_yaml(text)
         check(value)
