@@ -17,6 +17,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.runtime.transport.links import BrokenLinkError, FramePool
+from decentral.runtime.transport.media import shared_memory
 from decentral.runtime.transport.media.gloo import create_gloo_device, describe_error, loopback_interface
 from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink
 from tests.algorithms.contract.ranks import WIRES, on_ranks
@@ -71,6 +72,35 @@ def test_what_the_dead_sent_over_shared_memory_is_read_although_they_left_someth
     living.close()
     for box in boxes:
         box.close()
+
+
+def test_closing_shared_memory_ends_a_wait_although_another_socket_takes_its_descriptor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    own_end, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    link = SharedLink(own_end, SharedFramePool("one"))
+    silent_sockets = [other_end]
+
+    def close_and_open_sockets() -> None:
+        descriptor = own_end.fileno()
+        link.close()
+        while silent_sockets[-1] is other_end or silent_sockets[-1].fileno() < descriptor:
+            silent_sockets.extend(socket.socketpair())  # each takes the lowest free number
+
+    closer = threading.Thread(target=close_and_open_sockets)
+
+    def close_before_sleep(_: object) -> bool:
+        closer.start()
+        closer.join(10 * SHORT_S)
+        return False
+
+    monkeypatch.setattr(shared_memory, "wait_actively", close_before_sleep)
+    with pytest.raises(BrokenLinkError, match="connection closed"):
+        link.start_exchange(None, 0, overlapped=False)(10.0)
+    closer.join()
+    assert own_end.fileno() == -1
+    for connection in silent_sockets:
+        connection.close()
 
 
 @pytest.mark.parametrize(

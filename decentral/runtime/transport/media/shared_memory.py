@@ -174,7 +174,9 @@ class SharedLink(Link):
         self._connection = close_in_forks(connection)
         self.frame_pool = frame_pool
         self._reader = frame_pool.add_reader()
-        self._lock = Lock()  # a thread may send while another closes
+        # Another thread may close the link. The descriptor's number must not be reused under a call that has it.
+        self._sending = Lock()
+        self._receiving = Lock()
         self._shared_slots: set[int] = set()  # numbers of this node's slots whose file the neighbor has
         self._slots: dict[int, MappedSlot] = {}  # the neighbor's slots, by number
         self._unreleased: dict[int, tuple[MappedSlot, int]] = {}  # by a frame's address: its slot, and this end's flag
@@ -195,11 +197,11 @@ class SharedLink(Link):
     def announce(self, slot: OwnSlot | None, flags: int = _NO_WAIT) -> None:
         """Notify the neighbor of the frame in a slot, or with None, that the node sends no frame in this exchange."""
         try:
-            if slot is None:
-                self._connection.send(_EMPTY_NOTIFICATION, flags)
-                return
-            notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
-            with self._lock:
+            with self._sending:
+                if slot is None:
+                    self._connection.send(_EMPTY_NOTIFICATION, flags)
+                    return
+                notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
                 if slot.number in self._shared_slots:
                     self._connection.send(notification, flags)
                 else:
@@ -258,7 +260,8 @@ class SharedLink(Link):
             deadline: by `time.monotonic`; None to sleep as long as it takes.
         """
         try:
-            notification, ancillary = self._receive_notification(deadline)
+            with self._receiving:
+                notification, ancillary = self._receive_notification(deadline)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
         if len(notification) < _NOTIFICATION.size:
@@ -305,7 +308,7 @@ class SharedLink(Link):
     def close(self) -> None:
         with suppress(OSError):  # the neighbor may be gone; a reader thread that sleeps in the socket wakes
             self._connection.shutdown(socket.SHUT_RDWR)
-        with self._lock:
+        with self._sending, self._receiving:
             if self._connection.fileno() >= 0:
                 self._connection.close()
                 self.frame_pool.remove_reader(self._reader)
