@@ -107,7 +107,9 @@ class Barrier:
             raise BrokenLinkError(NO_ANSWER)
         woken = self._poll.poll(1e3 * min(left_s, _LONGEST_SLEEP_S))
         ended = [file for file, _ in woken if not self._read_notification(self._by_file[file])]
-        if ended and not self._have_all_arrived():
+        # If another thread has closed a connection, the poll may have watched a new file with the same number.
+        is_closed = any(connection.fileno() < 0 for connection in self._connections.values())
+        if (ended or is_closed) and not self._have_all_arrived():
             raise BrokenLinkError(CLOSED)
 
     @staticmethod
