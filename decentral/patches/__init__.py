@@ -10,7 +10,7 @@ exists, delete the module. Patches hold no logic of training: they import only `
     checkpoint_callers     why torch asks an optimizer for its state   frames of torch.distributed.checkpoint
     checkpoint_planners    distributed checkpoints with every node     replacing methods of torch's planners
     collective_count       the collectives that a script has begun     a private method of a group; frames
-    ddp_internals          the DDP that is running; its new buckets    private attributes of DDP
+    ddp_internals          the running DDP; buckets; ignored tensors   private attributes of DDP
     distributed_calls      a script's collectives under a guard        replacing methods and functions of torch
     error_texts            the cause of a RuntimeError                 searching the error's text
     gloo_groups            gloo groups on one device, and their end    private options; provoking a timeout

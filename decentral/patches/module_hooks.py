@@ -8,17 +8,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from decentral.errors import ConfigError
 from decentral.patches.ddp_internals import find_running_ddp
 from decentral.patches.foreign_changes import require_attribute
 
 _COPY_METHODS = ("__reduce_ex__", "__deepcopy__")
 _HOOK_DICTS = ("_forward_pre_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks")
+_JOIN_METHODS = ("join", "join_hook")  # of DDP; torch's `Join` calls the second
 _WITH_KEYWORDS = "_forward_pre_hooks_with_kwargs"
 
 
@@ -118,6 +120,23 @@ class NoSync:
             self.is_entered = was_entered
 
 
+def add_join_refusal(module: nn.Module) -> None:
+    """Make DDP's `join()` and `Join([module])` raise an error with advice, until the last `ModuleHooks` are removed.
+
+    A module that has attributes of these names keeps them.
+    """
+    for name in _JOIN_METHODS:
+        if not hasattr(module, name):
+            module.__dict__[name] = _refuse_join
+
+
+def _refuse_join(*_: Any, **__: Any) -> NoReturn:
+    raise ConfigError(
+        "found DDP's `join()` or `Join` with a model that decentral.wrap returned; for ranks with unequal numbers of "
+        "steps, write `with decentral.finish_steps(model):` in its place"
+    )
+
+
 def _reduce_without_hooks(module: nn.Module, protocol: Any) -> Any:
     reduced: Any = type(module).__reduce_ex__(module, protocol)
     if len(reduced) == 2:  # without state, and so without hooks, as a module of torch.compile
@@ -147,7 +166,7 @@ def _leave_out_hooks(attributes: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_added(name: str, value: object) -> bool:
-    return name in _COPY_METHODS or isinstance(value, NoSync)
+    return name in _COPY_METHODS or isinstance(value, NoSync) or value is _refuse_join
 
 
 def _is_hook(hook: object) -> bool:

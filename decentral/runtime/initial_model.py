@@ -1,5 +1,6 @@
 """Give all nodes node 0's model at the start of a run, as DistributedDataParallel does."""
 
+from collections.abc import Collection
 from hashlib import sha256
 from math import ceil
 
@@ -17,7 +18,9 @@ _Copies = tuple[Tensor, ...]
 
 
 @torch.no_grad()
-def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: float = 0.0) -> None:
+def broadcast_initial_model(
+    driver: Driver, *modules: nn.Module, patience_s: float = 0.0, ignored: Collection[str] = ()
+) -> None:
     """Overwrite all parameters and buffers with those of node 0; all nodes call this together.
 
     Tensors that are equal on all nodes already, such as pretrained weights or weights from a common seed, are not sent.
@@ -25,13 +28,14 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     Args:
         modules: copies of one model, with the same shapes and dtypes on all nodes.
         patience_s: extra time to wait for the other nodes, compared with a round.
+        ignored: names of the parameters and buffers that keep their values, and whose shapes may differ by node.
 
     Raises:
         LostNeighborError: a node timed out.
     """
-    total_bytes = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
+    total_bytes = sum(tensor.nbytes for tensor in _list_tensors(modules[0], ignored))
     max_bytes = pieces.PIECE_BYTES if total_bytes > pieces.LARGE_BYTES else total_bytes
-    tensors = list(zip(*map(_list_tensors, modules), strict=True))
+    tensors = list(zip(*(_list_tensors(module, ignored) for module in modules), strict=True))
     if tensors and not driver.is_left_out:
         tensors = _select_different(driver, tensors, patience_s)
     bundle: list[_Copies] = []  # what the next message will carry
@@ -46,10 +50,14 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
 
 
 @torch.no_grad()
-def broadcast_within_node(ranks: NodeRanks, module: nn.Module) -> None:
-    """Overwrite all parameters and buffers with those of the node's first rank; all its ranks call this together."""
+def broadcast_within_node(ranks: NodeRanks, module: nn.Module, ignored: Collection[str] = ()) -> None:
+    """Overwrite all parameters and buffers with those of the node's first rank; all its ranks call this together.
+
+    Args:
+        ignored: names of the parameters and buffers that keep their values.
+    """
     ranks.agree("the copying of the first model")
-    for tensor in _list_tensors(module):
+    for tensor in _list_tensors(module, ignored):
         ranks.broadcast_(tensor)
 
 
@@ -88,7 +96,8 @@ def _broadcast_bundle(driver: Driver, bundle: list[_Copies], patience_s: float) 
             tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
 
 
-def _list_tensors(module: nn.Module) -> list[Tensor]:
-    """Return the parameters and buffers, or this rank's parts of them."""
-    parts = [get_shard(tensor).detach() for tensor in (*module.parameters(), *module.buffers())]
+def _list_tensors(module: nn.Module, ignored: Collection[str]) -> list[Tensor]:
+    """Return the parameters and buffers whose names are not ignored, or this rank's parts of them."""
+    named = (*module.named_parameters(), *module.named_buffers())
+    parts = [get_shard(tensor).detach() for name, tensor in named if name not in ignored]
     return [part for part in parts if part.numel()]

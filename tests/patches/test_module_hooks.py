@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from decentral.errors import MissingEnvironmentError
-from decentral.patches.module_hooks import ModuleHooks, NoSync
+from decentral.patches.module_hooks import ModuleHooks, NoSync, add_join_refusal
 
 
 def use(module: nn.Module) -> None:
@@ -18,6 +18,7 @@ def use(module: nn.Module) -> None:
 
 def watch(module: nn.Module, events: list[str]) -> ModuleHooks:
     NoSync.give_to(module)
+    add_join_refusal(module)
     return ModuleHooks(
         module, lambda: events.append("forward"), lambda: events.append("save"), lambda _: events.append("load")
     )

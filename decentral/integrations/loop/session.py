@@ -29,7 +29,7 @@ from decentral.integrations.loop.arguments.rank_agreement import (
     compare_within_node,
     gather_sample_counts,
 )
-from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_plain_method
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
@@ -37,6 +37,7 @@ from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.joint_model import list_members
+from decentral.integrations.loop.model.local_tensors import find_local_tensors
 from decentral.integrations.loop.model.model_average import Buffers
 from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import check_shards
@@ -138,7 +139,10 @@ class Session:
         else:
             check_not_data_parallel(model, optimizer)
         siblings = self._end_earlier_stage(model, optimizer)
-        local = UserOptimizer(optimizer, FlatModel(model, optimizer), rate_factor)
+        plain = resolve_plain_method(algorithm, compression)
+        uses_ddp = plain is not None and plain.options is not None
+        local_tensors = find_local_tensors(model, optimizer) if uses_ddp else None
+        local = UserOptimizer(optimizer, FlatModel(model, optimizer, local_tensors), rate_factor)
         if self._unused_number is None:
             self._unused_number = next(self._run_numbers)
         run_number = self._unused_number
@@ -155,7 +159,7 @@ class Session:
             world = self.world.with_device(flat.x.device)
         check_own_device(world, run_number, flat.x.device)
         arguments = {"synchronize": str(synchronize), "samples": "None" if samples is None else "a number"}
-        compare_within_node(world, model, type(plan.options).__name__)
+        compare_within_node(world, model, type(plan.options).__name__, flat.local_tensors.names)
         compare_arguments(world, run_number, digest, plan.description, model, optimizer, arguments)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
@@ -198,6 +202,7 @@ class Session:
             driver.close()
             raise
         lone.add_exchanged(flat.parameters)
+        lone.add_local(flat.local_tensors.names)
         self._wrapped.append(ref(wrapped))
         self._has_wrapped = True
         self._last_model.health = driver.health
@@ -277,11 +282,12 @@ class Session:
             flat.share.mark_changed()
         if not (is_from_node_0 or has_copies):
             return
+        ignored = flat.local_tensors.names
         before = fingerprint(flat.x) if optimizer.state and is_from_node_0 else None
         if is_from_node_0 and (world.ranks.is_first or not has_copies):
-            broadcast_initial_model(driver, part, patience_s=world.transport.connect_timeout_s)
+            broadcast_initial_model(driver, part, patience_s=world.transport.connect_timeout_s, ignored=ignored)
         if has_copies:
-            broadcast_within_node(world.ranks, part)
+            broadcast_within_node(world.ranks, part, ignored)
         flat.read_parameters()
         if before is not None and before != fingerprint(flat.x):
             warnings.warn(

@@ -38,10 +38,10 @@ from decentral.integrations.loop.state.votes import SaveVotes, vote_between_step
 from decentral.integrations.loop.steps.batch_sizes import BatchSizeCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
-from decentral.interface.optimizer_state import iterate_state_tensors
+from decentral.interface.optimizer_state import iterate_state_entries
 from decentral.patches.backward_pass import is_in_backward, will_be_recomputed
 from decentral.patches.checkpoint_callers import is_checkpoint_package_imported, is_creating_optimizer_state
-from decentral.patches.module_hooks import ModuleHooks, NoSync
+from decentral.patches.module_hooks import ModuleHooks, NoSync, add_join_refusal
 from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
@@ -92,6 +92,7 @@ class WrappedModel:
         self.average = ModelAverage(*parts, self.buffers, self.matching)
         self._has_begun = False
         self._no_sync = NoSync.give_to(self.model.module)
+        add_join_refusal(self.model.module)
         self._new_start: NewStart | None = None
         self._loads: LoadDetector | None = None
         if rounds.has_memory or rounds.needs_one_start or rounds.is_asynchronous:
@@ -217,8 +218,11 @@ class WrappedModel:
 
     @torch.no_grad()
     def copy_from(self, source: int) -> None:
-        """Copy the model and the local optimizer's state from a node; all ranks call it together."""
-        tensors = [self.model.x, *self.model.module.buffers(), *iterate_state_tensors(self.optimizer.inner)]
+        """Copy the model and the optimizer's state from a node, except local tensors; all ranks call it together."""
+        local_parameters = set(self.model.local_tensors.parameters)
+        entries = iterate_state_entries(self.optimizer.inner)
+        optimizer_state = [tensor for parameter, _, tensor in entries if parameter not in local_parameters]
+        tensors = [self.model.x, *self.model.name_shared_buffers().values(), *optimizer_state]
         is_source = self.world.rank == source
         self.model.read_parameters()
         for tensor in tensors:

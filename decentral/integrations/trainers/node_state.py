@@ -4,7 +4,8 @@ The trainer's own files have only the merged model. A node's state has these key
 
     step       the trainer's step
     buffers    the node's own buffers, by name
-    rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`
+    rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`;
+               `local`, the values of the optimizer's parameters that stay each rank's own
 
 Each rank of a node writes a file, with its share of that state.
 """
@@ -53,7 +54,8 @@ def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
         algorithm = wrapped.state_dict()  # first, since messages in flight change the weights
         wrapped.model.read_parameters()
         optimizer = divide_optimizer(wrapped.optimizer, wrapped.model).state_dict()
-        rounds.append({"weights": wrapped.model.x, "optimizer": optimizer, "algorithm": algorithm})
+        local = [parameter.detach() for parameter in wrapped.model.local_tensors.parameters]
+        rounds.append({"weights": wrapped.model.x, "optimizer": optimizer, "algorithm": algorithm, "local": local})
     return {
         "step": step,
         "buffers": wrapped_models[0].average.read_own_buffers() if wrapped_models else {},
@@ -120,6 +122,8 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
         for wrapped, state in zip(wrapped_models, saved["rounds"], strict=True):
             wrapped.model.check_unchanged()  # which takes back parameters that `model.to` has copied
             wrapped.model.point_together_at(wrapped.model.x.copy_(state["weights"]))
+            for parameter, values in zip(wrapped.model.local_tensors.parameters, state.get("local", ()), strict=False):
+                parameter.copy_(values)
             divide_optimizer(wrapped.optimizer, wrapped.model).load_state_dict(state["optimizer"])
             wrapped.load_state_dict(state["algorithm"])
     return True

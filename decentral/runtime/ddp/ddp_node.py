@@ -17,6 +17,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer_state import match_strides
 from decentral.interface.peer import Computation, Gradient, Peer
 from decentral.interface.plain_step import PlainState
+from decentral.patches.ddp_internals import read_ignored_names
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.initial_model import broadcast_initial_model
@@ -58,7 +59,8 @@ class DDPNode(Node):
 
     def connect(self, communication: DDPCommunication, module: nn.Module) -> DistributedDataParallel:
         """Wrap the module that holds the parameters in torch's DDP, and return the DDP; all ranks call this."""
-        broadcast_initial_model(self.driver, module)  # DDP would also send what all have, such as pretrained weights
+        # DDP's own broadcast would also send what all have, such as pretrained weights.
+        broadcast_initial_model(self.driver, module, ignored=read_ignored_names(module))
         self.model = communication.build(module)
         self.every = communication.every
         self._count_bytes = communication.count_bytes

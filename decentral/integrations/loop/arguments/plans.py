@@ -89,7 +89,8 @@ class PlainPlan(Plan):
     ) -> PlainRounds:
         driver.watch.explain = partial(driver.coordination.explain_loss, neighbors=range(world.size))
         peer = self.node_plan.build_peer(world.rank, self.flat.layout)
-        node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, self.flat.parameters)
+        stepped = [*self.flat.parameters, *self.flat.local_tensors.parameters]
+        node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, stepped)
         rounds = PlainRounds(node, self.flat, self.local)
         if self.options is not None:
             rounds.connect(self.options, world, driver, number, before_wait)

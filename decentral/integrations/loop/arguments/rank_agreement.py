@@ -7,6 +7,7 @@ wrapped, and keeps their meetings apart.
 
 import json
 import warnings
+from collections.abc import Collection
 from math import ceil, isnan
 from socket import gethostname
 from zlib import crc32
@@ -70,11 +71,16 @@ def check_own_device(world: World, run_number: int, device: torch.device) -> Non
         )
 
 
-def compare_within_node(world: World, model: nn.Module, description: str) -> None:
-    """Raise ConfigError unless the ranks of this node wrap models of the same shapes, with the same method."""
+def compare_within_node(world: World, model: nn.Module, description: str, ignored: Collection[str]) -> None:
+    """Raise ConfigError unless the ranks of this node wrap models of the same shapes, with the same method.
+
+    Args:
+        ignored: names of the parameters that may differ.
+    """
     shapes = [
         (name, tuple(parameter.shape), parameter.dtype, parameter.requires_grad)
         for name, parameter in model.named_parameters()
+        if name not in ignored
     ]
     (digests,) = world.ranks.agree("decentral.wrap", crc32(repr((shapes, description)).encode()))
     if len({*digests}) > 1:

@@ -5,7 +5,7 @@ nothing, so the model itself stays as it is, with its names and all of its metho
 all ranks of the job, and `NodeGradients` among the ranks of one node.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from time import monotonic
@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import ConfigError
 from decentral.patches.backward_pass import call_after_backward
-from decentral.patches.ddp_internals import rebuild_buckets
+from decentral.patches.ddp_internals import rebuild_buckets, set_ignored_names
 from decentral.patches.gradient_watch import GradientWatch
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import fill_gradients
@@ -28,11 +28,12 @@ from decentral.runtime.node import Node
 
 
 class _ModelHolder(nn.Module):
-    """Holds a model, and does nothing in its forward pass."""
+    """Holds a model, and does nothing in its forward pass; DDP leaves the model's tensors named in `ignored` alone."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, ignored: Collection[str]) -> None:
         super().__init__()
         self.model = model
+        set_ignored_names(self, (f"model.{name}" for name in ignored))
 
     def forward(self) -> None:
         """Do nothing: the call only makes DDP prepare for the next backward pass."""
@@ -65,6 +66,7 @@ class DDPReducer:
         groups: builds process groups of the ranks that average.
         always: average after every pass, for a loop whose number of passes changes from step to step.
         may_average: returns False while the gradients of an unseen pass must stay this rank's own.
+        ignored: names of the module's parameters and buffers that stay each rank's own.
         on_use: called before gradients are averaged because the loop uses them.
         on_begin: called when this node begins to communicate for a step.
         on_wait: called after DDP has waited for the other ranks. With NCCL only the GPU waits, and may still do so.
@@ -87,18 +89,23 @@ class DDPReducer:
         *,
         always: bool,
         may_average: Callable[[], bool],
+        ignored: Collection[str] = (),
         on_use: Callable[[], None] = lambda: None,
         on_begin: Callable[[], None] = lambda: None,
         on_wait: Callable[[], None] = lambda: None,
         on_average: Callable[[], None] = lambda: None,
     ) -> None:
-        self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        self._has_buffers = next(module.buffers(), None) is not None
+        self._parameters = [
+            parameter
+            for name, parameter in module.named_parameters()
+            if parameter.requires_grad and name not in ignored
+        ]
+        self._has_buffers = any(name not in ignored for name, _ in module.named_buffers())
         group = groups.build_gradient_group() if groups.size > 1 and self._parameters[0].is_cpu else None
         self._averager = None if group is None else GradientAverager(group, groups.size, groups.transport.timeout_s)
         self._node = node
         communication.averager = self._averager
-        self._ddp = build_ddp(_ModelHolder(module))
+        self._ddp = build_ddp(_ModelHolder(module, ignored))
         # With `every`, a step sums the gradients of several rounds. The node then keeps zeros in place of no gradient.
         self._keeps_gradients = communication.every > 1
         self._always = always

@@ -74,6 +74,7 @@ class PlainRounds(RoundProgress):
             world.job.with_device(model.x.device).prepare_groups(number),
             always=self._local.needs_closure,
             may_average=lambda: self.node.takes_step and not self.is_suspended,
+            ignored=model.local_tensors.names,
             on_use=self.begin_late,
             on_begin=before_wait,
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
@@ -164,6 +165,10 @@ class PlainRounds(RoundProgress):
         self._end_round(partial(self._step_optimizer, loss, closure, skip))
 
     def _step_optimizer(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        if self.accumulates:  # the node has kept zeros in place of missing gradients, which a step would not skip
+            for parameter in self._model.local_tensors.parameters:
+                if parameter.grad is not None and not parameter.grad.any():
+                    parameter.grad = None
         if not skip:
             self._local.step_plainly(loss, closure)  # may evaluate the closure again, and so average again
         if self._reducer is not None:
@@ -196,6 +201,7 @@ class PlainRounds(RoundProgress):
         else:
             if not self.keeps_gradients:
                 reducer.clear_gradients()
+                self._clear_local_gradients()
             reducer.finish()
             gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
             if not self._has_stepped_for_others and any(gradient.any() for gradient in gradients):
@@ -237,7 +243,13 @@ class PlainRounds(RoundProgress):
         if not self.keeps_gradients:
             for parameter in self._model.parameters:
                 parameter.grad = torch.zeros_like(parameter)
+            self._clear_local_gradients()
         self.answer_gradient(None, None, skip=False)
+
+    def _clear_local_gradients(self) -> None:
+        """Keep a step with the other ranks' gradients from moving this rank's local parameters."""
+        for parameter in self._model.local_tensors.parameters:
+            parameter.grad = None
 
     def end(self, why: str) -> None:
         super().end(why)

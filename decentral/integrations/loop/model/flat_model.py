@@ -16,6 +16,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.model.local_tensors import LocalTensors
 from decentral.integrations.loop.model.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
 from decentral.integrations.loop.model.sharded_model import ShardCopies
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
@@ -33,6 +34,7 @@ class FlatModel:
     Args:
         module: the user's module.
         optimizer: the user's optimizer. Frozen parameters, and those not in the optimizer, stay out of the vector.
+        local_tensors: what stays each rank's own, and so out of the vector, although the optimizer may train it.
 
     Attributes:
         x: `(d,)`, the vector that holds the parameters between rounds.
@@ -46,18 +48,15 @@ class FlatModel:
         ConfigError: the parameters are not the module's, or are on several devices.
     """
 
-    def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
-        trained = _select_trained(module, optimizer)
+    def __init__(self, module: nn.Module, optimizer: Optimizer, local_tensors: LocalTensors | None = None) -> None:
+        self.local_tensors = local_tensors or LocalTensors()
+        self._local_ids = {id(parameter) for parameter in self.local_tensors.parameters}
+        trained = _select_trained(module, optimizer, self._local_ids)
         self.module = module
         self._optimizer = optimizer
         self.parameters = list(trained.values())
         self._ids = {id(parameter) for parameter in self.parameters}
-        self._frozen = [
-            parameter
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-            if id(parameter) not in self._ids
-        ]
+        self._frozen = self._list_left_out()
         blocks = []
         start = 0
         for name, parameter in trained.items():
@@ -84,6 +83,15 @@ class FlatModel:
             if id(parameter) in self._ids
         ]
         self._children = _list_children(module)
+
+    def _list_left_out(self) -> list[nn.Parameter]:
+        """Return the optimizer's parameters that are neither in the vector nor local."""
+        return [
+            parameter
+            for group in self._optimizer.param_groups
+            for parameter in group["params"]
+            if id(parameter) not in self._ids and id(parameter) not in self._local_ids
+        ]
 
     def _build_views(self) -> ParameterHolder:
         """Return a new holder, which gives the parameters the values of a vector once its `point_at` is called."""
@@ -117,6 +125,10 @@ class FlatModel:
     def owners(self) -> list[nn.Module]:
         """The whole module, and every submodule that directly holds a trained parameter."""
         return list(dict.fromkeys([self.module, *(owner for owner, _, _ in self._owned_parameters)]))
+
+    def name_shared_buffers(self) -> dict[str, Tensor]:
+        """Return the module's buffers by name, except those that stay each rank's own."""
+        return {name: buffer for name, buffer in self.module.named_buffers() if name not in self.local_tensors.names}
 
     def count_trained(self, parameters: Iterable[Tensor]) -> int:
         """Return how many of these parameters are in the vector."""
@@ -237,13 +249,12 @@ class FlatModel:
         """
         if self.is_sharded:
             reshard(self.module)
-        for group in self._optimizer.param_groups:
-            for parameter in group["params"]:
-                if parameter.requires_grad and id(parameter) not in self._ids:
-                    raise ConfigError(
-                        f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
-                        "call decentral.unwrap(model) before, and wrap again afterwards"
-                    )
+        for parameter in self._list_left_out():
+            if parameter.requires_grad:
+                raise ConfigError(
+                    f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
+                    "call decentral.unwrap(model) before, and wrap again afterwards"
+                )
         for owner, name, parameter in self._owned_parameters:
             if owner._parameters.get(name) is not parameter:
                 raise ConfigError(
@@ -299,10 +310,15 @@ def _list_children(module: nn.Module) -> list[tuple[nn.Module, str, nn.Module | 
     return [(parent, name, child) for parent in module.modules() for name, child in parent._modules.items()]
 
 
-def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """Return by name the parameters that the optimizer trains; raise ConfigError if they cannot form a vector."""
+def _select_trained(module: nn.Module, optimizer: Optimizer, local_ids: set[int]) -> dict[str, nn.Parameter]:
+    """Return by name the trained parameters that are not local; raise ConfigError if they cannot form a vector."""
     named = dict(module.named_parameters())
-    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]} - local_ids
+    if local_ids and not optimized:
+        raise ConfigError(
+            f"all {len(local_ids)} parameters of the optimizer are outside the model or ignored by DDP, so ranks would "
+            "average nothing; make the optimizer from the parameters of the model that is wrapped, or do not wrap it"
+        )
     foreign_count = len(optimized - {id(parameter) for parameter in named.values()})
     if foreign_count:
         raise ConfigError(

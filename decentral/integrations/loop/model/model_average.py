@@ -238,7 +238,7 @@ class ModelAverage:
         self.model.read_parameters()
         with torch.inference_mode(False), torch.no_grad():
             summand, weight = self.rounds.averaging_weight()
-            buffers = dict(self.model.module.named_buffers())
+            buffers = self.model.name_shared_buffers()
             values = buffers
             if matching is not None:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)

@@ -36,6 +36,7 @@ class ModelShare(FlatModel):
         self.copies = ranks
         self.module = whole.module
         self.parameters = whole.parameters
+        self.local_tensors = whole.local_tensors
         self.dtype = whole.dtype
         self.is_sharded = whole.is_sharded
 

@@ -33,6 +33,10 @@ class LoneParameters:
         """Note that nodes exchange these parameters."""
         self._take_unknown(parameters)
 
+    def add_local(self, names: Iterable[str]) -> None:
+        """Note that the script has marked the parameters of these names as each rank's own."""
+        self._known_names.update(names)
+
     def see_wrapped_step(self) -> None:
         """Warn of lone parameters that require gradients, at the first step and then from time to time."""
         is_due = self._steps % LOOK_STEPS == 0

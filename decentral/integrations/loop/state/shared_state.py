@@ -24,15 +24,15 @@ from decentral.runtime.shards import get_shard
 
 @dataclass(frozen=True)
 class UntrainedTensors:
-    """Saves and loads a model's buffers, and those of its parameters that the nodes do not exchange."""
+    """Saves and loads a model's buffers, and those of its parameters that the nodes do not exchange, unless local."""
 
     model: FlatModel
 
     def state_dict(self) -> dict[str, Tensor]:
         module = self.model.module
-        trained = {block.name for block in self.model.layout}
+        left_out = {block.name for block in self.model.layout} | self.model.local_tensors.names
         tensors = (*module.named_parameters(), *module.named_buffers())
-        return {name: get_shard(tensor).detach() for name, tensor in tensors if name not in trained}
+        return {name: get_shard(tensor).detach() for name, tensor in tensors if name not in left_out}
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:

@@ -13,10 +13,14 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.join import Join
 from torch.optim import SGD
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.model.joint_model import JointModel
+from decentral.integrations.loop.model.local_tensors import find_local_tensors
 from decentral.integrations.loop.session import Session
+from decentral.patches.ddp_internals import set_ignored_names
 from tests.integrations.loop.features import FEATURES, Embedded, Feature, batches, mlp
 from tests.integrations.loop.lone_models import compared, same
 
@@ -146,6 +150,32 @@ def test_a_factor_multiplies_the_rates_that_a_scheduler_sets(algorithm: str, ses
     assert same(*models)
 
 
+@pytest.mark.parametrize("algorithm", ["ddp", "dsgd"])
+def test_the_join_of_ddp_is_refused_with_advice(algorithm: str, session: Session) -> None:
+    """Both forms ended in an AttributeError, which did not say what a wrapped loop has in their place."""
+    model: Any = mlp()
+    session.wrap(model, SGD(model.parameters(), lr=0.1), algorithm=algorithm)
+    with pytest.raises(ConfigError, match=r"decentral\.finish_steps"):
+        model.join(throw_on_early_termination=True)
+    with pytest.raises(ConfigError, match=r"decentral\.finish_steps"):
+        Join([model])
+
+
+def test_an_optimizer_of_only_local_parameters_is_refused(session: Session) -> None:
+    with pytest.raises(ConfigError, match="all 4 parameters of the optimizer are outside the model or ignored by DDP"):
+        session.wrap(mlp(), SGD(mlp().parameters(), lr=0.1), algorithm="ddp")
+
+
+def test_ignored_tensors_are_found_in_compiled_and_joined_models_and_under_all_names() -> None:
+    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+    model[1].weight = model[0].weight
+    set_ignored_names(model, ["1.weight"])
+    compiled = nn.ModuleDict({"_orig_mod": model})  # as torch.compile holds it
+    found = find_local_tensors(JointModel([nn.Linear(1, 1), compiled]), SGD(model.parameters()))
+    assert found.names == {"1._orig_mod.0.weight", "1._orig_mod.1.weight"}
+    assert len(found.parameters) == 1
+
+
 RANKS = Path(__file__).with_name("ddp_on_ranks.py")
 
 
@@ -166,6 +196,13 @@ def test_ranks_train_as_under_ddp() -> None:
 @pytest.mark.processes
 def test_a_layer_that_is_frozen_later_trains_as_under_ddp() -> None:
     done = start_ranks(RANKS.with_name("freezing_on_ranks.py"))
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("all equal") == 2
+
+
+@pytest.mark.processes
+def test_ignored_tensors_and_parameters_outside_the_model_stay_local() -> None:
+    done = start_ranks(RANKS.with_name("local_tensors_on_ranks.py"))
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("all equal") == 2
 
