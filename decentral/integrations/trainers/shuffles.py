@@ -3,17 +3,18 @@
 All ranks get the same shuffle in each epoch. Each rank takes its share of it, or the nodes divide it as they go.
 """
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 import torch
+from accelerate.data_loader import BatchSamplerShard
 from accelerate.utils import synchronize_rng_states
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.data.sampler import EpochSampler
-from decentral.patches.trainer_methods import run_within
+from decentral.patches.trainer_methods import wrap_method
 from decentral.seeding import derive_seed
 
 _LOADER_OPTIONS = (
@@ -39,14 +40,44 @@ def share_generator(loader: Any) -> Any:
     generator = loader.synchronized_generator
     synchronize_rng_states(["generator"], generator)
     loader.rng_types = [kind for kind in loader.rng_types if kind != "generator"]
-    run_within(loader, "set_epoch", partial(_advance_seed, generator))  # which the loader calls as an epoch begins
+    # Not the loader advances the seed: `skip_first_batches` builds another loader around the same sampler and data set.
+    if isinstance(loader.dataset, IterableDataset):
+        wrap_method(loader.dataset, "set_epoch", partial(_set_reseeded_epoch, generator))
+    else:
+        shard = loader.sampler if isinstance(loader.sampler, BatchSamplerShard) else loader.batch_sampler
+        shard.batch_sampler = _ReseededBatches(shard.batch_sampler, generator)
     return loader
 
 
-def _advance_seed(generator: torch.Generator, *_: Any, **__: Any) -> AbstractContextManager[None]:
+class _ReseededBatches:
+    """Stands for a batch sampler, and advances the seed of its generator whenever an epoch begins."""
+
+    def __init__(self, batches: Any, generator: torch.Generator) -> None:
+        self._batches = batches
+        self._generator = generator
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # a copy asks before it has `_batches`
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self._batches, name)
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        _advance_seed(self._generator)
+        yield from self._batches
+
+
+def _set_reseeded_epoch(generator: torch.Generator, set_epoch: Any, epoch: int) -> None:
+    """Advance a generator's seed and call an iterable data set's `set_epoch`, as its loader begins an epoch."""
+    _advance_seed(generator)
+    set_epoch(epoch)
+
+
+def _advance_seed(generator: torch.Generator) -> None:
     """Derive a generator's next seed from its last; its state would differ on a rank that has left an epoch early."""
     generator.manual_seed(derive_seed(generator.initial_seed(), -1, "next epoch"))
-    return nullcontext()
 
 
 def divide_as_nodes_go(loader: Any, sampler: Any) -> Any:

@@ -1,17 +1,18 @@
 """Loops with accelerate on two ranks; `test_trainers` starts them."""
 
-from itertools import chain, product, repeat
+from collections.abc import Iterator
+from itertools import chain, islice, product, repeat
 from pathlib import Path
 from time import sleep
 from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, skip_first_batches
 from accelerate.tracking import GeneralTracker
 from safetensors.torch import load_file
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 import decentral
 from decentral.integrations.accelerate import wrap_accelerator
@@ -149,6 +150,47 @@ def shuffles_without_meeting() -> None:
     assert is_same_on_ranks(flatten(decentral.unwrap(model)))
 
 
+class ShuffledStream(IterableDataset[int]):
+    """Shuffles by a generator that it does not seed itself."""
+
+    def __init__(self) -> None:
+        self.generator = torch.Generator().manual_seed(decentral.rank())
+
+    def set_epoch(self, epoch: int) -> None:
+        pass
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(torch.randperm(48, generator=self.generator).tolist())
+
+
+def resumes_within_an_epoch() -> None:
+    """Samples were repeated: the prepared loader seeded each epoch, and that of `skip_first_batches` did not."""
+    numbers: Any = torch.arange(48)
+    builders = (
+        lambda: DataLoader(numbers, batch_size=4, shuffle=True),
+        lambda: DataLoader(numbers, batch_size=None, sampler=BatchSampler(RandomSampler(numbers), 4, drop_last=False)),
+        lambda: DataLoader(ShuffledStream(), batch_size=4),
+    )
+    for algorithm, build_loader in product(("ddp", "streaming"), builders):
+        runs = []
+        for is_resumed in (False, True):
+            torch.manual_seed(0)
+            accelerator = Accelerator(cpu=True)
+            wrap_accelerator(accelerator, algorithm=algorithm)
+            model = nn.Linear(8, 2)
+            model, _, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), build_loader())
+            if is_resumed:
+                accelerator.load_state("start")
+                rest = skip_first_batches(loader, 2)
+            else:
+                accelerator.save_state("start")
+                accelerator.wait_for_everyone()
+                rest = islice(loader, 2, None)
+            runs.append([batch.tolist() for batch in chain(rest, loader)])  # with the next epoch
+            decentral.unwrap(model)
+        assert runs[0] == runs[1]
+
+
 def warns_of_generators_that_ranks_share() -> None:
     accelerator = Accelerator(cpu=True, rng_types=["torch"])
     wrap_accelerator(accelerator, algorithm="streaming")
@@ -223,6 +265,7 @@ if __name__ == "__main__":
             stops_early_on_the_word_of_one_rank,
             takes_a_model_that_it_has_not_prepared,
             shuffles_without_meeting,
+            resumes_within_an_epoch,
             saves_on_the_main_process_alone,
             trains_two_models_with_one_optimizer,
             has_the_loops_of_a_wrapped_optimizer,
