@@ -1,0 +1,108 @@
+"""What was written by and for release 802d0bb9 (0.4.0) works with today's code, unchanged."""
+
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+from decentral.experiment.api.results import RunResult
+from decentral.experiment.api.sweeps import SweepResult
+from decentral.topology.auto.plan import Plan
+from tests.cli.conftest import Command
+from tests.released.evaluations import last_evaluation
+
+RELEASED = Path(__file__).parent / "802d0bb9"
+RUNS = ["run-auto", "run-overlap", "run-passes"]
+
+
+@pytest.fixture
+def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the release's folder, as the working directory."""
+    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
+@pytest.mark.usefixtures("copy")
+def test_the_program_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    """It resumes the runs from their last checkpoints, compares their ends with the release's, and reads the sweep."""
+    runpy.run_path("uses_api.py", run_name="__main__")
+
+    assert capsys.readouterr().out.splitlines()[-1] == "ok"
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decentral: Command) -> None:
+    """The last checkpoint is that of the run's end, so only the first one shows that a schedule's state is whole."""
+    before = RunResult(RELEASED / name)
+    shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
+
+    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+
+    assert done.code == 0, done.err
+    assert (copy / name / "checkpoints" / "round-00000040" / "manifest.json").is_file()
+    after = RunResult(name)
+    assert after.curves["round"][-1] == 40
+    assert after.curves["test_loss"][:3].tolist() == before.curves["test_loss"][:3].tolist()
+    if name == "run-overlap":
+        torch.testing.assert_close(after.model(1).state_dict(), before.model(1).state_dict(), rtol=0, atol=1e-4)
+    else:  # streams depend on defaults that may improve
+        assert after.curves["test_loss"][-1] < 1.05 * before.curves["test_loss"][-1]
+
+
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.usefixtures("copy")
+def test_a_run_is_opened_and_exported(name: str, decentral: Command) -> None:
+    result = RunResult(name)
+    assert result.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
+    assert result.model("average").state_dict().keys() == result.model(0).state_dict().keys()
+    done = decentral("export", name)
+    assert done.code == 0, done.err
+
+
+@pytest.mark.parametrize("name", ["run-auto", "run-graphs"])
+@pytest.mark.usefixtures("blank_curves")  # those of the oldest release are drawn
+def test_a_run_or_a_sweep_is_reported(name: str, copy: Path, decentral: Command) -> None:
+    done = decentral("report", name)
+
+    assert done.code == 0, done.err
+    assert (copy / name / "report.html").is_file()
+
+
+def test_a_plan_is_read_whole() -> None:
+    file = RELEASED / "run-auto" / "plan.yaml"
+    assert Plan.read(file).model_dump(mode="json", exclude_unset=True) == yaml.safe_load(file.read_text())
+
+
+@pytest.mark.parametrize(
+    "lacks_cell", [False, pytest.param(True, marks=[pytest.mark.long, pytest.mark.processes])], ids=["whole", "half"]
+)
+def test_a_sweep_resumes_and_keeps_its_finished_cells(lacks_cell: bool, copy: Path, decentral: Command) -> None:
+    cells = Path("run-graphs", "cells")
+    finished = cells / "topology=ring-4cc699" / "comparison.json"
+    if lacks_cell:
+        shutil.rmtree(copy / cells / "topology=star-3860d1")
+
+    done = decentral("sweep", "graphs.yml", "--simulated", "--resume", "run-graphs")
+
+    assert done.code == 0, done.err
+    assert (copy / finished).read_bytes() == (RELEASED / finished).read_bytes()
+    assert {*(copy / cells).iterdir()} == {copy / cells / cell.name for cell in (RELEASED / cells).iterdir()}
+    assert len(SweepResult("run-graphs").to_pandas()) == 4
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("copy")
+def test_the_training_loop_resumes_within_its_epoch() -> None:
+    """It loads the states of the schedule and of the sampler that the release saved, and sees the other samples."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "loop.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[-1] == "ok"
