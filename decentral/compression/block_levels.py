@@ -72,10 +72,10 @@ class BlockLevels(StreamCode):
         levels, scales = self._round_blocks(blocks, size)
         codes = (levels + OFFSETS[bits]).int().view(-1)[:size]
         if bits == 16:
-            codes = _split_bits(codes, 16, 8)
+            codes = split_bits(codes, 16, 8)
         elif bits < 8:
-            codes = _join_bits(pad(codes, (0, -size % (8 // bits))), bits, 8)
-        scale_bytes = _split_bits(scales.view(torch.int32).view(-1) >> 16, 16, 8)
+            codes = join_bits(pad(codes, (0, -size % (8 // bits))), bits, 8)
+        scale_bytes = split_bits(scales.view(torch.int32).view(-1) >> 16, 16, 8)
         return torch.cat([scale_bytes, codes]).to(torch.uint8)
 
     def unpack(self, message: Tensor, size: int) -> Tensor:
@@ -106,22 +106,22 @@ class BlockLevels(StreamCode):
         if self.bits == 1:
             levels = torch.where(blocks > 0, 0.5, -0.5).float()
             counts = (size - torch.arange(0, size, self._block, device=blocks.device)).clamp(max=self._block)
-            return levels, _round_scales(_sum_halves(blocks.abs()) / counts[:, None] * 2)
+            return levels, _round_scales(sum_halves(blocks.abs()) / counts[:, None] * 2)
         if self.bits == 2:
             lowest = blocks.amin(1, keepdim=True)
             highest = blocks.amax(1, keepdim=True)
             estimates = _round_scales(torch.where(-lowest >= highest, lowest, highest) * TWO_BIT_UNIT)
             levels = _round_levels(blocks, estimates).clamp(-1, 2)
-            return levels, _round_scales(_sum_halves(levels * blocks) / _sum_halves(levels * levels).clamp(min=1))
+            return levels, _round_scales(sum_halves(levels * blocks) / sum_halves(levels * levels).clamp(min=1))
         scales = _round_scales(blocks.abs().amax(1, keepdim=True) * (1 / OFFSETS[self.bits]))
         return _round_levels(blocks, scales), scales
 
     def _unpack_blocks(self, message: Tensor, size: int) -> tuple[Tensor, Tensor]:
         """Return the numbers of a message, one block a row and the last one padded, and the scales `(rows, 1)`."""
         scale_bytes = self.count_scale_bytes(size)
-        scales = (_join_bits(message[:scale_bytes].int(), 8, 16) << 16).view(torch.float32)[:, None]
+        scales = (join_bits(message[:scale_bytes].int(), 8, 16) << 16).view(torch.float32)[:, None]
         codes = message[scale_bytes:].int()
-        codes = _join_bits(codes, 8, 16) if self.bits == 16 else _split_bits(codes, 8, self.bits)[:size]
+        codes = join_bits(codes, 8, 16) if self.bits == 16 else split_bits(codes, 8, self.bits)[:size]
         levels = pad(codes.float() - OFFSETS[self.bits], (0, -size % self._block))
         return levels.view(-1, self._block) * scales, scales
 
@@ -137,20 +137,20 @@ def _round_levels(blocks: Tensor, scales: Tensor) -> Tensor:
     return torch.where(scales.abs() > 0, (blocks * scales.reciprocal()).round(), 0.0)
 
 
-def _sum_halves(blocks: Tensor) -> Tensor:
+def sum_halves(blocks: Tensor) -> Tensor:
     """Return the sum of each row, `(n, 1)`, in the order of the compiled kernels."""
     while (half := blocks.shape[1] // 2) > 0:
         blocks = blocks[:, :half] + blocks[:, half:]
     return blocks
 
 
-def _split_bits(words: Tensor, wide: int, narrow: int) -> Tensor:
+def split_bits(words: Tensor, wide: int, narrow: int) -> Tensor:
     """Cut each integer of `wide` bits into integers of `narrow` bits, the lowest first."""
     shifts = torch.arange(0, wide, narrow, dtype=torch.int32, device=words.device)
     return ((words[:, None] >> shifts) & ((1 << narrow) - 1)).view(-1)
 
 
-def _join_bits(parts: Tensor, narrow: int, wide: int) -> Tensor:
-    """Join consecutive integers of `narrow` bits to integers of `wide` bits; the inverse of `_split_bits`."""
+def join_bits(parts: Tensor, narrow: int, wide: int) -> Tensor:
+    """Join consecutive integers of `narrow` bits to integers of `wide` bits; the inverse of `split_bits`."""
     shifts = torch.arange(0, wide, narrow, dtype=torch.int32, device=parts.device)
     return (parts.view(-1, wide // narrow) << shifts).sum(1, dtype=torch.int32)

@@ -93,9 +93,14 @@ def build_from_graph(graph: GraphOrTurns, section: config.Topology, nodes: int, 
     Raises:
         ConfigError: the graph has another number of nodes or is not valid, or the section has options of a graph.
     """
+    check_no_options(section)
+    return build_topology(RawTopology(list_turns(graph), GIVEN), section, nodes, mixes=mixes)
+
+
+def check_no_options(section: config.Topology) -> None:
+    """Raise ConfigError if the section of a graph that the user passes has options, which only a name can take."""
     for key in section.options:
         raise ConfigError(f"found the option {key!r}; a graph that is given takes `weights`, `scaling` and `schedule`")
-    return build_topology(RawTopology(list_turns(graph), GIVEN), section, nodes, mixes=mixes)
 
 
 def simplify_graphs(raw: RawTopology, nodes: int, weights: str | None = None) -> RawTopology:

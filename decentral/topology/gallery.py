@@ -68,8 +68,7 @@ def load(
     Raises:
         ConfigError: the file is missing or faulty, or its options, graph or weights are not valid.
     """
-    if section.options.get("seed") == RUN_SEED:
-        section = section.model_copy(update={"seed": seed})
+    section = apply_run_seed(section, seed)
     try:
         if (plan := plan or _find_plan(section, nodes, folder)) is not None:
             if plan.nodes != nodes:
@@ -81,6 +80,19 @@ def load(
         if error.at is None:
             error.at = section.path
         raise
+
+
+def apply_run_seed(section: config.Topology, seed: int) -> config.Topology:
+    """Return the section with the run's seed in place of the option `seed: run`."""
+    return section.model_copy(update={"seed": seed}) if section.options.get("seed") == RUN_SEED else section
+
+
+def load_graphs(section: config.Topology, nodes: int, folder: Path) -> RawTopology:
+    """Load the graphs of a section as they are, with their edges' attributes; the arguments are those of `load`."""
+    plan = _find_plan(section, nodes, folder)
+    return (
+        _load_raw_topology(section, nodes, folder) if plan is None else RawTopology([plan.build_graph()], section.name)
+    )
 
 
 def _find_plan(section: config.Topology, nodes: int, folder: Path) -> Plan | None:

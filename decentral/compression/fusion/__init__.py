@@ -7,7 +7,8 @@
     kernels         writes a sequence of operations as one loop
     machine_code    has LLVM compile that loop, and keeps the result on disk
     level_codes     the part of that loop which writes and reads a message of `BlockLevels`
-    lanes           arithmetic on LLVM's vectors, in which `kernels` and `level_codes` are written
+    lanes, words    arithmetic on LLVM's vectors, and its integers and loops, in which all kernels are written
+    tree_codec      the loops of the tree all-reduce, with their parts in `tree_norms` and `tree_blocks`
 
 A pass that uses another code than `BlockLevels` runs in torch's operations, so a new code needs nothing in this folder.
 """

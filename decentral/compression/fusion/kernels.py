@@ -9,8 +9,8 @@ Only encoding at 16 bits needs all 256 at once. It ends a stage, and the operati
 """
 
 import ctypes
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import reduce
 from itertools import pairwise
 from operator import add
@@ -20,16 +20,15 @@ from typing import Any, NamedTuple
 from llvmlite import ir
 
 from decentral.compression.block_levels import BLOCK, WIDE_BLOCK, count_block
-from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
+from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_part, write_block
 from decentral.compression.fusion.machine_code import load_function
 from decentral.compression.fusion.outline import Operation
+from decentral.compression.fusion.words import prefetch, repeat
 
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
 _MASKS = ir.Constant.literal_array([INT32(-1)] * WIDE_BLOCK + [INT32(0)] * WIDE_BLOCK)  # a mask is a slice of these
 _SUMS = 8  # lanes of the sum of squares
-_CACHE_LINE = 64
-_PREFETCH_BYTES = 1536  # how far ahead a vector is loaded into the cache
 _kernels: dict[object, "Kernel"] = {}
 _requested: set[object] = set()  # keys of the kernels that were left to a background thread
 _compiling = Lock()
@@ -120,7 +119,7 @@ class _LoopWriter:
         arguments = [self._read_arguments(index, vectors) for index in range(len(operations))]
         zeros = Lanes.of_constants(builder, FLOAT32, [0.0] * _SUMS)
         total = [zeros]
-        with self._repeat(self._first, self._stop, total) as self._turn:
+        with repeat(self._builder, self._first, self._stop, total) as self._turn:
             self._squares = [zeros]  # of this turn
             for stage in _split_stages(operations):
                 with self._repeat_for_parts() as self._part:
@@ -159,7 +158,7 @@ class _LoopWriter:
 
     def _add_decoded_(self, target: int) -> None:
         total = [self._get(target)]
-        with self._repeat(INT64(0), self._messages, total) as message:
+        with repeat(self._builder, INT64(0), self._messages, total) as message:
             decoded, _ = self._read(message)
             total[0] += decoded.convert(self._element) * self._factor
         self._set(target, total[0])
@@ -167,7 +166,7 @@ class _LoopWriter:
     def _add_differences_(self, target: int) -> None:
         total = [self._get(target)]
         minuend, scale = self._read(INT64(0))
-        with self._repeat(INT64(1), self._messages, total) as message:
+        with repeat(self._builder, INT64(1), self._messages, total) as message:
             subtrahend, other_scale = self._read(message)
             if self._bits == 16:
                 difference = minuend - subtrahend
@@ -186,7 +185,7 @@ class _LoopWriter:
             address = self._locate_on_stack(self._kept[vector])
         elif vector >= 0:
             address = self._locate_vector(vector)
-            self._prefetch(address)
+            prefetch(self._builder, address, BLOCK * self._itemsize)
         else:
             return self._zeros
         self._values[vector] = Lanes.load(self._builder, address, self._element, BLOCK)
@@ -229,16 +228,6 @@ class _LoopWriter:
         place = self._builder.add(self._message, self._builder.mul(message, INT64(2)))
         return read_part(self._builder, self._bits, self._locate_codes(place))
 
-    def _prefetch(self, address: Any) -> None:
-        """Begin to load what a later turn reads of a vector: a turn is too long for the processor to look ahead."""
-        builder = self._builder
-        pointer = INT8.as_pointer()
-        signature = ir.FunctionType(ir.VoidType(), [pointer, INT32, INT32, INT32])
-        prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], signature)
-        for offset in range(0, BLOCK * self._itemsize, _CACHE_LINE):
-            line = builder.inttoptr(builder.add(address, INT64(_PREFETCH_BYTES + offset)), pointer)
-            builder.call(prefetch, [line, INT32(0), INT32(3), INT32(1)])  # to read, into all caches, as data
-
     def _count_present(self) -> Any:
         """Return how many numbers of the turn exist from this part on; negative if the vectors end before it."""
         return self._builder.sub(self._count, self._builder.mul(self._part, INT64(BLOCK)))
@@ -278,27 +267,4 @@ class _LoopWriter:
 
     def _repeat_for_parts(self) -> AbstractContextManager[Any]:
         parts = self._length // BLOCK
-        return self._repeat(INT64(0), INT64(parts), self._squares) if parts > 1 else nullcontext(INT64(0))
-
-    @contextmanager
-    def _repeat(self, first: Any, stop: Any, carried: list[Lanes]) -> Iterator[Any]:
-        """Emit a loop from `first` to `stop`, whose body is what the context emits; yield its counter.
-
-        The body runs at least once. `carried` has the loop's variables: the body reads and replaces its items.
-        """
-        builder = self._builder
-        before = builder.block
-        body = builder.append_basic_block()
-        builder.branch(body)
-        builder.position_at_end(body)
-        initial = [first, *(lanes.value for lanes in carried)]
-        variables = [builder.phi(value.type) for value in initial]
-        carried[:] = [Lanes(builder, variable) for variable in variables[1:]]
-        yield variables[0]
-        following = [builder.add(variables[0], INT64(1)), *(lanes.value for lanes in carried)]
-        for variable, at_first, later in zip(variables, initial, following, strict=True):
-            variable.add_incoming(at_first, before)
-            variable.add_incoming(later, builder.block)
-        after = builder.append_basic_block()
-        builder.cbranch(builder.icmp_signed("<", following[0], stop), body, after)
-        builder.position_at_end(after)
+        return repeat(self._builder, INT64(0), INT64(parts), self._squares) if parts > 1 else nullcontext(INT64(0))

@@ -92,10 +92,10 @@ class Lanes:
         return self._apply(self.builder.add if self.is_integer else self.builder.fadd, other)
 
     def __sub__(self, other: Operand) -> "Lanes":
-        return self._apply(self.builder.fsub, other)
+        return self._apply(self.builder.sub if self.is_integer else self.builder.fsub, other)
 
     def __mul__(self, other: Operand) -> "Lanes":
-        return self._apply(self.builder.fmul, other)
+        return self._apply(self.builder.mul if self.is_integer else self.builder.fmul, other)
 
     def __truediv__(self, other: Operand) -> "Lanes":
         return self._apply(self.builder.fdiv, other)
@@ -105,6 +105,9 @@ class Lanes:
 
     def __or__(self, other: Operand) -> "Lanes":
         return self._apply(self.builder.or_, other)
+
+    def __xor__(self, other: Operand) -> "Lanes":
+        return self._apply(self.builder.xor, other)
 
     def __lshift__(self, other: Operand) -> "Lanes":
         return self._apply(self.builder.shl, other)
@@ -123,6 +126,14 @@ class Lanes:
 
     def __abs__(self) -> "Lanes":
         return self._call("fabs")
+
+    def sqrt(self) -> "Lanes":
+        """Return the square roots, correctly rounded."""
+        return self._call("sqrt")
+
+    def to_scalar(self) -> Any:
+        """Return the first lane as an LLVM value, such as the condition of a branch."""
+        return self.builder.extract_element(self.value, INT32(0))
 
     def round(self) -> "Lanes":
         """Round float32 of a magnitude up to 2^22 to the nearest whole number, ties to even."""

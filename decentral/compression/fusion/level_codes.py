@@ -41,20 +41,23 @@ def write_block(values: Lanes, mask: Lanes, count: Lanes, bits: int, at: BlockAd
         levels = _round_levels(values, scale)
     (scale.view(INT32) >> 16).convert(INT16).store(at.scale)
     codes = (levels + OFFSETS[bits]).convert(INT32)
-    _pack(codes & mask if bits < 8 else codes, bits).store(at.codes)
+    pack_codes(codes & mask if bits < 8 else codes, bits).store(at.codes)
 
 
 def read_part(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lanes]:
     """Emit the instructions that decode 64 numbers of a block; return them and their scale, as float32."""
     scale = (Lanes.load(builder, at.scale, INT16).convert(INT32) << 16).view(FLOAT32)
+    return (load_codes(builder, bits, at.codes).convert(FLOAT32) - OFFSETS[bits]) * scale, scale
+
+
+def load_codes(builder: Any, bits: int, address: Any) -> Lanes:
+    """Emit the instructions that read 64 packed integers of `bits` bits; return them as int32."""
     if bits >= 8:
-        codes = Lanes.load(builder, at.codes, INT16 if bits == 16 else INT8, BLOCK).convert(INT32)
-    else:
-        words = Lanes.load(builder, at.codes, INT32, BLOCK * bits // 32)
-        shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(BLOCK)])
-        word_of_lane = words.pick([lane * bits // 32 for lane in range(BLOCK)])
-        codes = (word_of_lane >> shifts) & ((1 << bits) - 1)
-    return (codes.convert(FLOAT32) - OFFSETS[bits]) * scale, scale
+        return Lanes.load(builder, address, INT16 if bits == 16 else INT8, BLOCK).convert(INT32)
+    words = Lanes.load(builder, address, INT32, BLOCK * bits // 32)
+    shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(BLOCK)])
+    word_of_lane = words.pick([lane * bits // 32 for lane in range(BLOCK)])
+    return (word_of_lane >> shifts) & ((1 << bits) - 1)
 
 
 def _find_extreme(values: Lanes) -> Lanes:
@@ -78,7 +81,7 @@ def _round_levels(values: Lanes, scale: Lanes) -> Lanes:
     return (values * (scale.fill(1) / scale)).round().where(abs(scale) > 0, 0)
 
 
-def _pack(codes: Lanes, bits: int) -> Lanes:
+def pack_codes(codes: Lanes, bits: int) -> Lanes:
     """Pack integers of `bits` bits without gaps, the first one into the lowest bits."""
     codes = codes.convert(INT16 if bits == 16 else INT8)
     while bits < 8:  # each two bytes become one

@@ -20,7 +20,8 @@ from llvmlite import binding, ir
 from decentral.compression import block_levels
 
 CACHE_FOLDER = Path(cache_from_source(__file__)).parent
-_SOURCES = (*sorted(Path(__file__).parent.glob("*.py")), Path(block_levels.__file__))
+_PACKAGE = Path(block_levels.__file__).parent
+_SOURCES = (*sorted(_PACKAGE.glob("fusion/*.py")), *sorted(_PACKAGE.glob("trees/*.py")), Path(block_levels.__file__))
 """The files that decide what a kernel computes."""
 _CHECKSUM_BYTES = sha256().digest_size
 

@@ -48,8 +48,8 @@ class Request:
         links = None
         if network.model_dump(exclude_none=True):
             links = convert_table(network.read(nodes, folder), network.preset or "the given rates")
-        elif graph is not None and any({"rate", "latency"} & data.keys() for *_, data in graph.edges(data=True)):
-            links = _read_edges(graph)
+        elif graph is not None:
+            links = read_edge_links(graph)
         return cls(nodes, graph, links, file and folder / file)
 
     def read_kept(self) -> Plan | None:
@@ -86,7 +86,10 @@ def convert_table(table: LinkTable, source: str) -> Links:
     return Links(np.minimum(rates, rates.T), (latencies + latencies.T) / 2, source)
 
 
-def _read_edges(graph: nx.Graph) -> Links:
+def read_edge_links(graph: nx.Graph) -> Links | None:
+    """Return the links that the edges' `rate` and `latency` give, or None without these; raises ConfigError."""
+    if not any({"rate", "latency"} & data.keys() for *_, data in graph.edges(data=True)):
+        return None
     rates, latencies, source = Links.of_equal_rates(len(graph), "the graph's edges")
     is_rated = any("rate" in data for *_, data in graph.edges(data=True))
     from decentral.config.link_matrices import LATENCIES, RATES

@@ -1,0 +1,123 @@
+"""The stages in which one node averages one bucket of gradients. Real ranks and the simulator run the same.
+
+First the nodes agree on the norms, whose maximum travels along the trees. Then the messages do. Each parameter's blocks
+are divided among the trees by their weights, so a block's root depends on its parameter's size and its offset alone.
+Buckets and slices only decide which blocks travel together, and change no bit of the mean.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from decentral.compression.block_levels import BLOCK
+from decentral.compression.trees.block_codes import TREE_CODES, is_rotated
+from decentral.compression.trees.codec import NORM_PADDING, Operands, Piece, Slot
+from decentral.compression.trees.dispatch import choose_codec
+from decentral.compression.trees.norms import Matrix
+from decentral.topology.trees.hops import Chunk, Hop, Stage, Transfer, divide_among_trees, plan_hops
+from decentral.topology.trees.packing import Packing
+
+_GOLDEN_RATIO = 0.6180339887498949
+
+
+class BucketRoutes:
+    """Where the norms and blocks of some parameters go, as one node sees it.
+
+    Args:
+        matrices: the parameters, in the order in which their gradients follow each other in the bucket.
+
+    Attributes:
+        sizes: the bytes of the bucket's norms, and of one message for the whole bucket.
+        bytes_sent: by this node in one average.
+    """
+
+    def __init__(self, matrices: Sequence[Matrix], packing: Packing, node: int, bits: int) -> None:
+        self.bits = bits
+        self.block_bytes = TREE_CODES[bits].count_bytes(BLOCK)
+        starts = accumulate((matrix.size for matrix in matrices), initial=0)
+        norm_starts = [*accumulate((matrix.norm_bytes * is_rotated(bits) for matrix in matrices), initial=0)]
+        places = zip(starts, matrices, norm_starts, strict=False)
+        self.slots = [Slot(start, *matrix, norms) for start, matrix, norms in places if matrix.size]
+        # By parameter, the bounds of each tree's blocks. The size decides which trees get the odd blocks.
+        sizes = [slot.rows * slot.columns for slot in self.slots]
+        self._shares = [divide_among_trees(packing, -(-size // BLOCK), size * _GOLDEN_RATIO % 1) for size in sizes]
+        self._bounds = [sum(bounds[tree] for bounds in self._shares) for tree in range(len(packing.weights) + 1)]
+        self.norm_hops, self.norm_buffer = plan_hops(packing, node, divide_among_trees(packing, norm_starts[-1]), 1)
+        self.hops, self.block_buffer = plan_hops(packing, node, self._bounds, self.block_bytes)
+        self.sizes = (norm_starts[-1], self._bounds[-1] * self.block_bytes)
+        self.bytes_sent = _count_sent(self.norm_hops) + _count_sent(self.hops) * self.block_bytes
+
+    def list_pieces(self, chunk: Chunk) -> Iterator[Piece]:
+        """Yield the runs of blocks that make up a chunk. A tree's part has its blocks of each parameter in turn."""
+        tree = chunk.tree
+        lengths = (bounds[tree + 1] - bounds[tree] for bounds in self._shares)
+        starts = [*accumulate(lengths, initial=self._bounds[tree])]
+        for index in range(bisect_right(starts, chunk.start) - 1, bisect_right(starts, chunk.stop - 1)):
+            start = max(starts[index], chunk.start)
+            blocks = min(starts[index + 1], chunk.stop) - start
+            first = self._shares[index][tree] + start - starts[index]
+            inbox = chunk.inbox + start - chunk.start
+            if blocks:
+                yield Piece(*self.slots[index], first, blocks, start, inbox, chunk.children, chunk.stop - chunk.start)
+
+
+class BucketProgram:
+    """Turns the routes of a bucket into the stages of each step.
+
+    Args:
+        terms: the number of gradients in the sum, by which it is divided.
+        device: on which the node computes and from which it sends.
+        has_collective: whether a stage may ask for a maximum over all nodes, in place of the norms' hops.
+    """
+
+    def __init__(self, routes: BucketRoutes, terms: int, device: torch.device, *, has_collective: bool = False) -> None:
+        self.routes = routes
+        self._has_collective = has_collective
+        by_hop = [[piece for chunk in hop.sums for piece in routes.list_pieces(chunk)] for hop in routes.hops]
+        self._first_pieces = [*accumulate(map(len, by_hop), initial=0)]
+        pieces = [piece for hop_pieces in by_hop for piece in hop_pieces]
+        self._codec = choose_codec(device)(routes.slots, pieces, routes.bits, terms, device)
+
+    def list_stages(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> list[Stage[Tensor]]:
+        """Allocate the messages of one average; return the stages that make `gradient` the mean. See `Operands`."""
+        routes = self.routes
+        norms = gradient.new_empty(routes.norm_buffer + NORM_PADDING, dtype=torch.uint8)
+        messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
+        operands = Operands(gradient, norms, messages, errors, nonfinite, step)
+        stages = self._list_norm_stages(operands) if is_rotated(routes.bits) else []
+        for hop, first, stop in zip(routes.hops, self._first_pieces, self._first_pieces[1:], strict=False):
+            sends = _view_spans(messages, hop.sends, routes.block_bytes)
+            receives = _view_spans(messages, hop.receives, routes.block_bytes)
+            stages.append(Stage(partial(self._codec.encode, operands, first, stop), sends, receives))
+        return [*stages, Stage(partial(self._codec.decode, operands))]
+
+    def _list_norm_stages(self, operands: Operands) -> list[Stage[Tensor]]:
+        norms = operands.norms
+        measure = partial(self._codec.measure, operands)
+        if self._has_collective:
+            return [Stage(measure, maximum=norms[: self.routes.sizes[0]])]
+        stages = [Stage[Tensor](measure)]
+        for hop in self.routes.norm_hops:
+            take_maxima = partial(_take_maxima, norms, hop.sums)
+            stages.append(Stage(take_maxima, _view_spans(norms, hop.sends, 1), _view_spans(norms, hop.receives, 1)))
+        return stages
+
+
+def _take_maxima(norms: Tensor, chunks: Sequence[Chunk]) -> None:
+    for _, start, stop, inbox, children in chunks:
+        if children:
+            own = norms[start:stop]
+            received = norms[inbox : inbox + children * (stop - start)].view(children, -1)
+            torch.maximum(own, received.amax(0), out=own)
+
+
+def _view_spans(buffer: Tensor, transfers: Sequence[Transfer], unit_bytes: int) -> list[tuple[int, Tensor]]:
+    return [(neighbor, buffer[start * unit_bytes : stop * unit_bytes]) for neighbor, start, stop in transfers]
+
+
+def _count_sent(hops: Sequence[Hop]) -> int:
+    return sum(stop - start for hop in hops for _, start, stop in hop.sends)

@@ -1,0 +1,19 @@
+"""Chooses the codec of the tree all-reduce for a device, and imports its compiler only then."""
+
+import torch
+
+from decentral.compression.trees.codec import Codec, TorchCodec
+from decentral.compression.triton_trial import can_run_kernels
+
+
+def choose_codec(device: torch.device) -> type[Codec]:
+    """Return the fastest codec for operands on a device. That for main memory takes only float32 gradients."""
+    if device.type == "cpu":
+        from decentral.compression.fusion.tree_codec import CompiledCodec
+
+        return CompiledCodec
+    if device.type == "cuda" and can_run_kernels(device):
+        from decentral.compression.kernels.tree_codec import TritonCodec
+
+        return TritonCodec
+    return TorchCodec

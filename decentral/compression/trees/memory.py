@@ -1,0 +1,70 @@
+"""What a node of the tree all-reduce keeps from step to step."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError
+
+
+def _create_flags() -> Tensor:
+    return torch.full((2,), -1, dtype=torch.int32, device="cpu")
+
+
+@dataclass(slots=True)
+class TreeMemory:
+    """The count that seeds the signs, and below 4 bits the error feedback.
+
+    Attributes:
+        step: averages of the whole gradient that have begun.
+        errors: by the number of a parameter, flat and in float32.
+        nonfinite: as in `Operands`.
+    """
+
+    step: int = 0
+    errors: dict[int, Tensor] = field(default_factory=dict)
+    nonfinite: Tensor = field(default_factory=_create_flags)
+
+    def join_errors(self, numbers: Sequence[int], sizes: Sequence[int], device: torch.device) -> Tensor:
+        """Return the errors of some parameters as one vector on a device, of which `errors` has views from now on.
+
+        They are copied only if they lie elsewhere: at first, after DDP has rebuilt its buckets, and after a load.
+
+        Raises:
+            ConfigError: a loaded error has another size than its parameter.
+        """
+        self.nonfinite = self.nonfinite.to(device)
+        parts = [self.errors[number] for number in numbers if number in self.errors]
+        if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
+            return parts[0].as_strided((sum(sizes),), (1,))
+        joined = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
+        for number, view in zip(numbers, joined.split(list(sizes)), strict=True):  # type: ignore[no-untyped-call]
+            if (kept := self.errors.get(number)) is not None:
+                if len(kept) != len(view):
+                    raise ConfigError(
+                        f"found a saved error of {len(kept)} elements for a parameter of {len(view)}; load the state "
+                        "with the model and the ranks_per_node that saved it"
+                    )
+                view.copy_(kept)
+            self.errors[number] = view
+        return joined
+
+    def copy_errors(self) -> dict[int, Tensor]:
+        """Return copies of the errors that the next step will use, in main memory; zeros after a non-finite step."""
+        errors = {number: error.to("cpu", copy=True) for number, error in self.errors.items()}
+        if self.step in self.nonfinite.tolist():
+            for error in errors.values():
+                error.zero_()
+        return errors
+
+
+def _fill_one_storage(parts: Sequence[Tensor], sizes: Sequence[int], device: torch.device) -> bool:
+    """Return whether vectors of some sizes follow each other in a storage on the device, which holds nothing else."""
+    storage = parts[0].untyped_storage()
+    addresses = accumulate((4 * size for size in sizes), initial=storage.data_ptr())
+    places = zip(parts, sizes, addresses, strict=False)
+    are_in_place = all(len(part) == size and (not size or part.data_ptr() == address) for part, size, address in places)
+    return are_in_place and storage.nbytes() == 4 * sum(sizes) and parts[0].device == device

@@ -1,0 +1,41 @@
+"""Reads the routes of a tree all-reduce from graphs, with the bandwidths and latencies that their edges carry."""
+
+import warnings
+from collections.abc import Sequence
+
+import networkx as nx
+
+from decentral.errors import ConfigError, find_stack_level
+from decentral.topology.auto.request import read_edge_links
+from decentral.topology.builder import RawTopology, simplify_graphs
+from decentral.topology.graph_validation import validate_graph
+from decentral.topology.node_labels import GIVEN
+from decentral.topology.trees.routes import Routes
+
+
+def read_graphs(graphs: RawTopology | Sequence[nx.Graph], nodes: int, *, warns: bool = True) -> Routes:
+    """Return the routes of the graphs of a topology's turns, of which there must be one.
+
+    Args:
+        nodes: required number of nodes.
+        warns: tell the user of what is changed, such as the labels of nodes.
+
+    Raises:
+        ConfigError: the graph is invalid, directed or not connected, or changes from round to round.
+    """
+    raw = graphs if isinstance(graphs, RawTopology) else RawTopology(graphs, GIVEN)
+    if raw.turn_graph is not None or len(raw.graphs) > 1:
+        raise ConfigError(
+            f"{raw.source} changes from round to round; spanning trees require one fixed graph: give the union of its "
+            "edges, or another topology"
+        )
+    if isinstance(raw.graphs[0], nx.DiGraph):
+        raise ConfigError(
+            f"{raw.source} is directed; spanning trees use each edge in both directions: give an undirected graph"
+        )
+    raw = simplify_graphs(raw, nodes)
+    routes = Routes.of_graph(validate_graph(raw.graphs[0], nodes, raw.source))
+    for notice in raw.warnings if warns else ():
+        warnings.warn(notice, stacklevel=find_stack_level())
+    links = read_edge_links(raw.graphs[0])  # the validated graph has lost these attributes
+    return routes if links is None else routes.with_links(links.rates, links.latencies)

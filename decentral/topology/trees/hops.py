@@ -1,0 +1,103 @@
+"""One node's transfers in an all-reduce along the trees of a packing, stage by stage; `packing.py` has the timetable.
+
+The node's buffer begins with its own message, tree after tree. The result later takes the place of that message. The
+inbox follows, with room for each message of a child. Positions count units, which may be bytes or blocks.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Generic, NamedTuple, TypeVar
+
+import numpy as np
+
+from decentral.topology.trees.packing import Packing
+
+Message = TypeVar("Message")
+
+
+class Stage(NamedTuple, Generic[Message]):
+    """A node computes, then sends and receives, and begins its next stage once all has arrived.
+
+    Two neighbors list the messages between them in the same order. The memory of a receive may be written as soon as
+    its message has been sent, also before the receiver has reached this stage.
+
+    Attributes:
+        sends, receives: messages with the node at the other end.
+        maximum: is replaced by its elementwise maximum over all nodes, by a collective.
+    """
+
+    compute: Callable[[], object]
+    sends: Sequence[tuple[int, Message]] = ()
+    receives: Sequence[tuple[int, Message]] = ()
+    maximum: Message | None = None
+
+
+class Chunk(NamedTuple):
+    """One slice of one tree's part, to which the node adds its children's messages."""
+
+    tree: int
+    start: int  # in the buffer
+    stop: int
+    inbox: int  # where the children's messages begin, one after the other
+    children: int
+
+
+class Transfer(NamedTuple):
+    """A span of the buffer that is sent to a neighbor, or received from it."""
+
+    neighbor: int
+    start: int
+    stop: int
+
+
+@dataclass
+class Hop:
+    """The chunks that a node sums at the start of a stage, and the transfers of that stage."""
+
+    sums: list[Chunk] = field(default_factory=list)
+    sends: list[Transfer] = field(default_factory=list)
+    receives: list[Transfer] = field(default_factory=list)
+
+
+def divide_among_trees(packing: Packing, units: int, phase: float = 0.5) -> list[int]:
+    """Return the bounds of each tree's part of some units, from 0 to `units`; `phase` in [0, 1) rounds them."""
+    inner = np.floor(np.cumsum(packing.weights[:-1]) * units + phase).astype(np.int64)
+    return [0, *np.minimum(inner, units).tolist(), units]
+
+
+def plan_hops(packing: Packing, node: int, bounds: Sequence[int], unit_bytes: int) -> tuple[list[Hop], int]:
+    """Return a node's hops, of which all nodes have equally many, and the units of its buffer.
+
+    Args:
+        bounds: of each tree's part in the node's own message.
+        unit_bytes: the size of a unit, by which the number of slices is chosen.
+    """
+    slices = packing.count_slices(bounds[-1] * unit_bytes)
+    depth = packing.depth
+    hops = [Hop() for _ in range(slices + max(2 * depth - 1, 0))]
+    inbox = bounds[-1]
+    for tree, (first, last) in enumerate(pairwise(bounds)):
+        if first == last:
+            continue
+        parent = int(packing.parents[tree, node])
+        children = np.flatnonzero(packing.parents[tree] == node).tolist()
+        level = int(packing.depths[tree, node])
+        cuts = [first + (last - first) * index // slices for index in range(slices + 1)]
+        for index, (start, stop) in enumerate(pairwise(cuts)):
+            if start == stop:
+                continue
+            up = index + depth - level
+            down = index + depth + level
+            hops[up].sums.append(Chunk(tree, start, stop, inbox, len(children)))
+            if parent >= 0:
+                hops[up].sends.append(Transfer(parent, start, stop))
+                hops[down - 1].receives.append(Transfer(parent, start, stop))
+            for child in children:
+                hops[up - 1].receives.append(Transfer(child, inbox, inbox + stop - start))
+                hops[down].sends.append(Transfer(child, start, stop))
+                inbox += stop - start
+    for hop in hops:
+        # Each node begins with the receiver after itself. In a common order, all would queue at the same receiver.
+        hop.sends.sort(key=lambda transfer: (transfer.neighbor < node, transfer.neighbor))
+    return hops, inbox

@@ -1,0 +1,80 @@
+"""What a tree all-reduce knows of its network before the ranks meet: the edges, and perhaps their bandwidths."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from typing import Self
+from zlib import crc32
+
+import networkx as nx
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.topology.trees.network import TreeNetwork
+from decentral.topology.trees.packing import Packing
+from decentral.topology.trees.planner import pack_trees
+
+ALIKE = 1.5
+"""Measured bandwidths within this factor of the highest count as equal to it; the difference may be noise."""
+
+
+@dataclass(frozen=True, eq=False)
+class Routes:
+    """The edges that gradients may use, and the trees that are packed into them.
+
+    Attributes:
+        graph: connected and undirected, with the nodes 0..n-1.
+        network: the graph's links; their bandwidths are assumed unless `has_bandwidths`.
+        is_auto: whether ranks are to measure bandwidths that are not known.
+    """
+
+    graph: nx.Graph
+    network: TreeNetwork
+    has_bandwidths: bool = False
+    is_auto: bool = False
+
+    @classmethod
+    def of_graph(cls, graph: nx.Graph, *, is_auto: bool = False) -> Self:
+        """Return the routes of a graph whose bandwidths are not known; raise ConfigError if it is not connected."""
+        return cls(graph, TreeNetwork.of_graph(graph), is_auto=is_auto)
+
+    @staticmethod
+    @lru_cache(maxsize=4)
+    def of_complete_graph(nodes: int) -> "Routes":
+        """Return the routes among nodes that all reach each other."""
+        return Routes.of_graph(nx.complete_graph(nodes))
+
+    @property
+    def needs_probes(self) -> bool:
+        """Whether ranks must measure the links before they pack the trees."""
+        return self.is_auto and not self.has_bandwidths and len(self.graph) > 2
+
+    def with_links(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
+        """Return the routes with `(n, n)` links as in `TreeNetwork.of_matrices`, unless they have their own."""
+        if self.has_bandwidths:
+            return self
+        return replace(self, network=TreeNetwork.of_matrices(self.graph, rates, latencies), has_bandwidths=True)
+
+    def with_probes(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
+        """Return the routes with what pairs of nodes have measured, one pair at a time; NaN where they have not.
+
+        A probe cannot tell a link from an uplink. So a node's fastest link is taken for the uplink that all share.
+        """
+        measured = np.array(rates, np.float64)
+        np.fill_diagonal(measured, 0)
+        highest = np.nanmax(measured)
+        measured[measured * ALIKE > highest] = highest
+        np.fill_diagonal(measured, np.nanmax(measured, axis=1))
+        return self.with_links(measured, latencies)
+
+    @cached_property
+    def packing(self) -> Packing:
+        """The trees. Machines may differ in the last bits of a solver, so all ranks take those of the first."""
+        return pack_trees(self.network)
+
+    def describe(self) -> str:
+        """Return a few words that differ between routes with other edges or bandwidths."""
+        network = self.network
+        arrays = (network.edges.astype("<i8"), network.rates, network.latencies, network.uplinks)
+        checksum = crc32(b"".join(array.tobytes() for array in arrays))
+        kind = "auto on " if self.needs_probes else ""
+        return f"{kind}the graph {checksum:08x} of {network.nodes} nodes and {len(network.edges)} edges"
