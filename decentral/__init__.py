@@ -28,6 +28,7 @@ _MODULES = {
     "decentral.integrations.loop.data.sampler": ("EpochSampler",),
     "decentral.integrations.loop.neighbors": ("Neighbors",),
     "decentral.integrations.programs": ("neighbors", "run_program"),
+    "decentral.integrations.tree_hook": ("TreeState", "tree_hook"),
     "decentral.runtime.programs.peer": ("ProgramPeer",),
     "decentral.runtime.programs.running": ("ProgramResult",),
     "decentral.interface": ("Algorithm", "Peer", "State"),

@@ -34,6 +34,8 @@ from decentral.integrations.loop.job import size as size
 from decentral.integrations.loop.neighbors import Neighbors as Neighbors
 from decentral.integrations.programs import neighbors as neighbors
 from decentral.integrations.programs import run_program as run_program
+from decentral.integrations.tree_hook import TreeState as TreeState
+from decentral.integrations.tree_hook import tree_hook as tree_hook
 from decentral.interface.algorithm import Algorithm as Algorithm
 from decentral.interface.algorithm import State as State
 from decentral.interface.peer import Peer as Peer

@@ -77,6 +77,8 @@ MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.patches",
     "decentral.runtime.ddp",
+    "decentral.runtime.trees",
+    "decentral.integrations.tree_hook",
     "decentral.runtime.shards",
     "decentral.runtime.coordination",  # for the store
     "decentral.runtime.health",

@@ -26,6 +26,7 @@ class DDP(PlainStep):
     """Centralized baseline: torch's DistributedDataParallel. It needs real processes."""
 
     uses_torch_ddp: ClassVar[bool] = True
+    needs_real_processes: ClassVar[bool] = True
     limits: ClassVar[Limits] = dict.fromkeys(_OF_GOSSIP, "is centralized")
 
     compression: Literal["none", "bf16", "fp16", "low-rank"] = "none"

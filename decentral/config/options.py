@@ -49,8 +49,13 @@ class MethodSection(Section):
 
     @property
     def centralized(self) -> bool:
-        """True if the method has no topology."""
+        """True if all nodes communicate in every round."""
         return bool(self.method.centralized)
+
+    @property
+    def has_topology(self) -> bool:
+        """True if the method uses the section `topology`."""
+        return not self.method.centralized or bool(self.method.sums_along_trees)
 
     @property
     def mixing_class(self) -> type[Any]:

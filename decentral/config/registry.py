@@ -79,6 +79,7 @@ METHODS: dict[str, str] = {
     "dp-sgd": "decentral.algorithms.private.dp_sgd:DPSGD",
     "diff2": "decentral.algorithms.private.diff2:DIFF2",
     "ddp": "decentral.algorithms.ddp:DDP",
+    "tree-allreduce": "decentral.algorithms.centralized.tree_allreduce:TreeAllReduce",
     "consensus-control": "decentral.algorithms.gossip.consensus_control:ConsensusControl",
     "robust": "decentral.algorithms.robust.robust_gossip:RobustGossip",
     "monna": "decentral.algorithms.robust.monna:MoNNA",

@@ -76,7 +76,7 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
 
 
 def _resolve_participation(entry: Method, experiment: Experiment, is_baseline: bool) -> Participation | None:
-    has_all = is_baseline and (entry.algorithm or experiment.algorithm).name in ("allreduce", "ddp")
+    has_all = is_baseline and (entry.algorithm or experiment.algorithm).name in ("allreduce", "ddp", "tree-allreduce")
     section = entry.participation or (None if has_all else experiment.participation)
     return None if section is None or (section.is_full and section.every is None) else section
 
@@ -138,7 +138,7 @@ def _describe(method: ResolvedMethod) -> str:
 
 def label_words(algorithm: Algorithm, graph: str) -> list[str]:
     """Return the words of a method's label for its options, graph and compression; some may be empty."""
-    graph = "" if algorithm.centralized else graph
+    graph = graph if algorithm.has_topology else ""
     name = algorithm.name.removeprefix("__main__:")  # code of a notebook or script
     words = [name, graph] if isinstance(algorithm, OwnCode) else algorithm.method.label(algorithm, graph)
     compression = getattr(algorithm, "compression", None)
@@ -190,7 +190,7 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
     for key in settings:
         if isinstance(section := getattr(method.algorithm, key), Section) and "name" in type(section).model_fields:
             settings[key] = " ".join(describe_compression(section)) or "none"
-    if not method.algorithm.centralized:
+    if method.algorithm.has_topology:
         graph = method.topology
         name, options = graph.shown
         schedule = " ".join(describe_schedule(graph)) or "static"

@@ -68,6 +68,7 @@ class OwnCode(OpenSection):
     """The user's own function or class, as `module:function`; further keys are its keyword arguments."""
 
     centralized: ClassVar[bool] = False
+    has_topology: ClassVar[bool] = True
 
     name: str = Field(pattern=OWN_CODE_PATTERN)
     """`module:function`, importable from the experiment's folder or the current one."""

@@ -99,6 +99,9 @@ def simulate(
     """
     check_simulatable(prepared)
     objectives = {node: prepared.training_task.build_objective(node) for node in range(prepared.nodes)}
+    if prepared.is_ddp:  # the method clips the mean gradient, as a script under DDP does
+        for objective in objectives.values():
+            objective.max_grad_norm = None
     saved = policy.snapshots if policy and prepared.is_asynchronous else None
     resumed = saved is not None and read_progress(saved[0]).clock is not None
     with open_event_log(prepared.experiment.clock, folder, prepared.nodes, resumed=resumed) as log:
@@ -115,7 +118,7 @@ def check_simulatable(prepared: PreparedRun) -> None:
     """Raise ConfigError for DDP, which has no simulated nodes, and for asynchronous methods without virtual time."""
     section = prepared.method.algorithm
     clock = prepared.experiment.clock
-    if prepared.is_ddp:
+    if prepared.algorithm.needs_real_processes:
         raise ConfigError("DDP runs on real processes only; use `decentral train`", section.path)
     if not prepared.algorithm.is_asynchronous:
         return
@@ -241,8 +244,8 @@ def _host_node(
     peers = {node: prepared.build_peer(node)}
     objectives = {node: objective}
     if prepared.is_ddp:
-        communication = prepared.build_ddp_communication(world.ranks.size)
-        with ddp_group(world.job, epoch) as averager:
+        communication = prepared.build_communication(world, epoch)
+        with ddp_group(world.job, epoch, has_averager=communication.takes_averager) as averager, closing(communication):
             communication.averager = averager
             communication.straggler = straggler
             yield HostedDDP(

@@ -1,6 +1,7 @@
 """Gossip in place of DDP, in a user's own training loop and in the trainers of other packages. Begin with `loop/`.
 
 loop/              `decentral.init` and `decentral.wrap`, on which everything else here builds
+tree_hook.py       `decentral.tree_hook`, one line for a script that keeps torch's DDP
 programs.py        `decentral.neighbors` and `decentral.run_program`, for computations without a model
 accelerate.py      loops that use Hugging Face's accelerate
 transformers.py    the Trainer of transformers

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -16,6 +16,9 @@ from decentral.interface.peer import Payload, Peer
 from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.interface.traits import Traits
 from decentral.topology.topology import Topology
+
+if TYPE_CHECKING:
+    from decentral.topology.trees.routes import Routes
 
 ORDERS = {"combine-then-adapt": "cta", "adapt-while-communicate": "awc"}
 """Abbreviations in labels for the order of the local step and the mixing."""
@@ -54,6 +57,7 @@ class RunData(NamedTuple):
     model_groups: tuple[tuple[int, ...], ...]  # for each model, the nodes that have it
     rounds: int
     diagnostics: Collection[str]
+    max_grad_norm: float | None = None
 
 
 class Transient:
@@ -143,6 +147,10 @@ class Algorithm(Traits, ABC):
         Raises:
             ConfigError: the options do not fit the topology.
         """
+        return self
+
+    def for_routes(self, routes: "Routes") -> Self:  # noqa: ARG002  only for a method that `sums_along_trees`
+        """Return the method configured for the edges over which it routes, and their bandwidths."""
         return self
 
     def for_survival(self) -> Self:

@@ -25,10 +25,14 @@ class Traits:
     """Whether the method replaces its graph by the complete one."""
 
     uses_torch_ddp: ClassVar[bool] = False
-    """Whether torch's DistributedDataParallel averages the gradients, in place of the method's own messages.
+    """Whether torch's DistributedDataParallel averages the gradients of real ranks, in place of the method's messages.
 
-    Such a method needs real processes, and steps the module's parameters, not the flat vector. Only `ddp` does.
+    There such a method steps the module's parameters, not the flat vector. `max_grad_norm` clips the mean gradient.
     """
+    needs_real_processes: ClassVar[bool] = False
+    """Whether no simulator can run the method."""
+    sums_along_trees: ClassVar[bool] = False
+    """Whether a centralized method has a topology all the same, over whose edges it routes; see `for_routes`."""
 
     mixing: ClassVar[MatrixKind] = "doubly-stochastic"
     """Kind of mixing matrix that the method requires; a stricter kind is accepted too."""

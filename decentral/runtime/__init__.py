@@ -15,6 +15,7 @@ merge/          makes one model of the models of all nodes
 multirank/      divides one model over the ranks of a node
 programs/       gossips any tensors, without training
 ddp/            the baseline, DistributedDataParallel
+trees/          averages DDP's gradients along spanning trees
 
 The files beside `node.py` are small tools for the loops:
 

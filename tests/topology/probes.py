@@ -4,7 +4,7 @@ from math import nan
 
 import numpy as np
 
-from decentral.runtime.launch.rendezvous.link_probes import choose_pairs
+from decentral.runtime.transport.probes import choose_pairs
 from decentral.topology.auto.planner import Links
 
 

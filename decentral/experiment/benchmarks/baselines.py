@@ -15,7 +15,7 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import HostedDDP
 from decentral.experiment.training.module_passes import ModulePasses
 from decentral.experiment.training.objective import Objective
-from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import Driver
 
 Step = Callable[[int], object]
@@ -42,12 +42,10 @@ def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: An
 
 
 def build_ddp_method(
-    prepared: PreparedRun, driver: Driver, averager: GradientAverager | None
+    prepared: PreparedRun, driver: Driver, communication: DDPCommunication
 ) -> tuple[StepAndFinish, str | None]:
-    """Build the step of the experiment's method `ddp`; return it with the name of the transport of its gradients."""
+    """Build the step of an experiment's method that runs by DDP; return it with the transport of its gradients."""
     (node,) = driver.hosted_nodes
-    communication = prepared.build_ddp_communication()
-    communication.averager = averager
     peers = {node: prepared.build_peer(node)}
     objectives = {node: _build_objective(prepared, node)}
     hosted = HostedDDP(prepared.algorithm, driver, peers, objectives, communication=communication)

@@ -87,7 +87,9 @@ def build_subjects(
     if ddp_methods and averager is None and PLAIN_DDP in baselines:
         baselines.remove(PLAIN_DDP)  # the experiment's `ddp` would be the same subject
     for method in ddp_methods:
-        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), averager)
+        communication = stack.enter_context(closing(method.build_communication(world, 2 + prepared.index(method))))
+        communication.averager = averager
+        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), communication)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend(world.compute_device) if baselines else None
     for name in baselines:

@@ -74,7 +74,7 @@ def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[flo
 def _check_pilot(prepared: PreparedRun) -> None:
     """Refuse DDP, private methods and timed runs, which cannot serve as a pilot."""
     section = prepared.method.algorithm
-    if prepared.is_ddp:
+    if prepared.algorithm.needs_real_processes:
         raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
     if prepared.algorithm.is_private:
         problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"

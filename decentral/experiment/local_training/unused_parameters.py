@@ -25,7 +25,7 @@ def skip_unused_parameters(algorithm: Algorithm, task: Task) -> Algorithm:
     gradient there are not frozen: the optimizer skips one of them only in steps in which its gradient is all zeros.
     """
     # Under torch's DDP the optimizer reads the parameters' own gradients, and not a flat vector.
-    if algorithm.uses_torch_ddp or not isinstance(algorithm.local, TorchOptimizerFactory):
+    if algorithm.needs_real_processes or not isinstance(algorithm.local, TorchOptimizerFactory):
         return algorithm
     models = [(group.initial_model, group.data) for group in task.groups] or [(task.initial_model, task.data)]
     unused = frozenset(name for module, data in models for name in _list_unused_parameters(module, data))

@@ -6,6 +6,7 @@ counted and not sent. `decentral explain` prints them, together with the command
 
 from dataclasses import fields, is_dataclass
 from math import prod
+from typing import Any
 
 import torch
 
@@ -68,11 +69,14 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     For an asynchronous method, return the bytes of one step of the node, assuming that all nodes are equally fast.
     """
     if prepared.is_ddp:
-        communication = prepared.build_ddp_communication()
         agree_every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
         # With adaptive batches, the nodes agree on their batch sizes by an all-reduce of one number for each node.
         sizes = torch.empty(prepared.nodes, device="meta")
         agreement = all_reduce_bytes(sizes, prepared.nodes) / agree_every if agree_every else 0
+        if prepared.algorithm.sums_along_trees:
+            method: Any = prepared.algorithm
+            return float(method.count_bytes(prepared.task.layout, node, prepared.nodes) / method.every + agreement)
+        communication = prepared.build_ddp_communication()
         rounds = DRY_ROUNDS * communication.every
         return communication.count_bytes(rounds) / rounds + agreement
     if token_traffic.is_token_method(prepared):

@@ -36,7 +36,7 @@ from decentral.experiment.setup.separate_models import check_models, has_average
 from decentral.experiment.setup.simulator_setup import build_virtual_time
 from decentral.experiment.setup.sites import check_samples_stay
 from decentral.experiment.setup.stragglers import build_straggler
-from decentral.experiment.setup.stream_plans import find_plan
+from decentral.experiment.setup.stream_plans import find_plan, find_routes
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.task import Task, build_task
@@ -44,6 +44,8 @@ from decentral.interface.algorithm import Algorithm, RunData
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.tree_communication import TreeCommunication
+from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import (
     build_algorithm,
@@ -116,7 +118,7 @@ class PreparedRun:
 
     @property
     def is_ddp(self) -> bool:
-        """Whether torch's DDP averages the gradients, in place of an algorithm's messages."""
+        """Whether torch's DDP averages the gradients of real ranks, in place of an algorithm's messages."""
         return self.algorithm.uses_torch_ddp
 
     @property
@@ -156,7 +158,7 @@ class PreparedRun:
         """
         if self.topology is not None and self.topology.participation is not None:
             return max(1, round(self.topology.participation.mean_count))
-        return None if self.is_ddp else self.algorithm.steps_per_round(self.nodes)
+        return None if self.algorithm.needs_real_processes else self.algorithm.steps_per_round(self.nodes)
 
     def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run from its evaluations.
@@ -191,6 +193,12 @@ class PreparedRun:
     def build_ddp_communication(self, ranks_per_node: int = 1) -> DDPCommunication:
         """Build the communication of the `ddp` baseline, among all ranks of all nodes, from the method's options."""
         return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes * ranks_per_node)
+
+    def build_communication(self, world: World, epoch: int) -> DDPCommunication:
+        """Build how torch's DDP averages this rank's gradients in the run `epoch`, under `ddp` or `tree-allreduce`."""
+        if self.algorithm.sums_along_trees:
+            return TreeCommunication(self.algorithm, self.task.layout, self.task.dtype, world, epoch)
+        return self.build_ddp_communication(world.ranks.size)
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat parameter vector `(d,)` on the device `meta`, which stores no numbers.
@@ -277,7 +285,15 @@ def _bind_to_task(
     all_nodes = tuple(range(experiment.nodes))
     model_groups = tuple(group.nodes for group in task.groups) or (all_nodes,)
     try:
-        data = RunData(samples, task.data.classes, prediction_shape, model_groups, experiment.rounds, diagnostics)
+        data = RunData(
+            samples,
+            task.data.classes,
+            prediction_shape,
+            model_groups,
+            experiment.rounds,
+            diagnostics,
+            task.max_grad_norm,
+        )
         algorithm = algorithm.for_data(data, method.algorithm.name)
     except ConfigError as error:
         raise ConfigError(str(error), error.at or method.algorithm.path) from error
@@ -305,7 +321,7 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
     results are discarded, since only the errors matter.
     """
     prepared.build_straggler(0)  # checks the stragglers of all nodes
-    if prepared.is_ddp:  # its optimizer steps the module, and is never bound to a flat vector
+    if prepared.algorithm.needs_real_processes:  # its optimizer steps the module, and is never bound to a flat vector
         return
     if is_user_algorithm(prepared.algorithm):  # a user's code may read numbers, which a meta tensor lacks
         sparsity = prepared.task.sparsity
@@ -343,6 +359,8 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
     keys = _name_keys(method)
     section = method.topology
     algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
+    if algorithm.sums_along_trees:
+        algorithm = algorithm.for_routes(find_routes(experiment, section, seed))
 
     def load_graph(vertices: int) -> Topology:
         plan = find_plan(experiment, section) if section.name == AUTO and vertices == experiment.nodes else None

@@ -3,18 +3,16 @@
 A stream is a group of nodes that average their models in the background. A plan lists these groups, and is chosen from
 the rates and latencies of the links. Before a run is prepared, `keep_plan` restores the plan of a run that resumes, and
 `add_plans` makes the missing plans. The preparation then gets each plan from `find_plan`, to build the graph.
-Finished plans are kept in `Experiment._plans`, under the JSON text of their `topology` section.
+Finished plans are kept in `Experiment._plans`, under the JSON text of their `topology` section. A method
+that sums along trees gets its edges and their bandwidths from `find_routes` instead.
 """
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import product
-from math import inf
 from pathlib import Path
 
 from decentral import config
 from decentral.config import Experiment
-from decentral.config.networks import LinkTable
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import locate_at
 from decentral.experiment.setup.simulator_setup import build_virtual_time
@@ -24,6 +22,8 @@ from decentral.topology import gallery
 from decentral.topology.auto.plan import PLAN_FILE, Plan
 from decentral.topology.auto.planner import Links
 from decentral.topology.auto.request import AUTO, convert_table
+from decentral.topology.trees.reading import read_routes
+from decentral.topology.trees.routes import Routes
 
 
 def add_plans(experiment: Experiment, methods: Sequence[ResolvedMethod], world: World | None = None) -> Experiment:
@@ -95,11 +95,22 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
     if experiment.clock is None:
         return Links.of_equal_rates(count)
     time = build_virtual_time(experiment.clock, count, folder=experiment.folder)
-    table = LinkTable([[inf] * count for _ in range(count)], [[0.0] * count for _ in range(count)])
-    for i, j in product(range(count), repeat=2):
-        link = time.link(i, j)
-        line_bytes_s = time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
-        # Rates are in bits a second. The diagonal holds the rate of a node's own line, which all of its links share.
-        table.rates[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s)
-        table.latencies[i][j] = link.latency_s
-    return convert_table(table, "the clock's links")
+    return convert_table(time.tabulate_links(), "the clock's links")
+
+
+def find_routes(experiment: Experiment, section: config.Topology, seed: int) -> Routes:
+    """Return the routes of a method that sums along trees, without probing any link.
+
+    The topology's own bandwidths come first, then the emulated links, then the clock's. That holds for simulated and
+    for real runs alike, so both have the same trees and the same bits.
+    """
+    count = experiment.nodes
+    routes = read_routes(gallery.apply_run_seed(section, seed), count, experiment.folder)
+    if experiment.transport.emulate is not None:
+        table = experiment.transport.emulate.read(count, experiment.folder)
+    elif experiment.clock is not None:
+        table = build_virtual_time(experiment.clock, count, folder=experiment.folder).tabulate_links()
+    else:
+        return routes
+    with locate_at(section.path):
+        return routes.with_links(table.rates, table.latencies)

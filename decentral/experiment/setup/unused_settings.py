@@ -115,7 +115,7 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
     methods = resolve_methods(experiment)
     for section in {id(method.topology): method.topology for method in methods}.values():
         names = [method.algorithm.name for method in methods if method.topology is section]
-        is_used = any(not method.algorithm.centralized for method in methods if method.topology is section)
+        is_used = any(method.algorithm.has_topology for method in methods if method.topology is section)
         # Every experiment must have `topology`, so a plain name there does not show that the user expects an effect.
         is_required = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_required and (compared or section is experiment.topology):

@@ -26,8 +26,8 @@ from decentral.runtime.launch.groups.run_group import get_timeout_s, open_run_gr
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.link_errors import describe_connection_error
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.media.gloo import describe_connection_error
 
 
 @dataclass(kw_only=True)
@@ -81,11 +81,12 @@ class HostedDDP(HostedNodes):
 
 
 @contextmanager
-def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
+def ddp_group(world: World, epoch: int, *, has_averager: bool = True) -> Iterator[GradientAverager | None]:
     """Open torch's default process group, over gloo or NCCL, and destroy it when the context ends.
 
     Args:
         epoch: the number of this run within the job.
+        has_averager: False if the caller has its own means to average gradients.
 
     Yields:
         The averager of gradients over shared memory; None if the process group averages them itself.
@@ -96,7 +97,7 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
     """
     who = f"node {world.rank} lost another node"
     with explain_ddp_errors(who, None), open_run_group(world, epoch):
-        group = world.prepare_groups(epoch).build_gradient_group()
+        group = world.prepare_groups(epoch).build_gradient_group() if has_averager else None
         if group is None:
             yield None
             return

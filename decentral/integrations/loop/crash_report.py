@@ -24,7 +24,7 @@ from decentral.runtime.launch.launchers.torchrun import write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.media.gloo import describe_connection_error
+from decentral.runtime.transport.link_errors import describe_connection_error
 
 LINGER_S = 5.0
 """Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Sequence
 from math import prod
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from decentral.runtime.transport.groups.collectives import GlooGroup
 from decentral.runtime.transport.media import nccl
 
 if TYPE_CHECKING:
+    from decentral.runtime.node import Node
     from decentral.runtime.stragglers import Straggler
 
 WARM_UP = 2
@@ -57,6 +59,9 @@ class DDPCommunication:
         transport: what carries the gradients, once DDP is built.
     """
 
+    takes_averager = True
+    """Whether an `averager` would be used, so that a caller need build none otherwise."""
+
     def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int, process_group: Any = None) -> None:
         self._process_group = process_group
         self.every: int = options.every
@@ -91,10 +96,19 @@ class DDPCommunication:
         )
         is_paced = self.averager is not None and self.averager.is_paced
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
-        self.transport = describe_torch_backend(device) if averager is None else averager.name
+        self.transport = self._name_transport(averager, device)
         self._register_hook(model, averager)
         self._state_owners = sys.getrefcount(self._low_rank_state)
         return model
+
+    def _name_transport(self, averager: GradientAverager | None, device: torch.device) -> str:
+        return describe_torch_backend(device) if averager is None else averager.name
+
+    def connect(self, node: "Node", parameters: Sequence[nn.Parameter]) -> None:
+        """Make further connections for the gradients of a node's parameters; all ranks call it before `build`."""
+
+    def close(self) -> None:
+        """Close what `connect` has opened."""
 
     def _register_hook(self, model: DistributedDataParallel, averager: GradientAverager | None) -> None:
         hook, state = self._choose_hook(averager)

@@ -61,6 +61,7 @@ class DDPNode(Node):
         """Wrap the module that holds the parameters in torch's DDP, and return the DDP; all ranks call this."""
         # DDP's own broadcast would also send what all have, such as pretrained weights.
         broadcast_initial_model(self.driver, module, ignored=read_ignored_names(module))
+        communication.connect(self, self._parameters)
         self.model = communication.build(module)
         self.every = communication.every
         self._count_bytes = communication.count_bytes

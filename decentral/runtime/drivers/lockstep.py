@@ -5,6 +5,7 @@ of nodes, and so on until all steps have ended. A message is received by the exc
 that sent it, as with the header of a real frame.
 """
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from decentral.errors import DecentralError
+from decentral.interface.effects import TreeHops
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -184,7 +186,7 @@ class LockstepDriver(Simulator):
         """Return the answers, by node, to all awaited effects that can be answered now."""
         answers = {node: self._answer(node, waiting[node]) for node in sorted(waiting)}
         answered = {node: answer for node, answer in answers.items() if answer is not PENDING}
-        return answered | self._answer_all_reduces(waiting) | self._answer_gathers(waiting)
+        return answered | self._answer_all_reduces(waiting) | self._answer_gathers(waiting) | self._answer_hops(waiting)
 
     def _answer(self, node: int, effect: Effect[Any]) -> object:
         """Return the answer to an effect of one node, or PENDING."""
@@ -202,7 +204,7 @@ class LockstepDriver(Simulator):
                 return self._collect(node, ticket)
             case Mix():
                 return self._mix(node, effect)
-            case AllReduce() | Gather():  # answered for all members at once
+            case AllReduce() | Gather() | TreeHops():  # answered for all members at once
                 return PENDING
             case Send():
                 self._send(node, effect)
@@ -316,6 +318,23 @@ class LockstepDriver(Simulator):
         self._mark_for_poison(*(tensor for payload in copies.values() for tensor in payload))
         self._received += [ReceivedPayload(None, payload, versions(payload)) for payload in copies.values()]
         return {node: dict(copies) for node in payloads}
+
+    def _answer_hops(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+        """Run the stages of a tree all-reduce once all nodes have asked, and copy each message to its receiver."""
+        programs = {node: effect.stages for node, effect in waiting.items() if isinstance(effect, TreeHops)}
+        if len(programs) < len(self.hosted_nodes):
+            return {}
+        for stages in zip(*programs.values(), strict=True):
+            in_flight: dict[tuple[int, int], deque[Tensor]] = defaultdict(deque)
+            for node, stage in zip(programs, stages, strict=True):
+                stage.compute()
+                for receiver, message in stage.sends:
+                    in_flight[node, receiver].append(message)
+                    self.bytes_sent[node] += message.nbytes
+            for node, stage in zip(programs, stages, strict=True):
+                for sender, message in stage.receives:
+                    message.copy_(in_flight[sender, node].popleft())
+        return dict.fromkeys(programs)
 
     def _mark_for_poison(self, *answered: Tensor) -> None:
         if self._poison:

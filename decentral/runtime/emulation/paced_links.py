@@ -128,6 +128,12 @@ class PacedLink(Link):
         self._sleep_until(find_end_s(FOR_EVER_S), inf)
         return frame
 
+    def send_aside(self, numbers: Tensor) -> Wait:
+        return partial(self._finish, self._link.send_aside(numbers), [self._send_stamp(numbers.view(torch.uint8))])
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        return partial(self._finish, self._link.receive_aside(numbers), [self._await_stamp()])
+
     def _send_stamp(self, frame: Tensor) -> Callable[[float], float]:
         """Begin to send a frame's stamp; return a function that waits for that, and returns when the frame has left."""
         sent_s, due_s = self._pacer.reserve_departure(self._neighbor, frame.numel())

@@ -54,7 +54,7 @@ from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device, loopback_interface
 from decentral.runtime.transport.media.interfaces import check_interface
-from decentral.runtime.transport.media.mpi import MPILink
+from decentral.runtime.transport.media.mpi import TAG_STRIDE, MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend
 from decentral.runtime.transport.store.clock_offset import ClockOffset, measure_clock_offset
@@ -399,20 +399,21 @@ class World:
         graph = None if topology is None else topology.graph
         return TreeMessages(self.rank, *link_tree(self.build_tcp_connector(epoch), purpose, self.size, graph))
 
-    def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
+    def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0, lane: int = 0) -> Connector:
         """Build the connector that links this node to other nodes in the run `epoch`.
 
         Args:
             largest: bytes of the receives that are posted ahead at first; 0 for none.
             pushed: upper bound on the bytes of a pushed message; 0 if unknown.
+            lane: tells further sets of links apart, in a run that sends no frames.
         """
         transport = self.transport
         make_mpi_link = None
         if self.mpi_context is not None:
-            make_mpi_link = self._mpi_link_factory(self.mpi_context, epoch, largest, pushed)
+            make_mpi_link = self._mpi_link_factory(self.mpi_context, epoch + lane * TAG_STRIDE, largest, pushed)
         connector = Connector(
             node=self.rank,
-            store=self.run_store(epoch, "wires"),
+            store=self.run_store(epoch, f"lane {lane}" if lane else "wires"),
             device=self.device,
             timeout_s=transport.connect_timeout_s,
             transport=transport.name,
@@ -430,13 +431,13 @@ class World:
         """Build a connector that can make TCP links through `port`, whichever transport the job uses."""
         return replace(self.build_connector(epoch), port=self.port)
 
-    def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
+    def _mpi_link_factory(self, mpi_context: MPIContext, tag: int, largest: int, pushed: int) -> MakeLink:
         # Pushes within a host need an MPI window only under `transport: mpi`; other transports use shared memory.
         host_group = mpi_context.host_group if pushed and self.transport.name == "mpi" else None
 
         def make_link(neighbor: int) -> Link:
             window = host_group.open_window(neighbor, pushed) if host_group else None
-            return MPILink(mpi_context, neighbor, epoch, largest, window)
+            return MPILink(mpi_context, neighbor, tag, largest, window)
 
         return make_link
 

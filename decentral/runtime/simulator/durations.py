@@ -10,8 +10,10 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Any
 
+import networkx as nx
 from numpy.random import Generator
 
+from decentral.config.networks import LinkTable
 from decentral.interface.effects import Computation
 from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.simulator.all_reduces import compute_fastest_s, compute_ring_s
@@ -20,6 +22,9 @@ from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
 from decentral.runtime.simulator.saved_state import SimulatedLinkState, SimulatedNodeState
 from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+from decentral.topology.trees.network import TreeNetwork
+from decentral.topology.trees.packing import Packing
+from decentral.topology.trees.timing import compute_sum_s
 
 _SHARED_PIECES = 32  # into which a message is cut that several nodes send
 
@@ -89,6 +94,7 @@ class VirtualTime:
     _draw_counts: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers drawn for each link
     _message_counts: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
     _all_reduces_s: dict[tuple[int, ...], float] = field(default_factory=dict)  # by bytes and members
+    _tree_sums_s: dict[tuple[Packing, int], float] = field(default_factory=dict)  # by trees and bytes
     _gradient_counts: list[int] = field(init=False)  # gradients begun by each node
 
     def __post_init__(self) -> None:
@@ -332,3 +338,22 @@ class VirtualTime:
             compute_s = compute_fastest_s if self.fastest_all_reduce else compute_ring_s
             self._all_reduces_s[key] = compute_s(members, nbytes, self.compute_message_s)
         return self._all_reduces_s[key]
+
+    def tree_sum_s(self, packing: Packing, nbytes: int) -> float:
+        """Return the seconds of an all-reduce along packed trees that has the links to itself, hop by hop."""
+        key = packing, nbytes
+        if key not in self._tree_sums_s:
+            table = self.tabulate_links()
+            graph = nx.Graph({node: packing.list_neighbors(node) for node in range(len(self.gradient_s))})
+            network = TreeNetwork.of_matrices(graph, table.rates, table.latencies)
+            self._tree_sums_s[key] = compute_sum_s(packing, network, nbytes)
+        return self._tree_sums_s[key]
+
+    def tabulate_links(self) -> LinkTable:
+        """Return the bandwidths and latencies of all links, and the bandwidths of the nodes' uplinks."""
+        nodes = range(len(self.gradient_s))
+        links = [[self.link(sender, receiver) for receiver in nodes] for sender in nodes]
+        rates = [[8 * link.bytes_s for link in row] for row in links]
+        for node in nodes:
+            rates[node][node] = 8 * (self.lines[node][0].bytes_s if self.lines else self.node_bytes_s)
+        return LinkTable(rates, [[link.latency_s for link in row] for row in links])

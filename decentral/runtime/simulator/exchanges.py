@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor
 
+from decentral.interface.effects import TreeHops
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -96,6 +97,12 @@ class ExchangeSimulator(LockstepDriver):
                 bucket_s = self._time.all_reduce_s(members, effect.x.nbytes // BUCKETS)
                 self._buckets[node] = reduce_buckets(joined, whole_s, bucket_s)
                 now_s[node] = self._buckets[node].last_s
+            case TreeHops(packing=packing, sizes=sizes):
+                joined = self._join_collective(node, self.hosted_nodes, of_gradient=True)
+                answer = await effect
+                whole_s = sum(self._time.tree_sum_s(packing, nbytes) for nbytes in sizes if nbytes)
+                bucket_s = sum(self._time.tree_sum_s(packing, nbytes // BUCKETS) for nbytes in sizes if nbytes)
+                now_s[node] = reduce_buckets(joined, whole_s, bucket_s).last_s
             case Gather():  # takes as long as the second half of an all-reduce, which spreads one part of each node
                 members = self.hosted_nodes
                 joined = self._join_collective(node, members)

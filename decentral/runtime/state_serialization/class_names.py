@@ -13,6 +13,7 @@ from typing import Any
 PACKAGE = "decentral"
 HOLD_STATE_CLASSES = (
     "decentral.algorithms.",
+    "decentral.compression.trees.memory",
     "decentral.interface.",
     "decentral.runtime.simulator.",
     "decentral.experiment.training.asynchronous_evaluation",

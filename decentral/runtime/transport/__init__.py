@@ -2,7 +2,7 @@
 
 A link is the connection to one neighbor, and a transport is a kind of link. Begin with `links.py`, which has the
 interface of links, and `connect.py`, which gives each edge of the graph a link. `config/transports.py` lists the
-transports, and `frames.py` has the bytes that links carry.
+transports, `frames.py` has the bytes that links carry, `link_errors.py` their errors, and `probes.py` measures them.
 
     media/        links over gloo, MPI, NCCL, shared memory and encrypted TCP
     tcp/          the one port of a host, and the connections through it

@@ -19,9 +19,10 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from decentral.config.transports import TRANSPORTS
 from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
 from decentral.runtime.transport.authentication import authenticate, read_secret
+from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
-from decentral.runtime.transport.media.gloo import GlooLink, describe_error
+from decentral.runtime.transport.media.gloo import GlooLink
 from decentral.runtime.transport.media.process_group_links import Backend, ProcessGroupLink, StreamFramePool
 from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,

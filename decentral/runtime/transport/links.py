@@ -15,11 +15,12 @@ from decentral.interface.peer import Payload
 from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, payload_views, write_frame
 from decentral.runtime.transport.gpu.devices import allocate_frame
 from decentral.runtime.transport.gpu.transfer_watch import Transfer
+from decentral.runtime.transport.link_errors import ALTERED as ALTERED
+from decentral.runtime.transport.link_errors import CLOSED as CLOSED
+from decentral.runtime.transport.link_errors import NO_ANSWER as NO_ANSWER
+from decentral.runtime.transport.link_errors import BrokenLinkError as BrokenLinkError
 from decentral.runtime.transport.media.mpi_windows import Window
 
-NO_ANSWER = "no answer"
-ALTERED = "a message was altered on its way"
-CLOSED = "connection closed"
 FOR_EVER_S = 30 * 86_400.0
 """A timeout for calls that must have one, and are to wait without end."""
 
@@ -37,10 +38,6 @@ def count_posted(size: int, depth: int) -> int:
     To post a receive is to give the library a buffer before the message comes. Further messages wait at their sender.
     """
     return min(depth, max(POSTED_BYTES // size, FEWEST_POSTED))
-
-
-class BrokenLinkError(Exception):
-    """A link failed; the message says how, in a few words."""
 
 
 class WrongSizeError(BrokenLinkError):
@@ -186,6 +183,18 @@ class Link(ABC):
     def poll(self, size: int) -> Tensor | None:
         """Return a message as `receive` does, or None if none has arrived."""
         raise NotImplementedError(f"{self.name} links are not polled")
+
+    def send_aside(self, numbers: Tensor) -> Wait:
+        """Begin to send a tensor in main memory without a header; the neighbor calls `receive_aside` with its size.
+
+        Such tensors arrive in the order in which they were sent, and their receives are waited for in that order. Over
+        shared memory, MPI and TCP, a link that carries them carries no frames at the same time.
+        """
+        raise NotImplementedError(f"{self.name} links send only frames")
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        """Begin to receive, into `numbers`, the next tensor that the neighbor sends by `send_aside`."""
+        raise NotImplementedError(f"{self.name} links send only frames")
 
     def has_room(self) -> bool:
         """Return whether the neighbor has taken enough of the earlier frames for this node to send another."""

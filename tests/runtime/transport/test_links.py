@@ -16,9 +16,10 @@ from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import HEADER_BYTES
+from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool
 from decentral.runtime.transport.media import shared_memory
-from decentral.runtime.transport.media.gloo import create_gloo_device, describe_error, loopback_interface
+from decentral.runtime.transport.media.gloo import create_gloo_device, loopback_interface
 from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.support.combinations import for_each_row

@@ -22,6 +22,7 @@ from decentral.integrations.loop.arguments.settings import (
     prefix_errors_with_key,
     resolve_algorithm,
     resolve_plain_method,
+    resolve_routes,
     resolve_topology,
 )
 from decentral.integrations.loop.arguments.trials import run_trials
@@ -35,6 +36,7 @@ from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.interface.algorithm import Algorithm
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
@@ -93,8 +95,17 @@ class PlainPlan(Plan):
         node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, stepped)
         rounds = PlainRounds(node, self.flat, self.local)
         if self.options is not None:
-            rounds.connect(self.options, world, driver, number, before_wait)
+            rounds.connect(self._build_communication(world, number), world, driver, number, before_wait)
         return rounds
+
+    def _build_communication(self, world: World, number: int) -> DDPCommunication:
+        method = self.node_plan.algorithm
+        flat = self.flat
+        if not method.sums_along_trees:
+            return DDPCommunication(self.options, flat.layout, flat.dtype, world.job.size)
+        from decentral.runtime.ddp.tree_communication import TreeCommunication
+
+        return TreeCommunication(method, flat.layout, flat.dtype, world, number, is_sharded=flat.is_sharded)
 
 
 class GossipPlan(Plan):
@@ -167,9 +178,7 @@ class Planner:
         transport = self._world.transport
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, flat, synchronize)
-            with prefix_errors_with_key():
-                plan = plan_node(plain.build(local), nodes, transport, MethodKeys(str(plain)), None)
-            return PlainPlan(str(plain), plain.options, plan, flat, local)
+            return self._plan_plain(plain, topology, flat, local, seed)
         flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)
         keys = MethodKeys(type(method).__name__)
@@ -199,6 +208,23 @@ class Planner:
         if graph.plan is not None:  # name a plan of streams by its content: from a file, it fits the same states
             description = f"{describe_algorithm(method)} on the plan {graph.plan.fingerprint:08x} of {graph.nodes}"
         return GossipPlan(description, method, plan, flat, local)
+
+    def _plan_plain(
+        self, plain: PlainMethod, topology: SectionSpec | GraphOrTurns, flat: FlatModel, local: UserOptimizer, seed: int
+    ) -> PlainPlan:
+        world = self._world
+        description = str(plain)
+        with prefix_errors_with_key():
+            method = plain.build(local)
+        if method.sums_along_trees:
+            routes = resolve_routes(topology, world.size, seed)
+            if world.pacer is not None:
+                routes = routes.with_links(world.pacer.table.rates, world.pacer.table.latencies)
+            method = method.for_routes(routes)
+            description += f" on {routes.describe()}"
+        with prefix_errors_with_key():
+            plan = plan_node(method, world.size, world.transport, MethodKeys(str(plain)), None)
+        return PlainPlan(description, plain.options, plan, flat, local)
 
     def _take_share(self, flat: FlatModel, method: Algorithm) -> FlatModel:
         """Return the part of the model that this rank exchanges; raise ConfigError if the method needs all."""
@@ -250,12 +276,12 @@ class Planner:
             )
 
     def _check_plain(self, method: PlainMethod, flat: FlatModel, synchronize: bool) -> None:
-        """Raise ConfigError if `ddp` is combined with `synchronize=False` or with a model that FSDP divides."""
-        if method.name != "ddp":
-            return
-        if not synchronize:
-            raise ConfigError("found synchronize=False; under ddp all nodes have one model: leave synchronize at True")
-        if flat.is_sharded:
+        """Raise ConfigError if DDP is combined with `synchronize=False`, or `ddp` with a model that FSDP divides."""
+        if method.options is not None and not synchronize:
+            raise ConfigError(
+                f"found synchronize=False; under {method.name} all nodes have one model: leave synchronize at True"
+            )
+        if method.name == "ddp" and flat.is_sharded:
             raise ConfigError(
                 "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
                 "which averages their gradients, and do not wrap the model"

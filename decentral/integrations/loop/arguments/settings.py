@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 
@@ -28,6 +28,9 @@ from decentral.topology.builder import build_from_graph
 from decentral.topology.node_labels import GraphOrTurns, list_turns
 from decentral.topology.option_wording import rewrite_options_in_warnings
 from decentral.topology.topology import Topology
+
+if TYPE_CHECKING:
+    from decentral.topology.trees.routes import Routes
 
 SectionSpec = str | Mapping[str, Any]
 """A name, or a mapping with `name` and options, as in a section of an experiment file."""
@@ -53,8 +56,8 @@ class PlainMethod:
     """A method that leaves the loop an ordinary PyTorch loop: with DDP, or with each node training alone.
 
     Args:
-        name: "ddp" or "none".
-        options: the validated options of `ddp`; None for "none".
+        name: "ddp", "tree-allreduce" or "none".
+        options: the method's validated options; None for "none".
     """
 
     name: str
@@ -64,7 +67,7 @@ class PlainMethod:
         if self.options is None:
             return "training without messages"
         given = [f"{key}={getattr(self.options, key)}" for key in sorted(self.options.model_fields_set - {"name"})]
-        return f"DDP({', '.join(given)})"
+        return f"{self.options.method.__name__}({', '.join(given)})"
 
     def build(self, local: OptimizerFactory) -> Algorithm:
         """Build the algorithm that stands for this method, with `local` as its optimizer."""
@@ -72,7 +75,7 @@ class PlainMethod:
 
 
 def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod | None:
-    """Return the `PlainMethod` if the argument `algorithm` of `wrap` names `ddp` or `none`; otherwise None.
+    """Return the `PlainMethod` if the argument `algorithm` of `wrap` is `none` or runs by DDP; otherwise None.
 
     Raises:
         ConfigError: an option is unknown or out of bounds.
@@ -84,10 +87,10 @@ def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod
             found = " and ".join(sorted(options.keys() - {"name"}))
             raise ConfigError(f"found {found} for algorithm 'none', which has no options")
         return PlainMethod("none")
-    if name != "ddp":
+    if name not in ("ddp", "tree-allreduce"):
         return None
     with prefix_errors_with_key():
-        return PlainMethod("ddp", validate_sections(algorithm=options).algorithm)
+        return PlainMethod(name, validate_sections(algorithm=options).algorithm)
 
 
 def resolve_algorithm(
@@ -136,14 +139,8 @@ def resolve_topology(
         ConfigError: the graph does not exist, is invalid or has another number of nodes, or an option is unknown or
             would be ignored by the algorithm.
     """
-    options = _to_mapping(topology)
-    graph = options.get("name")
+    options, turns, allowed_links = _take_graphs(topology)
     mixes = algorithm is None or algorithm.uses_weights
-    allowed_links = None
-    if graph == AUTO and isinstance(options.get("graph"), nx.Graph):
-        allowed_links = options.pop("graph")
-    if turns := list_turns(graph):
-        options["name"] = "graph"
     with prefix_errors_with_key(), _silence_other_ranks():
         section = validate_sections(topology=options).topology
         if algorithm is not None:
@@ -158,6 +155,34 @@ def resolve_topology(
                 gallery.find(section.name, Path())
                 return Topology.static(section.name, nx.empty_graph(1), "metropolis")
             return gallery.load(section, nodes, Path(), mixes=mixes, plan=plan, seed=seed)
+
+
+def resolve_routes(topology: SectionSpec | GraphOrTurns, nodes: int, seed: int = 0) -> "Routes":
+    """Return the edges and bandwidths for a tree all-reduce; the arguments are those of `resolve_topology`.
+
+    Raises:
+        ConfigError: as there, or the graph is directed or changes from round to round.
+    """
+    from decentral.topology.trees.reading import read_given_routes, read_routes
+
+    options, turns, allowed_links = _take_graphs(topology)
+    with prefix_errors_with_key(), _silence_other_ranks():
+        section = validate_sections(topology=options).topology
+        if turns:
+            return read_given_routes(turns, section, nodes)
+        return read_routes(gallery.apply_run_seed(section, seed), nodes, Path(), allowed_links)
+
+
+def _take_graphs(topology: SectionSpec | GraphOrTurns) -> tuple[dict[str, Any], list[nx.Graph], nx.Graph | None]:
+    """Split the argument `topology` into a section without graphs, the graphs of its turns, and the graph of `auto`."""
+    options = _to_mapping(topology)
+    graph = options.get("name")
+    allowed_links = None
+    if graph == AUTO and isinstance(options.get("graph"), nx.Graph):
+        allowed_links = options.pop("graph")
+    if turns := list_turns(graph):
+        options["name"] = "graph"
+    return options, turns, allowed_links
 
 
 @contextmanager

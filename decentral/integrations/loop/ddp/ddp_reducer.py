@@ -101,7 +101,8 @@ class DDPReducer:
             if parameter.requires_grad and name not in ignored
         ]
         self._has_buffers = any(name not in ignored for name, _ in module.named_buffers())
-        group = groups.build_gradient_group() if groups.size > 1 and self._parameters[0].is_cpu else None
+        needs_averager = communication.takes_averager and groups.size > 1 and self._parameters[0].is_cpu
+        group = groups.build_gradient_group() if needs_averager else None
         self._averager = None if group is None else GradientAverager(group, groups.size, groups.transport.timeout_s)
         self._node = node
         communication.averager = self._averager

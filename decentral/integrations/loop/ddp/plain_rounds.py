@@ -1,4 +1,4 @@
-"""The rounds of `algorithm="ddp"` and `algorithm="none"`, under which the loop stays an ordinary PyTorch loop.
+"""The rounds of the algorithms `ddp`, `tree-allreduce` and `none`, under which the loop stays an ordinary PyTorch loop.
 
 In each round the node takes its optimizer's step, with gradients that torch's DDP has averaged, or without any
 messages. `RoundProgress` describes the methods, and when the wrapped model and optimizer call them.
@@ -7,7 +7,6 @@ messages. `RoundProgress` describes the methods, and when the wrapped model and 
 import warnings
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -53,19 +52,23 @@ class PlainRounds(RoundProgress):
         self.transports: frozenset[str] = frozenset()
 
     def connect(
-        self, options: Any, world: World, driver: RankDriver, number: int, before_wait: Callable[[], None]
+        self,
+        communication: DDPCommunication,
+        world: World,
+        driver: RankDriver,
+        number: int,
+        before_wait: Callable[[], None],
     ) -> None:
         """Set up DDP among all ranks of the job. All ranks call this method together, before the first round.
 
         Args:
-            options: the validated options of the algorithm `ddp`.
+            communication: says how DDP averages.
             driver: its watch is told of each average, which a GPU may still be waiting for.
             number: the run number of the model, which counts the models that the job has wrapped.
             before_wait: called when the average of a step begins.
         """
         model = self._model
         watch = driver.watch
-        communication = DDPCommunication(options, model.layout, model.dtype, world.job.size)
         self._reducer = DDPReducer(
             self.node,
             communication,
@@ -256,6 +259,8 @@ class PlainRounds(RoundProgress):
         if self._reducer is not None:
             self._reducer.close()
             self._reducer = None
+        if self._communication is not None:
+            self._communication.close()
 
 
 def _have_all_skipped(driver: RankDriver, timeout_s: float, step: int) -> bool:

@@ -21,10 +21,11 @@ from decentral.errors import LostNeighborError
 from decentral.runtime.launch.checks.doctor import Finding
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.process_settings import count_cores
-from decentral.runtime.launch.rendezvous.link_probes import Probe, choose_pairs
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.media.gloo import GlooLink, describe_error
+from decentral.runtime.transport.media.gloo import GlooLink
+from decentral.runtime.transport.probes import Probe, choose_pairs
 from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 from decentral.topology.edge_coloring import split_into_matchings
 

@@ -23,7 +23,7 @@ from decentral.runtime.coordination.reports import Activity, Reports
 from decentral.runtime.coordination.waits import poll
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.media.gloo import describe_connection_error
+from decentral.runtime.transport.link_errors import describe_connection_error
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.liveness import Liveness

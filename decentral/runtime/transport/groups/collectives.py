@@ -17,7 +17,7 @@ from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOption
 from torch.nn.functional import pad
 
 from decentral.runtime.transport.gpu.transfer_watch import Transfer
-from decentral.runtime.transport.media.gloo import LinkErrors
+from decentral.runtime.transport.link_errors import LinkErrors
 
 _TERM_TAG = 1
 _SUM_TAG = 2

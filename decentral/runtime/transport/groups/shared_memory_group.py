@@ -24,8 +24,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.groups.barrier import ROW_BYTES, Barrier
 from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import CLOSED, BrokenLinkError
-from decentral.runtime.transport.media.gloo import describe_error
 from decentral.runtime.transport.media.memory_files import create_shared_file
 from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,

@@ -6,16 +6,15 @@ before sends, and the receives of exchanges a round ahead. This is 1.7 times fas
 a posted receive would otherwise queue behind outgoing data. A direction is posted ahead only after its first message,
 so an unused direction takes no memory.
 
-The module also creates gloo's devices and groups for other users, and puts gloo's errors into a few words.
+The module also creates gloo's devices and groups for other users.
 """
 
 import os
-import re
 import socket
 import weakref
 from collections import deque
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -23,14 +22,13 @@ from typing import Any
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
-from decentral.patches.error_texts import ConnectionFailure, find_connection_failure
 from decentral.patches.gloo_groups import UNUSED_TAG, build_gloo_options, receive_nothing
 from decentral.patches.gloo_waits import ConnectionWatch
 from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.link_errors import LinkErrors
 from decentral.runtime.transport.links import (
     CLOSED,
     FOR_EVER_S,
-    NO_ANSWER,
     BrokenLinkError,
     Finish,
     FramePool,
@@ -44,11 +42,6 @@ _ASIDE_TAG = UNUSED_TAG - 1  # of `send_aside`; the tags of frames are lower
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 GLOO_AT_ADDRESS = "gloo_at_address"
 """Backend of torch's own groups where gloo must listen at another address than its interface's first."""
-_FAILURE_WORDS = {
-    ConnectionFailure.TIMEOUT: NO_ANSWER,
-    ConnectionFailure.CLOSED: CLOSED,
-    ConnectionFailure.REFUSED: "connection refused",
-}
 
 
 class GlooLink(Link):
@@ -135,13 +128,11 @@ class GlooLink(Link):
         return buffer
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        """Begin to send a tensor outside the order of frames; the neighbor calls `receive_aside` with the same size."""
         group = self._get_group()
         with LinkErrors():
             return partial(self._wait, group.send([numbers], self._other, _ASIDE_TAG))
 
     def receive_aside(self, numbers: Tensor) -> Wait:
-        """Begin to receive, into `numbers`, the next tensor that the neighbor sends by `send_aside`."""
         group = self._get_group()
         with LinkErrors():
             return partial(self._wait, group.recv([numbers], self._other, _ASIDE_TAG))
@@ -221,25 +212,3 @@ def create_gloo_device(interface: str | None, one_machine: bool, address: str = 
 def loopback_interface() -> str | None:
     """Return the name of this machine's loopback interface, or None."""
     return next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
-
-
-class LinkErrors(AbstractContextManager[None]):
-    """Context that turns a RuntimeError of torch into a BrokenLinkError with a short message."""
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if isinstance(error, RuntimeError):
-            raise BrokenLinkError(describe_error(error)) from error
-
-
-def describe_error(error: Exception) -> str:
-    """Describe an error of gloo in a few words."""
-    return describe_connection_error(error) or str(error).splitlines()[0][:120]
-
-
-def describe_connection_error(error: Exception) -> str | None:
-    """Describe in a few words how a connection failed; return None for other errors."""
-    # torch turns an error in a hook of DDP into a RuntimeError, which has the class and the message in its text.
-    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):
-        return wrapped[1]
-    failure = find_connection_failure(error)
-    return None if failure is None else _FAILURE_WORDS[failure]

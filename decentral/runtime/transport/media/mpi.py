@@ -22,7 +22,7 @@ from decentral.runtime.transport.media.mpi_windows import Window
 
 _UNSENT: list["MPILink"] = []
 """Closed links with unfinished sends. They are kept for ever, since MPI may still read their frames."""
-_TAG_STRIDE = 1 << 12
+TAG_STRIDE = 1 << 12
 """Distance between the tags of one run. A run has one tag for each size of its receives."""
 
 
@@ -92,7 +92,7 @@ class MPILink(Link):
         self._outgoing = FrameBound(largest)
         self._is_bounded = largest > 0
         # How many tags frames choose from by their size. It is odd, since all sizes are multiples of 8.
-        self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1
+        self._size_tags = (mpi_context.largest_tag // TAG_STRIDE - 2) | 1
         self._sends: dict[tuple[int, int], Any] = {}  # persistent requests, by the frame's address and tag
         self._polled_sends: dict[int, Any] = {}  # persistent requests of `start_send`, by the frame's address
         self._single_sends: list[Any] = []  # requests of `start_exchange_of_parts` that may be unfinished
@@ -157,6 +157,24 @@ class MPILink(Link):
         self._context.overlap(-1)
         self._context.wait([request], timeout_s)
 
+    def send_aside(self, numbers: Tensor) -> Wait:
+        return self._begin_aside(self._context.comm.Isend, numbers)
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        return self._begin_aside(self._context.comm.Irecv, numbers)
+
+    def _begin_aside(self, begin: Callable[..., Any], numbers: Tensor) -> Wait:
+        with self._context.translate_errors():
+            request = begin(describe_bytes(numbers), self._neighbor, self._tag)
+        self._single_sends = [*filter(None, self._single_sends), request]  # it keeps the tensor's memory
+        self._last_started += 1
+        return partial(self._finish_aside, request)
+
+    def _finish_aside(self, request: Any, timeout_s: float) -> None:
+        # Both ends count the same transfers. A neighbor that has closed with fewer will not complete this one.
+        self._context.wait([request], timeout_s, lambda: self._notices.is_dropped(self._last_started))
+        self._last_finished += 1
+
     @property
     def supports_pushes(self) -> bool:
         return self._context.is_thread_safe()
@@ -191,7 +209,7 @@ class MPILink(Link):
     def _choose_tag(self, bound: FrameBound, size: int) -> int:
         # Open MPI writes a long message beyond the end of a short buffer, so frames of other sizes have other tags.
         size_class = bound.growths if self._is_bounded else 1 + size % self._size_tags
-        return self._tag + size_class * _TAG_STRIDE
+        return self._tag + size_class * TAG_STRIDE
 
     def _send(self, frame: Tensor, tag: int) -> Any:
         key = frame.data_ptr(), tag

@@ -30,8 +30,8 @@ from decentral.runtime.transport.frames import HEADER_BYTES, FrameError, Header,
 from decentral.runtime.transport.gpu.streams import CommStream
 from decentral.runtime.transport.gpu.transfer_watch import Transfer
 from decentral.runtime.transport.groups.collectives import ProcessGroup
+from decentral.runtime.transport.link_errors import LinkErrors, describe_error
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError, Finish, FramePool, Link
-from decentral.runtime.transport.media.gloo import LinkErrors, describe_error
 
 MakeGroup = Callable[[Store, int, int, float], Any]
 """`make_group(store, rank, size, connect_s)` creates a process group outside torch's global registry."""

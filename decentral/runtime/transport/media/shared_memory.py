@@ -34,6 +34,7 @@ from decentral.runtime.transport.links import (
     Finish,
     FramePool,
     Link,
+    Wait,
     WrongSizeError,
 )
 from decentral.runtime.transport.media.active_waiting import wait_actively
@@ -50,6 +51,7 @@ _LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
 _ACCEPT_SLICE_S = 0.1  # how often a listener checks whether to go on waiting
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
+_LEAST_ASIDE_BYTES = 1 << 16
 _HELLO = Struct("<16sI")  # the secret, the caller's node
 _CREDENTIALS = Struct("iII")  # process, user, group
 NO_DOMAIN = "-"
@@ -226,6 +228,23 @@ class SharedLink(Link):
     def send(self, frame: Tensor) -> None:
         self.announce(self.frame_pool.slot_of(frame), 0)
 
+    def send_aside(self, numbers: Tensor) -> Wait:
+        slot = self.frame_pool.take_slot(_fit_slot(numbers))
+        slot.frame[: numbers.nbytes].view(numbers.dtype).copy_(numbers)
+        self.announce(slot, 0)
+        self.frame_pool.release(slot.frame)
+        return lambda _: None
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        return partial(self._copy_aside, numbers)
+
+    def _copy_aside(self, numbers: Tensor, timeout_s: float) -> None:
+        slot, reader = self.receive_slot(monotonic() + timeout_s)
+        if slot is None or len(slot.frame) != _fit_slot(numbers):
+            raise WrongSizeError(0 if slot is None else len(slot.frame), _fit_slot(numbers))
+        numbers.copy_(slot.frame[: numbers.nbytes].view(numbers.dtype))
+        slot.flags[reader] = 1
+
     def has_room(self) -> bool:
         return self.frame_pool.count_unreleased(self._reader) < _KEPT
 
@@ -315,6 +334,11 @@ class SharedLink(Link):
         self._slots = {}
         self._unreleased.clear()
         self._arrived.clear()
+
+
+def _fit_slot(numbers: Tensor) -> int:
+    """Return the bytes of the slot for a tensor without a header. Sizes are few, since each slot takes a file."""
+    return max(1 << (numbers.nbytes - 1).bit_length(), _LEAST_ASIDE_BYTES)
 
 
 def describe_socket_error(error: OSError) -> str:

@@ -76,11 +76,9 @@ class TcpLink(Link):
         return buffer[:received_bytes]
 
     def send_aside(self, numbers: Tensor) -> Wait:
-        """Begin to send `(k,)` numbers without a header; the neighbor calls `receive_aside` at the same position."""
         return self._sends.submit(view_bytes(numbers))
 
     def receive_aside(self, numbers: Tensor) -> Wait:
-        """Begin to receive the numbers of `send_aside`."""
         return self._receives.submit(view_bytes(numbers))
 
     def _acquire(self, size: int) -> Tensor:

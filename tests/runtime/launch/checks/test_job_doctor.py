@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from decentral.runtime.launch.checks.job_doctor import _check_clocks, _check_file_limits, _check_versions
-from decentral.runtime.launch.rendezvous.link_probes import ALL_PAIRS, choose_pairs
+from decentral.runtime.transport.probes import ALL_PAIRS, choose_pairs
 from tests.launch.conftest import netlab
 
 

@@ -1,0 +1,122 @@
+"""All-reduce SGD over the edges of any connected graph, in a few bits for each element.
+
+    x+ = x - eta Q(g_root + sum over children of Q(g_child + ...)) / n
+
+The gradient is cut into parts, and each part is summed toward the root of its own spanning tree. Q is an unbiased
+quantizer, applied at each hop. The root's message travels back down unchanged, so all nodes get the same bits, and
+`- eta` stands for the step of any optimizer. `compression/trees/` has the arithmetic, and `topology/trees/` the trees.
+
+On real ranks the hook of `runtime/trees/` runs the same stages within torch's DDP. `step` is for the simulator.
+
+References: Vargaftik et al. 2022 (arXiv:2108.08842) for Q; Zhao et al. 2024 (arXiv:2402.06787) for packed trees.
+"""
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Annotated, Any, ClassVar, Self
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from decentral.algorithms.ddp import DDP
+from decentral.compression.trees.block_codes import Bits, has_error_feedback
+from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.norms import Matrix
+from decentral.config.options import Internal
+from decentral.config.resolved_methods import given
+from decentral.interface.algorithm import RunData
+from decentral.interface.effects import Gradient, LossAndGradient, TreeHops
+from decentral.interface.guarantees import Limits
+from decentral.interface.peer import Block, Layout, Peer
+from decentral.interface.plain_step import PlainState, PlainStep
+from decentral.topology.trees.routes import Routes
+
+
+@dataclass(slots=True)
+class TreeAllReduceState(PlainState):
+    memory: TreeMemory = field(default_factory=TreeMemory)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TreeAllReduce(PlainStep):
+    """Centralized baseline: DDP whose gradients are summed along spanning trees of the graph, in a few bits."""
+
+    uses_torch_ddp: ClassVar[bool] = True
+    sums_along_trees: ClassVar[bool] = True
+    limits: ClassVar[Limits] = DDP.limits
+
+    bits: Bits = 4
+    """Bits for each element of a message. Below 4 there is error feedback; 16 and 32 are bfloat16 and float32."""
+    every: Annotated[int, Field(ge=1)] = 1
+    """Minibatches for each step, whose gradients a rank adds up before it communicates (torch's no_sync)."""
+    bucket_mb: Annotated[float, Field(gt=0)] = 25.0
+    """Size of the buckets of gradients that real ranks send while the backward pass goes on; it changes no result."""
+    routes: Internal[Routes | None] = None
+    max_grad_norm: Internal[float | None] = None
+
+    @classmethod
+    def label(cls, options: Any, graph: str) -> list[str]:
+        return [options.name, graph, *given(options, "bits", "every", "bucket_mb")]
+
+    def for_routes(self, routes: Routes) -> Self:
+        return replace(self, routes=routes)
+
+    def get_routes(self, nodes: int) -> Routes:
+        """Return the routes to which the method is bound, or else those of the complete graph."""
+        return self.routes or Routes.of_complete_graph(nodes)
+
+    def count_bytes(self, layout: Layout, node: int, nodes: int) -> int:
+        """Return the bytes that a node sends in one average."""
+        matrices = [Matrix.of_shape(block.shape) for block in layout]
+        return BucketRoutes(matrices, self.get_routes(nodes).packing, node, self.bits).bytes_sent
+
+    def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
+        return replace(self, max_grad_norm=data.max_grad_norm)
+
+    def init(self, x: Tensor, peer: Peer) -> TreeAllReduceState:
+        return TreeAllReduceState(x=x, local=self.local.bind(x, peer.layout))
+
+    async def step(self, state: TreeAllReduceState, peer: Peer) -> Tensor:  # type: ignore[override]
+        answer = await Gradient(state.x)
+        if not isinstance(answer, LossAndGradient):  # of a real rank, whose DDP has averaged and stepped already
+            return answer.loss
+        layout = peer.layout or (Block("", (len(state.x),), 0),)
+        gradient = answer.gradient
+        parts = [block.of(gradient) for block in layout]
+        for part, kept in zip(parts, state.gradients, strict=False):
+            part.add_(kept)
+        if (peer.round + 1) % self.every:
+            state.gradients = [part.clone() for part in parts]
+            return answer.loss
+        state.gradients = []
+        if peer.nodes > 1:
+            await self._average_(gradient, layout, state.memory, peer)
+        gradient.div_(self.every)
+        if self.max_grad_norm is not None:  # in the arithmetic of `clip_grad_norm_`
+            gradient.mul_((self.max_grad_norm / (torch.nn.utils.get_total_norm(parts) + 1e-6)).clamp(max=1.0))
+        state.local.step(gradient, alike=True)
+        return answer.loss
+
+    async def _average_(self, gradient: Tensor, layout: Layout, memory: TreeMemory, peer: Peer) -> None:
+        """Replace `gradient: (d,)` by the mean of all nodes. The whole model is one bucket."""
+        routes = self.get_routes(peer.nodes)
+        matrices = tuple(Matrix.of_shape(block.shape) for block in layout)
+        key = (matrices, peer.node, routes, gradient.device)
+        if key not in self._programs:
+            bucket = BucketRoutes(matrices, routes.packing, peer.node, self.bits)
+            self._programs[key] = BucketProgram(bucket, peer.nodes, gradient.device)
+        program = self._programs[key]
+        values = gradient.float()
+        errors = values[:0]
+        if has_error_feedback(self.bits):
+            errors = memory.join_errors(range(len(layout)), [matrix.size for matrix in matrices], gradient.device)
+        memory.step += 1
+        stages = program.list_stages(values, errors, memory.nonfinite, memory.step)
+        await TreeHops(stages, routes.packing, program.routes.sizes)
+        gradient.copy_(values)
+
+    @cached_property
+    def _programs(self) -> dict[object, BucketProgram]:
+        return {}

@@ -1,0 +1,95 @@
+"""How DDP averages gradients under the method `tree-allreduce`: by the hook of `runtime/trees/`."""
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
+
+from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce, TreeAllReduceState
+from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.bucket import BucketRoutes
+from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.norms import Matrix
+from decentral.config.options import method_section
+from decentral.interface.peer import Layout
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
+from decentral.runtime.trees.average import TreeAverage
+from decentral.runtime.trees.connect import connect_trees
+
+
+class TreeCommunication(DDPCommunication):
+    """Builds DDP with the tree all-reduce as its hook, which keeps its memory in the node's State.
+
+    Args:
+        method: bound to its routes.
+        world: of the nodes.
+        epoch: the number of the run in this job.
+        is_sharded: whether FSDP divides the model over the ranks of a node. Then no DDP is built; see `trees`.
+
+    Attributes:
+        trees: averages buckets, once the ranks are connected.
+    """
+
+    takes_averager = False
+    trees: TreeAverage
+
+    def __init__(
+        self, method: Any, layout: Layout, dtype: torch.dtype, world: World, epoch: int, *, is_sharded: bool = False
+    ) -> None:
+        options = method_section("ddp")(name="ddp", every=method.every, bucket_mb=method.bucket_mb)
+        super().__init__(options, layout, dtype, world.job.size)
+        self.has_error_feedback = has_error_feedback(method.bits)
+        self._method: TreeAllReduce = method
+        self._layout = layout
+        self._world = world
+        self._epoch = epoch
+        self._is_sharded = is_sharded
+        self._node: Node | None = None
+
+    def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
+        method = self._method
+        routes = method.get_routes(self._world.size)
+        self.trees = connect_trees(self._world, self._epoch, routes, method.bits, parameters, self._is_sharded)
+        self.transport = self.trees.lanes.name
+        self._node = node
+
+    @property
+    def memory(self) -> TreeMemory:
+        """The memory in the node's present State, which a load may replace."""
+        assert self._node is not None
+        state: TreeAllReduceState = self._node.state  # type: ignore[assignment]
+        return state.memory
+
+    def _name_transport(self, averager: GradientAverager | None, device: torch.device) -> str:  # noqa: ARG002
+        return self.trees.lanes.name
+
+    def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:  # noqa: ARG002
+        return _average_along_trees, self
+
+    def forget_errors(self) -> None:
+        self.memory.errors.clear()
+
+    def count_bytes(self, rounds: int) -> int:
+        """Return the bytes that this node sends to other nodes in so many rounds."""
+        return rounds // self.every * self._average_bytes
+
+    @cached_property
+    def _average_bytes(self) -> int:
+        matrices = [Matrix.of_shape(block.shape) for block in self._layout]
+        place = self.trees.place
+        of_rank = BucketRoutes(matrices, place.packing, place.node, self._method.bits).bytes_sent
+        return of_rank * place.ranks_per_node if self._is_sharded else of_rank
+
+    def close(self) -> None:
+        if self._node is not None:
+            self.trees.lanes.close()
+
+
+def _average_along_trees(communication: TreeCommunication, bucket: GradBucket) -> torch.futures.Future[Tensor]:
+    return communication.trees.average_bucket(bucket, communication.memory)

@@ -1,0 +1,41 @@
+"""The error of a broken link, and the few words that say how gloo's or another connection has failed."""
+
+import re
+from contextlib import AbstractContextManager
+
+from decentral.patches.error_texts import ConnectionFailure, find_connection_failure
+
+NO_ANSWER = "no answer"
+ALTERED = "a message was altered on its way"
+CLOSED = "connection closed"
+_FAILURE_WORDS = {
+    ConnectionFailure.TIMEOUT: NO_ANSWER,
+    ConnectionFailure.CLOSED: CLOSED,
+    ConnectionFailure.REFUSED: "connection refused",
+}
+
+
+class BrokenLinkError(Exception):
+    """A link failed; the message says how, in a few words."""
+
+
+class LinkErrors(AbstractContextManager[None]):
+    """Context that turns a RuntimeError of torch into a BrokenLinkError with a short message."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, RuntimeError):
+            raise BrokenLinkError(describe_error(error)) from error
+
+
+def describe_error(error: Exception) -> str:
+    """Describe an error of gloo in a few words."""
+    return describe_connection_error(error) or str(error).splitlines()[0][:120]
+
+
+def describe_connection_error(error: Exception) -> str | None:
+    """Describe in a few words how a connection failed; return None for other errors."""
+    # torch turns an error in a hook of DDP into a RuntimeError, which has the class and the message in its text.
+    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):
+        return wrapped[1]
+    failure = find_connection_failure(error)
+    return None if failure is None else _FAILURE_WORDS[failure]

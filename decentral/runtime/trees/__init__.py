@@ -1,0 +1,12 @@
+"""The tree all-reduce on real ranks: DDP's buckets are averaged along spanning trees during the backward pass.
+
+average.py        takes a bucket, and hands its stages to a lane; begin here
+lanes.py          runs stages in threads, over links between neighbors
+group_lanes.py    runs them over a process group of torch: gloo in those threads, NCCL on the GPU's streams
+hosts.py          the stages before and after the trees, if a node has several ranks
+sparse.py         the exact sum of a sparse gradient
+agreement.py      how the ranks of a bare hook compare their settings, and probe their links
+connect.py        builds the average of the method `tree-allreduce`, over the job's own transports
+
+`compression/trees/` has the stages and their arithmetic, and `topology/trees/` packs the trees.
+"""

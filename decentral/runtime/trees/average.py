@@ -1,0 +1,164 @@
+"""One rank's part in the averages of buckets of gradients along spanning trees."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
+from torch.futures import Future
+
+from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.norms import Matrix
+from decentral.runtime.trees.hosts import cut_shard, surround_with_node
+from decentral.runtime.trees.lanes import Lanes, RunStages
+from decentral.runtime.trees.sparse import average_sparse_
+from decentral.topology.trees.hops import Stage
+from decentral.topology.trees.packing import Packing
+
+
+@dataclass(frozen=True)
+class TreeRank:
+    """A rank's place among the trees. The ranks of a node are numbered one after the other.
+
+    Attributes:
+        is_sharded: whether FSDP has averaged the gradients of the node's ranks, and left each rank a shard.
+    """
+
+    packing: Packing
+    rank: int
+    ranks_per_node: int = 1
+    is_sharded: bool = False
+
+    @property
+    def node(self) -> int:
+        return self.rank // self.ranks_per_node
+
+    @property
+    def nodes(self) -> int:
+        return int(self.packing.parents.shape[1])
+
+    @property
+    def node_ranks(self) -> range:
+        """The ranks that add up their gradients before the trees do; this rank alone if FSDP has done that."""
+        if self.is_sharded:
+            return range(self.rank, self.rank + 1)
+        return range(self.node * self.ranks_per_node, (self.node + 1) * self.ranks_per_node)
+
+    def find_counterpart(self, node: int) -> int:
+        """Return the rank of a node that has this rank's index, and so its shard."""
+        return node * self.ranks_per_node + self.rank % self.ranks_per_node
+
+    def list_neighbors(self) -> list[int]:
+        """Return the ranks with which this one exchanges gradients, in ascending order."""
+        counterparts = map(self.find_counterpart, self.packing.list_neighbors(self.node))
+        return sorted({*counterparts, *self.node_ranks} - {self.rank})
+
+    def find_relatives(self) -> tuple[int | None, list[int]]:
+        """Return parent and children in one tree of all ranks: the heaviest, with a node's ranks below its first."""
+        first, *others = self.node_ranks
+        if self.rank != first:
+            return first, []
+        parents = self.packing.parents[self.packing.weights.argmax()]
+        parent = int(parents[self.node])
+        children = map(self.find_counterpart, np.flatnonzero(parents == self.node).tolist())
+        return None if parent < 0 else self.find_counterpart(parent), [*others, *children]
+
+
+class TreeAverage:
+    """Averages buckets of gradients over all ranks, which give it the same buckets in the same order.
+
+    Args:
+        lanes: reach the neighbors of `place`.
+        parameters: get the first numbers, by which errors are kept. Others are numbered as they first appear.
+    """
+
+    def __init__(self, place: TreeRank, bits: int, lanes: Lanes, parameters: Iterable[Tensor] = ()) -> None:
+        self.lanes = lanes
+        self.place = place
+        self._bits = bits if place.nodes > 1 else 32  # nothing leaves the node
+        self._terms = place.nodes * len(place.node_ranks)
+        self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
+        self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
+        self._last_index = inf
+
+    def average_bucket(self, bucket: GradBucket, memory: TreeMemory) -> Future[Tensor]:
+        """Begin to average a bucket of DDP; return the future that a communication hook returns."""
+        parameters = bucket.parameters()
+        matrices = tuple(map(Matrix.of_parameter, parameters))
+        return self.average(bucket.buffer(), bucket.index(), parameters, matrices, memory)
+
+    def average(
+        self,
+        gradient: Tensor,
+        index: int,
+        parameters: Sequence[Tensor],
+        matrices: tuple[Matrix, ...],
+        memory: TreeMemory,
+    ) -> Future[Tensor]:
+        """Begin to replace `gradient: (d,)` by the mean of all ranks; return a future of it.
+
+        Args:
+            index: of the bucket in its step. A step begins with a bucket whose index is not above the one before.
+            parameters, matrices: whose gradients follow each other in the bucket, and the shapes of these.
+            memory: this rank's; it is changed in the caller's thread, and its tensors until the future is done.
+        """
+        if index <= self._last_index:
+            memory.step += 1
+        self._last_index = index
+        device = self.lanes.device
+        if self._terms == 1:
+            return self.lanes.submit(lambda _: None, gradient)
+        if gradient.is_sparse:
+            job = partial(average_sparse_, gradient, *self.place.find_relatives(), self._terms, device)
+            return self.lanes.submit(job, gradient)
+        node_ranks = self.place.node_ranks
+        shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
+        errors = torch.empty(0, dtype=torch.float32, device=device)
+        if has_error_feedback(self._bits):
+            numbers = [self._numbers.setdefault(parameter, len(self._numbers)) for parameter in parameters]
+            errors = memory.join_errors(numbers, [matrix.size for matrix in shard], device)
+        list_stages = partial(self._list_tree_stages, self._find_program(shard), errors, memory.nonfinite, memory.step)
+        on_device = gradient.to(device)  # in this thread, whose stream has written the gradient
+
+        def run_bucket(run: RunStages) -> None:
+            values = on_device.float() if device.type == "cpu" else on_device
+            if len(node_ranks) > 1:
+                run(surround_with_node(values, matrices, self.place.rank, node_ranks, list_stages))
+            else:
+                run(list_stages(values))
+            if values is not gradient:
+                gradient.copy_(values)
+
+        return self.lanes.submit(run_bucket, gradient)
+
+    def _find_program(self, matrices: tuple[Matrix, ...]) -> BucketProgram:
+        if matrices not in self._programs:
+            place = self.place
+            # Only with a star at each node are all pairs of ranks edges, which a collective may use.
+            are_stars = place.packing.depth == 1 and len(place.packing.weights) == place.nodes
+            has_collective = self.lanes.has_collectives and are_stars and place.ranks_per_node == 1
+            routes = BucketRoutes(matrices, place.packing, place.node, self._bits)
+            self._programs[matrices] = BucketProgram(
+                routes, self._terms, self.lanes.device, has_collective=has_collective
+            )
+        return self._programs[matrices]
+
+    def _list_tree_stages(
+        self, program: BucketProgram, errors: Tensor, nonfinite: Tensor, step: int, values: Tensor
+    ) -> list[Stage[Tensor]]:
+        """Return a program's stages, with ranks in place of nodes."""
+        stages = program.list_stages(values, errors, nonfinite, step)
+        if self.place.ranks_per_node == 1:
+            return stages
+        return [
+            stage._replace(sends=self._address(stage.sends), receives=self._address(stage.receives)) for stage in stages
+        ]
+
+    def _address(self, messages: Sequence[tuple[int, Tensor]]) -> list[tuple[int, Tensor]]:
+        return [(self.place.find_counterpart(node), message) for node, message in messages]
