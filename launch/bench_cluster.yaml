@@ -17,3 +17,9 @@ baselines:
   - {label: ddp fp16, algorithm: {name: ddp, compression: fp16}}
   - {label: ddp fp16 every 4, algorithm: {name: ddp, compression: fp16, every: 4}}
   - {label: ddp powersgd, algorithm: {name: ddp, compression: low-rank, rank: 4}}
+  - {label: trees 4 bits, algorithm: tree-allreduce, topology: complete}
+  - {label: trees 2 bits, algorithm: {name: tree-allreduce, bits: 2}, topology: complete}
+  - {label: trees 2 bits ring, algorithm: {name: tree-allreduce, bits: 2}, topology: ring}
+  - {label: trees 1 bit, algorithm: {name: tree-allreduce, bits: 1}, topology: complete}
+  - {label: ddp fp16 25 MB, algorithm: {name: ddp, compression: fp16, bucket_mb: 25}}
+  - {label: trees 4 bits 25 MB, algorithm: {name: tree-allreduce, bucket_mb: 25}, topology: complete}

@@ -31,6 +31,7 @@ from decentral.interface.effects import Gradient, LossAndGradient, TreeHops
 from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Block, Layout, Peer
 from decentral.interface.plain_step import PlainState, PlainStep
+from decentral.topology.trees.packing import Packing
 from decentral.topology.trees.routes import Routes
 
 
@@ -67,10 +68,10 @@ class TreeAllReduce(PlainStep):
         """Return the routes to which the method is bound, or else those of the complete graph."""
         return self.routes or Routes.of_complete_graph(nodes)
 
-    def count_bytes(self, layout: Layout, node: int, nodes: int) -> int:
+    def count_bytes(self, layout: Layout, packing: Packing, node: int) -> int:
         """Return the bytes that a node sends in one average."""
         matrices = [Matrix.of_shape(block.shape) for block in layout]
-        return BucketRoutes(matrices, self.get_routes(nodes).packing, node, self.bits).bytes_sent
+        return BucketRoutes(matrices, packing, node, self.bits).bytes_sent
 
     def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
         return replace(self, max_grad_norm=data.max_grad_norm)

@@ -1,7 +1,8 @@
 """`decentral bench cluster`: the share of a plain loop's steps that each method keeps on the job's network.
 
 The same ranks train `SleepingLayers` without communication, with each of the experiment's methods, and with the package
-decent-dp. `ddp` is torch's DistributedDataParallel with a bucket for each layer; all other methods run by `wrap`.
+decent-dp. `ddp` is torch's DistributedDataParallel; all other methods run by `wrap`. A further row adds `tree_hook` to
+DDP. Unless a method sets `bucket_mb`, DDP has a bucket for each layer.
 
 In each repetition every row has a turn, in rotated order and with the same sleeps. A turn builds its loop anew and
 closes it, since streams would go on sending during the turns of others. Its timed steps follow its first ones without
@@ -21,6 +22,7 @@ from time import perf_counter
 from typing import Any
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decentral.config import Experiment
@@ -28,17 +30,18 @@ from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.experiment.benchmarks.baselines import Step, wrap_in_decent_dp
 from decentral.experiment.benchmarks.cluster_model import LAYERS, SleepingLayers, build_sgd, compute_width
 from decentral.experiment.benchmarks.large import PLAIN
-from decentral.experiment.benchmarks.own_loop import to_arguments
+from decentral.experiment.benchmarks.own_loop import open_session, to_arguments
 from decentral.experiment.benchmarks.step_subjects import check_only
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.training.ddp import ddp_group
-from decentral.integrations.loop.session import Session
+from decentral.integrations.tree_hook import TreeState, tree_hook
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 
 DECENT_DP = "decent-dp"
+TREE_HOOK = "tree_hook"
 _UNTIMED_EXCHANGES = 3  # DDP forms its buckets after the first, and PowerSGD begins with the third
 _UNTIMED_STREAM_STEPS = 12  # streams measure their links first, and then fill them
 
@@ -66,7 +69,7 @@ def select_rows(experiment: Experiment, only: Collection[str]) -> list[str]:
     Raises:
         ConfigError: a name in `only` is not the name of a row.
     """
-    names = [PLAIN, *(method.label for method in resolve_methods(experiment))]
+    names = [PLAIN, *(method.label for method in resolve_methods(experiment)), TREE_HOOK]
     # Its one-peer graph needs a power of two.
     if find_spec("decent_dp") is not None and experiment.nodes > 1 and experiment.nodes.bit_count() == 1:
         names.append(DECENT_DP)
@@ -88,7 +91,11 @@ def bench_cluster(
     """
     world = replace(world, on_linked=None)
     timer = _LoopTimer(world, loop.steps)
-    turns: dict[str, Callable[[SleepingLayers], float]] = {PLAIN: timer.time_plain, DECENT_DP: timer.time_decent_dp}
+    turns: dict[str, Callable[[SleepingLayers], float]] = {
+        PLAIN: timer.time_plain,
+        TREE_HOOK: timer.time_tree_hook,
+        DECENT_DP: timer.time_decent_dp,
+    }
     for method in resolve_methods(experiment):
         turns[method.label] = partial(timer.time_ddp if method.algorithm.name == "ddp" else timer.time_wrapped, method)
     times_s: dict[str, list[float]] = {name: [] for name in names}
@@ -122,6 +129,13 @@ def describe_turns(name: str, steps_s: list[float], plain_steps_s: list[float]) 
     return {"name": name, "step_s": median(steps_s), "share_of_steps": median(shares), "shares": shares}
 
 
+def _fit_buckets(options: Any, model: SleepingLayers) -> Any:
+    """Return a method's section with a bucket for each layer, if the method has buckets and does not set their size."""
+    if "bucket_mb" not in type(options).model_fields.keys() - options.model_fields_set:
+        return options
+    return options.model_copy(update={"bucket_mb": model.layer_mb / 2})  # a bucket is closed by the layer that fills it
+
+
 class _LoopTimer:
     """Runs this rank's turns. Each `time_` method trains a new model, and returns its seconds per minibatch."""
 
@@ -136,18 +150,16 @@ class _LoopTimer:
         return self._time_steps(lambda _: self._take_step(model, optimizer))
 
     def time_wrapped(self, method: ResolvedMethod, model: SleepingLayers) -> float:
-        algorithm = to_arguments(method.algorithm)
+        algorithm = to_arguments(_fit_buckets(method.algorithm, model))
         topology = to_arguments(method.topology)
         untimed = _UNTIMED_STREAM_STEPS if method.algorithm.name == "streaming" else _UNTIMED_EXCHANGES
         every = getattr(method.algorithm, "every", 1)
-        with closing(Session(self._world, self._epochs)) as session:
+        with open_session(self._world, self._epochs, method) as session:
             _, optimizer = session.wrap(model, build_sgd(model.parameters()), algorithm=algorithm, topology=topology)
             return self._time_steps(lambda _: self._take_step(model, optimizer), every, untimed)
 
     def time_ddp(self, method: ResolvedMethod, model: SleepingLayers) -> float:
-        options = method.algorithm
-        if "bucket_mb" not in options.model_fields_set:  # a bucket is closed by the layer that fills it
-            options = options.model_copy(update={"bucket_mb": model.layer_mb / 2})
+        options = _fit_buckets(method.algorithm, model)
         communication = DDPCommunication(options, (), next(model.parameters()).dtype, self._world.size)
         with ddp_group(self._world, next(self._epochs)) as communication.averager:
             step_s = self._time_accumulation(communication, model)
@@ -167,6 +179,18 @@ class _LoopTimer:
         step_s = self._time_steps(step, communication.every)
         communication.wait_for_callbacks()
         return step_s
+
+    def time_tree_hook(self, model: SleepingLayers) -> float:
+        with ddp_group(self._world, next(self._epochs), has_averager=False):
+            step_s = self._time_hooked_ddp(model)
+            gc.collect()  # as in `time_ddp`
+        return step_s
+
+    def _time_hooked_ddp(self, model: SleepingLayers) -> float:
+        parallel = DistributedDataParallel(model, bucket_cap_mb=model.layer_mb / 2, gradient_as_bucket_view=True)
+        parallel.register_comm_hook(TreeState(), tree_hook)
+        optimizer = build_sgd(model.parameters())
+        return self._time_steps(lambda _: self._take_step(parallel, optimizer))
 
     def time_decent_dp(self, model: SleepingLayers) -> float:
         with ddp_group(self._world, next(self._epochs)):

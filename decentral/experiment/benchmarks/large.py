@@ -20,11 +20,10 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.benchmarks.large_model import Reading, SleepingModel, StepCost, time_copy_s, time_steps
-from decentral.experiment.benchmarks.own_loop import to_arguments
+from decentral.experiment.benchmarks.own_loop import open_session, to_arguments
 from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.training.ddp import ddp_group
-from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 
@@ -150,7 +149,7 @@ def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingMod
 def _run_wrapped(
     world: World, epochs: "count[int]", method: ResolvedMethod, steps: int, model: SleepingModel
 ) -> StepCost:
-    with closing(Session(world, epochs)) as session:
+    with open_session(world, epochs, method) as session:
         algorithm = to_arguments(method.algorithm)
         topology = to_arguments(method.topology)
         _, optimizer = session.wrap(model, model.build_optimizer(), algorithm=algorithm, topology=topology)

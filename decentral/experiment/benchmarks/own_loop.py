@@ -1,15 +1,21 @@
 """An ordinary PyTorch training loop, with or without `decentral.wrap`, for the benchmarks of steps and memory."""
 
-from collections.abc import Sequence
+import gc
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
+from decentral.config.options import MethodSection
+from decentral.config.resolved_methods import ResolvedMethod
 from decentral.config.section import Section
 from decentral.experiment.benchmarks.baselines import Step
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 
 UNWRAPPED = "own loop, not wrapped"
 
@@ -64,3 +70,13 @@ def build_step(prepared: PreparedRun, node: int, model: nn.Module, optimizer: Op
 def to_arguments(section: Section) -> dict[str, Any]:
     """Convert a config section to the mapping that `wrap` takes: its name and the options that were set."""
     return section.model_dump(include={"name"}) | section.model_dump(exclude_unset=True)
+
+
+@contextmanager
+def open_session(world: World, epochs: Iterator[int], method: ResolvedMethod) -> Iterator[Session]:
+    """Yield a session in which to wrap a method, with torch's default process group if the method runs by DDP."""
+    uses_ddp = isinstance(method.algorithm, MethodSection) and method.algorithm.method.uses_torch_ddp
+    with ddp_group(world, next(epochs), has_averager=False) if uses_ddp else nullcontext():
+        with closing(Session(world, epochs)) as session:
+            yield session
+        gc.collect()  # were DDP the group's last owner, it would join gloo's threads with Python's lock held

@@ -175,15 +175,20 @@ def build_checkpoint_policy(
 
 
 def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
-    """Return whether a run can write checkpoints, which all methods but DDP can.
+    """Return whether a run can write checkpoints. `ddp` cannot, nor can `tree-allreduce` with several ranks in a node.
 
     Raises:
-        ConfigError: DDP is to be checkpointed or resumed, or the interval has the wrong unit.
+        ConfigError: such a run is to be checkpointed or resumed, or the interval has the wrong unit.
     """
     section = prepared.experiment.checkpoint
-    if prepared.is_ddp:
+    problem = ""
+    if prepared.algorithm.needs_real_processes:
+        problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
+    elif prepared.is_ddp and prepared.experiment.ranks_per_node != 1:
+        name = prepared.method.algorithm.name
+        problem = f"{name} is checkpointed only with ranks_per_node: 1; remove this, or make each rank a node"
+    if problem:
         if section.every is not None or section.every_s is not None or resumes:
-            problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
             raise ConfigError(problem, section.path or prepared.method.algorithm.path)
         return False
     _check_interval_unit(section, prepared)

@@ -75,7 +75,8 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         agreement = all_reduce_bytes(sizes, prepared.nodes) / agree_every if agree_every else 0
         if prepared.algorithm.sums_along_trees:
             method: Any = prepared.algorithm
-            return float(method.count_bytes(prepared.task.layout, node, prepared.nodes) / method.every + agreement)
+            packing = method.get_routes(prepared.nodes).packing
+            return float(method.count_bytes(prepared.task.layout, packing, node) / method.every + agreement)
         communication = prepared.build_ddp_communication()
         rounds = DRY_ROUNDS * communication.every
         return communication.count_bytes(rounds) / rounds + agreement

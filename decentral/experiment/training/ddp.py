@@ -1,4 +1,4 @@
-"""Runs the baseline of experiments: PyTorch's DistributedDataParallel (DDP), on real processes.
+"""Runs the methods `ddp` and `tree-allreduce` of experiments on real processes, by PyTorch's DDP.
 
 `ddp_group` opens torch's process group, and `HostedDDP` lets the usual training loop step a `DDPNode`. When that node
 asks for a gradient, `ModulePasses` runs the forward and backward pass.
@@ -16,6 +16,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.module_passes import ModulePasses
 from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.snapshot import Snapshot
 from decentral.experiment.training.traced_objective import TracedGradient
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.patches.error_texts import is_about_unused_parameters
@@ -56,8 +57,6 @@ class HostedDDP(HostedNodes):
         algorithm = replace(self.algorithm, local=replace(local, constructor=lambda *_, **__: optimizer))
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
-        # Dropout draws from torch's global generator.
-        torch.manual_seed(objective.batches.integer_seed("forward") ^ self.ranks.index)
         node.connect(self.communication, module)
         passes = ModulePasses(objective, optimizer, self.ranks)
         node.tracer = self.tracer
@@ -78,6 +77,19 @@ class HostedDDP(HostedNodes):
 
     def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
         return {n: node.x.copy_(flat_parameters(self.objectives[n].module)) for n, node in nodes.items()}
+
+    def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
+        self.read_models({node.peer.node: node})
+        return super().capture(node, round, seconds, progress)
+
+    @torch.no_grad()
+    def _restore_state(self, node: Node, snapshot: Snapshot) -> None:
+        super()._restore_state(node, snapshot)
+        objective = self.objectives[node.peer.node]
+        for block in objective.layout:
+            objective.module.get_parameter(block.name).copy_(block.of(node.x))
+        assert isinstance(node, DDPNode)
+        node.restore_gradients()
 
 
 @contextmanager

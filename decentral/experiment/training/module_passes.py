@@ -9,6 +9,7 @@ from decentral.experiment.training.objective import Objective
 from decentral.interface.local_problem import ScaledGradient
 from decentral.nn.sparse_training import SparseTraining
 from decentral.runtime.ddp.ddp_node import BackwardPass
+from decentral.runtime.transport.gpu.devices import seed_generators
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
@@ -34,7 +35,10 @@ class ModulePasses:
         `model` is the DDP wrapper of the objective's module. The result holds the loss and a function that steps the
         optimizer.
         """
-        return BackwardPass(self.backpropagate(model, *self._objective.batches.next()), self._step_optimizer)
+        inputs, targets, seed = self._objective.next_batch()
+        # Dropout draws from torch's global generator. A single rank draws what the simulator does.
+        seed_generators(inputs.device, seed ^ self._ranks.index)
+        return BackwardPass(self.backpropagate(model, inputs, targets), self._step_optimizer)
 
     def backpropagate(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
         """Add the gradients of this rank's slice of a minibatch to the parameters' `grad`, and return its loss `()`.

@@ -61,11 +61,15 @@ class DDPNode(Node):
         """Wrap the module that holds the parameters in torch's DDP, and return the DDP; all ranks call this."""
         # DDP's own broadcast would also send what all have, such as pretrained weights.
         broadcast_initial_model(self.driver, module, ignored=read_ignored_names(module))
-        communication.connect(self, self._parameters)
+        self.use_communication(communication)
         self.model = communication.build(module)
+        return self.model
+
+    def use_communication(self, communication: DDPCommunication) -> None:
+        """Connect what averages the gradients, and step and count bytes as it says; all ranks call this."""
+        communication.connect(self, self._parameters)
         self.every = communication.every
         self._count_bytes = communication.count_bytes
-        return self.model
 
     @property
     def takes_step(self) -> bool:

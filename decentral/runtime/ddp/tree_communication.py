@@ -10,9 +10,7 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce, TreeAllReduceState
 from decentral.compression.trees.block_codes import has_error_feedback
-from decentral.compression.trees.bucket import BucketRoutes
 from decentral.compression.trees.memory import TreeMemory
-from decentral.compression.trees.norms import Matrix
 from decentral.config.options import method_section
 from decentral.interface.peer import Layout
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
@@ -34,6 +32,7 @@ class TreeCommunication(DDPCommunication):
 
     Attributes:
         trees: averages buckets, once the ranks are connected.
+        bucket_bytes: from which on a bucket is full.
     """
 
     takes_averager = False
@@ -46,6 +45,7 @@ class TreeCommunication(DDPCommunication):
         super().__init__(options, layout, dtype, world.job.size)
         self.has_error_feedback = has_error_feedback(method.bits)
         self._method: TreeAllReduce = method
+        self.bucket_bytes: float = method.bucket_mb * 2**20
         self._layout = layout
         self._world = world
         self._epoch = epoch
@@ -81,9 +81,8 @@ class TreeCommunication(DDPCommunication):
 
     @cached_property
     def _average_bytes(self) -> int:
-        matrices = [Matrix.of_shape(block.shape) for block in self._layout]
         place = self.trees.place
-        of_rank = BucketRoutes(matrices, place.packing, place.node, self._method.bits).bytes_sent
+        of_rank = self._method.count_bytes(self._layout, place.packing, place.node)
         return of_rank * place.ranks_per_node if self._is_sharded else of_rank
 
     def close(self) -> None:

@@ -284,5 +284,5 @@ class Planner:
         if method.name == "ddp" and flat.is_sharded:
             raise ConfigError(
                 "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
-                "which averages their gradients, and do not wrap the model"
+                "which averages their gradients, and do not wrap the model; or use tree-allreduce"
             )

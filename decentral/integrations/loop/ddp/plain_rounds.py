@@ -7,6 +7,7 @@ messages. `RoundProgress` describes the methods, and when the wrapped model and 
 import warnings
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -24,6 +25,10 @@ from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
+from decentral.runtime.shards import get_shard
+
+if TYPE_CHECKING:
+    from decentral.integrations.loop.ddp.shard_gradients import ShardGradients
 
 LONE_SKIP = (
     "only some ranks of ddp have skipped an iteration, and step with the others' gradient; their models stay equal "
@@ -45,7 +50,7 @@ class PlainRounds(RoundProgress):
 
     def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer) -> None:
         super().__init__(node, model, local)
-        self._reducer: DDPReducer | None = None
+        self._reducer: DDPReducer | ShardGradients | None = None
         self._communication: DDPCommunication | None = None
         self._have_all_skipped: Callable[[int], bool] = lambda _: True
         self._has_stepped_for_others = False  # with their gradients, in a pass that this node has skipped
@@ -67,9 +72,30 @@ class PlainRounds(RoundProgress):
             number: the run number of the model, which counts the models that the job has wrapped.
             before_wait: called when the average of a step begins.
         """
+        self._communication = communication
+        if self._model.is_sharded:
+            self._reducer = self._build_shard_reducer(communication, before_wait)
+        else:
+            self._reducer = self._build_reducer(communication, world, driver, number, before_wait)
+        self._have_all_skipped = partial(_have_all_skipped, driver, world.transport.timeout_s)
+        self.transports = frozenset({str(communication.transport)})
+        self.has_one_model = True
+        self.needs_one_start = True
+        self.needs_equal_models = True
+        self.sends_gradients = True
+        self.accumulates = self.node.every > 1
+
+    def _build_reducer(
+        self,
+        communication: DDPCommunication,
+        world: World,
+        driver: RankDriver,
+        number: int,
+        before_wait: Callable[[], None],
+    ) -> DDPReducer:
         model = self._model
         watch = driver.watch
-        self._reducer = DDPReducer(
+        return DDPReducer(
             self.node,
             communication,
             partial(self.node.connect, communication),
@@ -82,14 +108,15 @@ class PlainRounds(RoundProgress):
             on_begin=before_wait,
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
-        self._communication = communication
-        self._have_all_skipped = partial(_have_all_skipped, driver, world.transport.timeout_s)
-        self.transports = frozenset({str(communication.transport)})
-        self.has_one_model = True
-        self.needs_one_start = True
-        self.needs_equal_models = True
-        self.sends_gradients = True
-        self.accumulates = self.node.every > 1
+
+    def _build_shard_reducer(self, communication: Any, before_wait: Callable[[], None]) -> "ShardGradients":
+        from decentral.integrations.loop.ddp.shard_gradients import ShardGradients
+
+        def may_average() -> bool:
+            return self.node.takes_step and not self.is_suspended and not self.is_in_no_sync
+
+        self.node.use_communication(communication)
+        return ShardGradients(self.node, communication, self._model.parameters, may_average, before_wait)
 
     @property
     def has_memory(self) -> bool:
@@ -207,7 +234,7 @@ class PlainRounds(RoundProgress):
                 self._clear_local_gradients()
             reducer.finish()
             gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
-            if not self._has_stepped_for_others and any(gradient.any() for gradient in gradients):
+            if not self._has_stepped_for_others and any(get_shard(gradient).any() for gradient in gradients):
                 self._has_stepped_for_others = True
                 self._check_skipped_passes()
                 warnings.warn(LONE_SKIP, stacklevel=find_stack_level())

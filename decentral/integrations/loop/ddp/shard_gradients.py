@@ -1,0 +1,143 @@
+"""Hands the gradients of FSDP2's shards to the tree all-reduce, during the backward pass.
+
+torch's DDP cannot take them: FSDP computes a shard's gradient itself, once it has averaged a layer's gradient over the
+ranks of the node. It then calls the shard's hooks, and from there the gradient goes to the counterparts in other nodes.
+"""
+
+from collections.abc import Callable, Sequence
+from time import monotonic
+
+import torch
+from torch import Tensor, nn
+from torch.futures import Future
+
+from decentral.compression.trees.norms import Matrix
+from decentral.patches.backward_pass import call_after_backward
+from decentral.runtime.ddp.ddp_node import DDPNode
+from decentral.runtime.ddp.tree_communication import TreeCommunication
+from decentral.runtime.shards import get_shard, wrap_shard
+
+
+class ShardGradients:
+    """Averages the gradients of shards after each backward pass, as DDP does those of whole parameters.
+
+    `PlainRounds` uses it in place of a `DDPReducer`, which describes the public methods and attributes.
+
+    Args:
+        communication: connected, for the same parameters.
+        may_average: returns False while gradients are only added up, as within `no_sync`.
+        on_begin: called when this node begins to communicate for a step.
+    """
+
+    def __init__(
+        self,
+        node: DDPNode,
+        communication: TreeCommunication,
+        parameters: Sequence[nn.Parameter],
+        may_average: Callable[[], bool],
+        on_begin: Callable[[], None],
+    ) -> None:
+        self._node = node
+        self._communication = communication
+        self._parameters = parameters
+        self._buckets = _form_buckets(parameters, communication.bucket_bytes)
+        self._may_average = may_average
+        self._on_begin = on_begin
+        self._arrived: set[Tensor] = set()  # the parameters with a gradient of this backward pass
+        self._under_way: list[Future[Tensor]] = []  # by bucket
+        self._zeroed: list[Tensor] = []  # the parameters that were given zeros in place of no gradient
+        self._is_averaged = False
+        self._averaged_version = 0
+        self.waits_since: float | None = None
+        self.has_begun = False
+        self.has_edited_average = False
+        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in parameters]  # type: ignore[no-untyped-call]
+
+    def _on_gradient(self, parameter: Tensor) -> None:
+        self._is_averaged = False
+        if not self._may_average():
+            return
+        if not self._arrived:
+            # Twice, to come after the callback in which FSDP reduces the last gradients.
+            call_after_backward(lambda: call_after_backward(self._average))
+        self._arrived.add(parameter)
+        for bucket in self._buckets[len(self._under_way) :]:
+            if not self._arrived.issuperset(bucket):
+                break
+            self._send(bucket)
+
+    def _send(self, bucket: Sequence[nn.Parameter]) -> None:
+        """Begin to average the next bucket, whose gradients become views of one vector."""
+        if not self.has_begun:
+            self.has_begun = True
+            self._on_begin()
+        self._zeroed += [parameter for parameter in bucket if parameter.grad is None]
+        shards = [torch.zeros_like(get_shard(p)) if p.grad is None else get_shard(p.grad) for p in bucket]
+        joined = torch.cat([shard.reshape(-1) for shard in shards])
+        parts = joined.split([shard.numel() for shard in shards])  # type: ignore[no-untyped-call]
+        for parameter, shard, part in zip(bucket, shards, parts, strict=True):
+            parameter.grad = wrap_shard(part.view(shard.shape), parameter)
+        matrices = tuple(Matrix.of_shape(shard.shape) for shard in shards)
+        communication = self._communication
+        index = len(self._under_way)
+        self._under_way.append(communication.trees.average(joined, index, bucket, matrices, communication.memory))
+
+    def _average(self) -> None:
+        """Send the remaining buckets, and wait for all."""
+        for bucket in self._buckets[len(self._under_way) :]:
+            self._send(bucket)
+        self.waits_since = monotonic()
+        while self._under_way:
+            self._under_way.pop().wait()
+        self._node.waited_s += monotonic() - self.waits_since
+        self.waits_since = None
+        for parameter in self._zeroed:
+            if not get_shard(parameter.grad).any():
+                parameter.grad = None
+        self._zeroed.clear()
+        self._arrived.clear()
+        self._is_averaged = True
+        self._averaged_version = self._read_gradient_version()
+
+    def _read_gradient_version(self) -> int:
+        return sum(parameter.grad._version for parameter in self._parameters if parameter.grad is not None)
+
+    def see_forward(self, *, may_be_last: bool) -> None:
+        """Do nothing, since the hooks need no preparation."""
+
+    def stop_watching(self) -> None:
+        """Do nothing, since no use of a gradient causes its average."""
+
+    def finish(self) -> None:
+        if not self._is_averaged:
+            self._average()
+        self.has_edited_average |= self._read_gradient_version() != self._averaged_version
+
+    @property
+    def has_sent_gradients(self) -> bool:
+        return self.has_begun
+
+    def clear_gradients(self) -> None:
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def end_step(self) -> None:
+        self._is_averaged = False
+        self.has_begun = False
+
+    def close(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+
+def _form_buckets(parameters: Sequence[nn.Parameter], bucket_bytes: float) -> list[list[nn.Parameter]]:
+    """Group parameters from the last to the first, as their gradients usually arrive."""
+    buckets: list[list[nn.Parameter]] = []
+    room = 0.0
+    for parameter in reversed(parameters):
+        if room <= 0:
+            buckets.append([])
+            room = bucket_bytes
+        buckets[-1].append(parameter)
+        room -= get_shard(parameter).nbytes
+    return buckets
