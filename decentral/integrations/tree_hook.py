@@ -105,7 +105,7 @@ class TreeState:
 
     def _connect(self, device: torch.device) -> TreeAverage:
         """Agree with the other ranks on the trees, and open the lanes to the neighbors."""
-        group = self.process_group or dist.group.WORLD
+        group: Any = self.process_group or dist.group.WORLD
         routes, ranks_per_node = self._nodes or self._read_nodes()
         message_device = find_message_device(group, device)
         check_same_settings(group, message_device, f"{self.bits} bits on {routes.describe()}")

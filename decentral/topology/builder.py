@@ -2,7 +2,6 @@
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
 from typing import Any
 
 import networkx as nx
@@ -12,10 +11,10 @@ from decentral.errors import ConfigError, Notice
 from decentral.seeding import build_turn_generator
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
-from decentral.topology.files.file_graph import merge_parallel_edges
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.mixing import MixingMatrix, build_mixing_matrix
-from decentral.topology.node_labels import GIVEN, GraphOrTurns, list_turns, number_graphs, number_turn
+from decentral.topology.node_labels import GIVEN, GraphOrTurns, list_turns
+from decentral.topology.raw_topology import RawTopology, simplify_graphs
 from decentral.topology.scaling import scale_matrix
 from decentral.topology.schedule import AperiodicSchedule, CyclicSchedule, TopologySchedule, weakest_kind
 from decentral.topology.topology import Topology
@@ -30,23 +29,8 @@ CHECKED_TURNS = 32
 REPEATED_TURNS = 8
 """Number of these turns that are requested twice, to detect a schedule that draws without a seed."""
 
-SYMMETRIC_WEIGHTS = ("metropolis", "fastest")
-"""Weights that only an undirected graph has."""
-
 WeightFunction = Callable[[nx.Graph], MixingMatrix]
 """Function that returns the mixing matrix of one turn's graph, with the section's weights and scaling."""
-
-
-@dataclass(frozen=True)
-class RawTopology:
-    """The graphs of a gallery file for some number of nodes, not yet validated."""
-
-    graphs: Sequence[object]  # one, or one for each turn of a cycle; with `turn_graph`, the one that has all links
-    source: str  # the file's name, for errors
-    turn_graph: Callable[[int], object] | None = None  # returns a turn's graph or edges
-    weights: str | None = None  # declared by the file, used unless the experiment chooses others
-    warnings: Sequence[Warning] = ()  # to issue once the graphs are valid
-    is_from_data: bool = False  # a data file's reader has numbered the nodes, unless their labels look like a slip
 
 
 def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mixes: bool = True) -> Topology:
@@ -101,29 +85,6 @@ def check_no_options(section: config.Topology) -> None:
     """Raise ConfigError if the section of a graph that the user passes has options, which only a name can take."""
     for key in section.options:
         raise ConfigError(f"found the option {key!r}; a graph that is given takes `weights`, `scaling` and `schedule`")
-
-
-def simplify_graphs(raw: RawTopology, nodes: int, weights: str | None = None) -> RawTopology:
-    """Number the nodes, and count parallel edges once; for symmetric weights also the two directions of a link.
-
-    Each change adds a notice to the result's warnings.
-    """
-    numbered = number_graphs(raw.graphs, None if raw.is_from_data else nodes, raw.source)
-    if numbered.numbers and (labeled_turn := raw.turn_graph) is not None:
-        raw = replace(raw, turn_graph=lambda turn: number_turn(labeled_turn(turn), numbered.numbers))
-    graphs = []
-    remarks = [*raw.warnings, *numbered.notices]
-    for graph in numbered.graphs:
-        if isinstance(graph, nx.MultiGraph):
-            simple = merge_parallel_edges(graph)
-            graph = simple.graph
-            remarks += filter(None, [simple.to_warning(raw.source)])
-        is_two_way = isinstance(graph, nx.DiGraph) and all(graph.has_edge(j, i) for i, j in graph.edges)
-        if is_two_way and weights in SYMMETRIC_WEIGHTS:
-            graph = nx.Graph(graph)
-            remarks.append(Notice(f"{raw.source}: each link goes both ways, so it is undirected for {weights} weights"))
-        graphs.append(graph)
-    return replace(raw, graphs=graphs, warnings=remarks)
 
 
 def _collect_position_warnings(raw: RawTopology, links: nx.Graph) -> list[Warning]:

@@ -41,10 +41,11 @@ from decentral.errors import ConfigError, locate_at, suggest_name
 from decentral.topology.auto.plan import SUFFIXES as PLAN_SUFFIXES
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.request import AUTO, Request
-from decentral.topology.builder import RawTopology, build_topology, simplify_graphs
+from decentral.topology.builder import build_topology
 from decentral.topology.files.file_graph import FileGraph
 from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, find_format
 from decentral.topology.graph_validation import validate_graph
+from decentral.topology.raw_topology import RawTopology, simplify_graphs
 from decentral.topology.topology import Topology
 
 SUFFIXES = (".py", *FORMATS)

@@ -2,7 +2,7 @@
 
     python -m tests.support.warm_up
 
-These are the modules that tests import only when they run, and numba's loops. Both stay in the usual caches.
+These are the modules that tests import only when they run, and compiled loops. Both stay in the usual caches.
 """
 
 from importlib import import_module
@@ -10,7 +10,9 @@ from importlib import import_module
 import torch
 
 from decentral import compression
+from decentral.compression.fusion.tree_codec import load_kernels
 from decentral.compression.registry import COMPRESSORS
+from decentral.compression.trees.block_codes import TREE_CODES
 from decentral.interface import fused
 
 LATE_IMPORTS = ("torch._dynamo", "torch.distributed.checkpoint", "torch.distributed.fsdp", "torch.distributed.run")
@@ -20,5 +22,7 @@ if __name__ == "__main__":
         fused.warm_up(dtype)
     for name in COMPRESSORS:
         compression.warm_up(compression.to_section(name), torch.float32)
+    for bits in TREE_CODES:
+        load_kernels(bits)
     for module in LATE_IMPORTS:
         import_module(module)

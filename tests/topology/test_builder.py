@@ -13,7 +13,8 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.analysis.summary import analyze_topology
-from decentral.topology.builder import SCHEDULES, RawTopology, build_topology
+from decentral.topology.builder import SCHEDULES, build_topology
+from decentral.topology.raw_topology import RawTopology
 from decentral.topology.sum_conditions import check_push_sum
 from decentral.topology.topology import Topology
 from tests.support.combinations import for_each_row

@@ -5,8 +5,9 @@ import numpy as np
 import pytest
 
 from decentral.config.loading import validate_sections
-from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.builder import build_topology
 from decentral.topology.groups import expand_groups
+from decentral.topology.raw_topology import RawTopology
 
 
 @pytest.mark.parametrize("schedule", ["static", "matchings"])

@@ -8,7 +8,7 @@ from scipy.sparse import csr_array
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.builder import build_topology
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.mixing import (
     WEIGHTS,
@@ -19,6 +19,7 @@ from decentral.topology.mixing import (
     metropolis_matrix,
     uniform_matrix,
 )
+from decentral.topology.raw_topology import RawTopology
 from decentral.topology.stochastic_matrices import TOLERANCE, classify_matrix
 from decentral.topology.topology import Topology
 from tests.support.combinations import for_each, for_each_row

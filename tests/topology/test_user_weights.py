@@ -12,8 +12,9 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import Notice
 from decentral.topology import gallery
-from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.builder import build_topology
 from decentral.topology.mixing import metropolis_matrix
+from decentral.topology.raw_topology import RawTopology
 from decentral.topology.topology import Topology
 
 W = np.array([[0.8, 0.2, 0.0], [0.2, 0.7, 0.1], [0.0, 0.1, 0.9]])

@@ -11,7 +11,8 @@ import numpy as np
 
 from decentral.config.loading import validate_sections
 from decentral.topology import gallery
-from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.builder import build_topology
+from decentral.topology.raw_topology import RawTopology
 from decentral.topology.schedule import AperiodicSchedule
 from decentral.topology.topology import Topology
 

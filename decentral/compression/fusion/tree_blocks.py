@@ -23,17 +23,18 @@ def hash_words(words: Lanes) -> Lanes:
     return words
 
 
-def draw_sign_bits(seed: Lanes, block: Word) -> Lanes:
-    """Return for each element of a parameter's block an int32 that has only its sign bit, set or not."""
+def draw_sign_words(seed: Lanes, first_block: Word, blocks: int) -> Lanes:
+    """Return the words of int32 that hold a sign for each element of some blocks of a parameter."""
     count = BLOCK // SIGNS_PER_WORD
-    words = hash_words(Lanes.of_constants(seed.builder, INT32, range(count)) + (seed + (block * count).to_lanes(INT32)))
-    shifts = Lanes.of_constants(seed.builder, INT32, [31 - lane % SIGNS_PER_WORD for lane in range(BLOCK)])
-    return (words.pick([lane // SIGNS_PER_WORD for lane in range(BLOCK)]) << shifts) & _SIGN_BIT
+    first_word = seed + (first_block * count).to_lanes(INT32)
+    return hash_words(Lanes.of_constants(seed.builder, INT32, range(count * blocks)) + first_word)
 
 
-def flip_signs(values: Lanes, sign_bits: Lanes) -> Lanes:
-    """Negate the values whose sign bit is set."""
-    return (values.view(INT32) ^ sign_bits).view(FLOAT32)
+def flip_signs(values: Lanes, words: Word) -> Lanes:
+    """Negate those values of a block whose bit is set in the words at an address."""
+    shifts = Lanes.of_constants(values.builder, INT32, [31 - lane % SIGNS_PER_WORD for lane in range(BLOCK)])
+    of_lanes = words.load(INT32, BLOCK // SIGNS_PER_WORD).pick([lane // SIGNS_PER_WORD for lane in range(BLOCK)])
+    return (values.view(INT32) ^ ((of_lanes << shifts) & _SIGN_BIT)).view(FLOAT32)
 
 
 def multiply_by_hadamard(values: Lanes) -> Lanes:

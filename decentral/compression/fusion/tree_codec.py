@@ -1,6 +1,6 @@
 """The codec of the tree all-reduce for main memory: three loops of machine code, which do not hold the GIL.
 
-Each loop walks a table of pieces, and takes a block through all of its operations in registers. `trees/codec.py`
+Each loop walks a table of pieces, and takes a few blocks through all operations in the cache. `trees/codec.py`
 describes those, and has the same arithmetic in torch.
 """
 
@@ -25,7 +25,8 @@ from decentral.compression.trees.norms import LEAST_SCALE
 from decentral.compression.trees.rotation import STEP_STRIDE
 
 _TILE_BLOCKS = 16
-"""Blocks whose scales are computed together, and kept on the stack."""
+"""Blocks of a tile, whose scales, signs and sums are kept on the stack."""
+_TILE_BYTES = 4 * BLOCK * _TILE_BLOCKS
 _ARGUMENTS = 9
 _compiling = Lock()
 
@@ -64,7 +65,7 @@ class CompiledCodec(Codec):
             assert (vector.dtype, vector.is_cpu, vector.is_contiguous()) == (torch.float32, True, True)
             assert len(vector) >= self._size
         assert operands.nonfinite.is_cpu
-        return [tensor.data_ptr() for tensor in operands[:-1]]  # type: ignore[union-attr]
+        return [tensor.data_ptr() for tensor in operands[:-1]]
 
 
 @cache
@@ -92,25 +93,27 @@ class _PieceLoop:
         self._bits = bits
         self._nodes = nodes.to_lanes(FLOAT32)
         self._block_bytes = TREE_CODES[bits].count_bytes(BLOCK)
-        self._tile = allocate(self._builder, 4 * (_TILE_BLOCKS * BLOCK + tree_norms.LANES))
+        self._scales = allocate(self._builder, _TILE_BYTES + 4 * tree_norms.LANES)
+        self._sums = allocate(self._builder, _TILE_BYTES)
+        self._sign_words = allocate(self._builder, _TILE_BLOCKS * BLOCK // 8)
 
     def write_encoding(self) -> ir.Module:
-        """Emit `Codec.encode`."""
-        share = self._nodes.fill(1) / self._nodes
-        with self._loop_over_blocks():
-            address = self._gradient + self._offset
-            prefetch(self._builder, address.value, 4 * BLOCK)
-            values = load_floats(address, self._remaining, BLOCK)
+        """Emit `Codec.encode`. In a single loop over blocks, each operation would wait for the one before."""
+        with self._loop_over_tiles():
+            with self._loop_over_blocks():
+                self._locate_in_tile(self._sums).store(self._add_children(self._compute_own_term()))
+            with self._loop_over_blocks():
+                total = self._locate_in_tile(self._sums).load(FLOAT32, BLOCK)
+                tree_blocks.write_block(total, self._bits, self._locate_message(self._fields["message"]))
             if has_error_feedback(self._bits):
-                self._encode_with_feedback(values)
-            else:
-                self._write_sum(self._rotate(values) if is_rotated(self._bits) else values * share)
+                with self._loop_over_blocks():
+                    self._keep_error()
         return self._module
 
     def write_decoding(self) -> ir.Module:
         """Emit `Codec.decode`."""
         share = self._nodes.fill(1) / (self._nodes * BLOCK)
-        with self._loop_over_blocks():
+        with self._loop_over_tiles(), self._loop_over_blocks():
             message = self._locate_message(self._fields["message"])
             values = tree_blocks.read_block(self._bits, message)
             if has_error_feedback(self._bits):
@@ -122,65 +125,89 @@ class _PieceLoop:
             store_floats(self._gradient + self._offset, self._remaining, values)
         return self._module
 
-    def _encode_with_feedback(self, values: Lanes) -> None:
-        address = self._errors + self._offset
-        prefetch(self._builder, address.value, 4 * BLOCK)
-        last_step = self._step - 1
-        are_valid = (self._locate_flag(last_step).load(INT32) ^ last_step.to_lanes(INT32)) > 0
-        errors = load_floats(address, self._remaining, BLOCK).where(are_valid, 0.0)
-        limits = self._load_scales() * self._nodes
-        fed_back = (errors * FEEDBACK).maximum(limits * -1).minimum(limits)
-        total = self._write_sum(self._rotate(values + fed_back))
-        lost = total - tree_blocks.read_block(self._bits, self._locate_message(self._fields["message"]))
-        store_floats(address, self._remaining, errors - fed_back + self._rotate_back(lost, lost.fill(1 / BLOCK)))
-
-    def _rotate(self, values: Lanes) -> Lanes:
+    def _compute_own_term(self) -> Lanes:
+        values = self._load_ahead(self._gradient)
+        if not is_rotated(self._bits):
+            return values * (self._nodes.fill(1) / self._nodes)
+        if has_error_feedback(self._bits):
+            values += self._take_feedback()
         units = values / self._load_scales().maximum(LEAST_SCALE)
         return tree_blocks.multiply_by_hadamard(self._flip_signs(units))
 
-    def _rotate_back(self, values: Lanes, factor: Lanes) -> Lanes:
-        return self._flip_signs(tree_blocks.multiply_by_hadamard(values) * factor * self._load_scales())
+    def _take_feedback(self) -> Lanes:
+        """Subtract from the block's error what is fed back, and return that."""
+        last_step = self._step - 1
+        are_valid = (self._locate_flag(last_step).load(INT32) ^ last_step.to_lanes(INT32)) > 0
+        errors = self._load_ahead(self._errors).where(are_valid, 0.0)
+        limits = self._load_scales() * self._nodes
+        fed_back = (errors * FEEDBACK).maximum(limits * -1).minimum(limits)
+        store_floats(self._errors + self._offset, self._remaining, errors - fed_back)
+        return fed_back
 
-    def _flip_signs(self, values: Lanes) -> Lanes:
-        return tree_blocks.flip_signs(values, tree_blocks.draw_sign_bits(self._seed, self._block))
-
-    def _write_sum(self, own_term: Lanes) -> Lanes:
-        """Add the children's messages to the node's term, write the message of the sum, and return the sum."""
+    def _add_children(self, own_term: Lanes) -> Lanes:
         fields = self._fields
         total = [own_term]
         with self._zero.loop_to(fields["children"], carried=total) as child:
             message = self._locate_message(fields["inbox"] + child * fields["stride"])
             total[0] += tree_blocks.read_block(self._bits, message)
-        tree_blocks.write_block(total[0], self._bits, self._locate_message(fields["message"]))
         return total[0]
 
-    @contextmanager
-    def _loop_over_blocks(self) -> Iterator[None]:
-        """Emit the function's loops and its end, around what the context emits for a block.
+    def _keep_error(self) -> None:
+        """Add to the block's error what its message has lost."""
+        sent = tree_blocks.read_block(self._bits, self._locate_message(self._fields["message"]))
+        lost = self._locate_in_tile(self._sums).load(FLOAT32, BLOCK) - sent
+        address = self._errors + self._offset
+        errors = load_floats(address, self._remaining, BLOCK) + self._rotate_back(lost, lost.fill(1 / BLOCK))
+        store_floats(address, self._remaining, errors)
 
-        Within the context, `_fields` has the piece, `_block` the block's number in its parameter, `_offset` its bytes
-        from the start of the bucket, and `_remaining` the parameter's elements from there on.
-        """
+    def _rotate_back(self, values: Lanes, factor: Lanes) -> Lanes:
+        return self._flip_signs(tree_blocks.multiply_by_hadamard(values) * factor * self._load_scales())
+
+    def _flip_signs(self, values: Lanes) -> Lanes:
+        words = self._sign_words + (self._block - self._tile_start) * (BLOCK // 8)
+        return tree_blocks.flip_signs(values, words)
+
+    @contextmanager
+    def _loop_over_tiles(self) -> Iterator[None]:
+        """Emit the function's outer loops and its end. The context emits a tile of the piece `_fields`."""
         with self._zero.loop_to(self._piece_count) as index:
             words = (self._pieces + index * (8 * len(Piece._fields))).load_words(len(Piece._fields))
             self._fields = dict(zip(Piece._fields, words, strict=True))
-            start, rows, columns, norms, first, blocks = words[:6]
-            size = rows * columns
-            self._seed = tree_blocks.hash_words((self._step * STEP_STRIDE + size).to_lanes(INT32))
+            _, rows, columns, norms, first, blocks = words[:6]
+            self._size = rows * columns
+            seed = tree_blocks.hash_words((self._step * STEP_STRIDE + self._size).to_lanes(INT32))
             with first.loop_to(first + blocks, _TILE_BLOCKS) as self._tile_start:
-                tile_stop = (self._tile_start + _TILE_BLOCKS).minimum(first + blocks)
+                self._tile_stop = (self._tile_start + _TILE_BLOCKS).minimum(first + blocks)
                 if is_rotated(self._bits):
-                    count = (tile_stop - self._tile_start) * BLOCK
-                    codes = self._norms + norms
-                    tree_norms.write_scales(codes, rows, columns, self._tile_start * BLOCK, count, self._tile)
-                with self._tile_start.loop_to(tile_stop) as self._block:
-                    self._offset = (start + self._block * BLOCK) * 4
-                    self._remaining = size - self._block * BLOCK
-                    yield
+                    elements = (self._tile_start * BLOCK, (self._tile_stop - self._tile_start) * BLOCK)
+                    tree_norms.write_scales(self._norms + norms, rows, columns, *elements, self._scales)
+                    self._sign_words.store(tree_blocks.draw_sign_words(seed, self._tile_start, _TILE_BLOCKS))
+                yield
         self._builder.ret_void()
 
+    @contextmanager
+    def _loop_over_blocks(self) -> Iterator[None]:
+        """Emit a loop over the tile's blocks.
+
+        Within the context, `_block` is the block's number in its parameter, `_offset` its bytes from the start of the
+        bucket, and `_remaining` the parameter's elements from there on.
+        """
+        with self._tile_start.loop_to(self._tile_stop) as self._block:
+            self._offset = (self._fields["start"] + self._block * BLOCK) * 4
+            self._remaining = self._size - self._block * BLOCK
+            yield
+
+    def _load_ahead(self, vector: Word) -> Lanes:
+        """Read this block of a vector, and begin to load a later one."""
+        address = vector + self._offset
+        prefetch(self._builder, (address + _TILE_BYTES).value, 4 * BLOCK)
+        return load_floats(address, self._remaining, BLOCK)
+
     def _load_scales(self) -> Lanes:
-        return (self._tile + (self._block - self._tile_start) * (4 * BLOCK)).load(FLOAT32, BLOCK)
+        return self._locate_in_tile(self._scales).load(FLOAT32, BLOCK)
+
+    def _locate_in_tile(self, tile: Word) -> Word:
+        return tile + (self._block - self._tile_start) * (4 * BLOCK)
 
     def _locate_message(self, first_block: Word) -> Word:
         """Return the address of this block in the piece's message that begins at a block of the messages."""

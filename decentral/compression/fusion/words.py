@@ -7,7 +7,7 @@ from typing import Any
 
 from llvmlite import ir
 
-from decentral.compression.fusion.lanes import INT8, INT32, INT64, Lanes
+from decentral.compression.fusion.lanes import FLOAT32, INT8, INT32, INT64, Lanes
 
 CACHE_LINE = 64
 PREFETCH_BYTES = 1536
@@ -138,12 +138,26 @@ def repeat(builder: Any, first: Any, stop: Any, carried: list[Lanes], step: int 
 def load_floats(address: Word, count: Word, length: int) -> Lanes:
     """Read `length` float32, of which only the first `count` need exist; the others are zeros."""
     builder = address.builder
-    spare = allocate(builder, 4 * length)
-    is_short = count < length
-    with builder.if_then(is_short, likely=False):
-        spare.store(Lanes.of_constants(builder, INT32, [0] * length))
-        _copy_floats(address, spare, count)
-    return Lanes.load(builder, builder.select(is_short, spare.value, address.value), ir.FloatType(), length)
+    loads = []
+    with builder.if_else(count < length, likely=False) as (if_short, otherwise):
+        with if_short:
+            loads.append((_load_masked(address, count, length), builder.block))
+        with otherwise:
+            loads.append((address.load(FLOAT32, length).value, builder.block))
+    values = builder.phi(ir.VectorType(FLOAT32, length))
+    for value, block in loads:
+        values.add_incoming(value, block)
+    return Lanes(builder, values)
+
+
+def _load_masked(address: Word, count: Word, length: int) -> Any:
+    builder = address.builder
+    mask = (Lanes.of_constants(builder, INT32, range(length)) < count.to_lanes(INT32)).value
+    zeros = Lanes.of_constants(builder, FLOAT32, [0.0] * length).value
+    arguments = [builder.inttoptr(address.value, zeros.type.as_pointer()), INT32(1), mask, zeros]
+    name = f"llvm.masked.load.v{length}f32.p0"
+    signature = ir.FunctionType(zeros.type, [argument.type for argument in arguments])
+    return builder.call(builder.module.globals.get(name) or ir.Function(builder.module, signature, name), arguments)
 
 
 def store_floats(address: Word, count: Word, values: Lanes) -> None:
@@ -152,10 +166,5 @@ def store_floats(address: Word, count: Word, values: Lanes) -> None:
     spare = allocate(builder, 4 * len(values))
     is_short = count < len(values)
     values.store(builder.select(is_short, spare.value, address.value))
-    with builder.if_then(is_short, likely=False):
-        _copy_floats(spare, address, count)
-
-
-def _copy_floats(source: Word, target: Word, count: Word) -> None:
-    with Word(source.builder, INT64(0)).loop_to(count * 4, 4) as offset:
-        (target + offset).store((source + offset).load(INT32))
+    with builder.if_then(is_short, likely=False), Word(builder, INT64(0)).loop_to(count * 4, 4) as offset:
+        (address + offset).store((spare + offset).load(INT32))

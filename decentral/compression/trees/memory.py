@@ -39,7 +39,7 @@ class TreeMemory:
         self.nonfinite = self.nonfinite.to(device)
         parts = [self.errors[number] for number in numbers if number in self.errors]
         if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
-            return parts[0].as_strided((sum(sizes),), (1,))
+            return parts[0].as_strided((sum(sizes),), (1,), 0)  # an empty part may have any offset
         joined = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
         for number, view in zip(numbers, joined.split(list(sizes)), strict=True):  # type: ignore[no-untyped-call]
             if (kept := self.errors.get(number)) is not None:

@@ -20,9 +20,9 @@ from decentral.config.loading import LoadedExperiment, find_experiment, validate
 from decentral.config.topology import LISTED_EDGES
 from decentral.errors import ConfigError
 from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
-from decentral.topology.builder import RawTopology, simplify_graphs
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.node_labels import GIVEN, count_nodes, list_turns
+from decentral.topology.raw_topology import RawTopology, simplify_graphs
 
 ExperimentSource = str | PathLike[str] | Mapping[str, Any] | LoadedExperiment
 """An experiment file, a mapping with its keys, or what `load` returned."""

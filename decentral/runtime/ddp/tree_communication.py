@@ -41,7 +41,9 @@ class TreeCommunication(DDPCommunication):
     def __init__(
         self, method: Any, layout: Layout, dtype: torch.dtype, world: World, epoch: int, *, is_sharded: bool = False
     ) -> None:
-        options = method_section("ddp")(name="ddp", every=method.every, bucket_mb=method.bucket_mb)
+        options = method_section("ddp").model_validate(
+            {"name": "ddp", "every": method.every, "bucket_mb": method.bucket_mb}
+        )
         super().__init__(options, layout, dtype, world.job.size)
         self.has_error_feedback = has_error_feedback(method.bits)
         self._method: TreeAllReduce = method

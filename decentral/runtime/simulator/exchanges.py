@@ -99,7 +99,8 @@ class ExchangeSimulator(LockstepDriver):
                 now_s[node] = self._buckets[node].last_s
             case TreeHops(packing=packing, sizes=sizes):
                 joined = self._join_collective(node, self.hosted_nodes, of_gradient=True)
-                answer = await effect
+                await effect
+                answer = None
                 whole_s = sum(self._time.tree_sum_s(packing, nbytes) for nbytes in sizes if nbytes)
                 bucket_s = sum(self._time.tree_sum_s(packing, nbytes // BUCKETS) for nbytes in sizes if nbytes)
                 now_s[node] = reduce_buckets(joined, whole_s, bucket_s).last_s

@@ -2,10 +2,8 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import inf
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 import numpy as np
@@ -14,9 +12,7 @@ from decentral.config.networks import LinkTable, Network
 from decentral.errors import ConfigError
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links, arrange_groups
-
-if TYPE_CHECKING:
-    from decentral.config.link_matrices import Quantity
+from decentral.topology.edge_links import read_edge_links
 
 AUTO = "auto"
 MOST_NODES = 5000
@@ -48,8 +44,8 @@ class Request:
         links = None
         if network.model_dump(exclude_none=True):
             links = convert_table(network.read(nodes, folder), network.preset or "the given rates")
-        elif graph is not None:
-            links = read_edge_links(graph)
+        elif graph is not None and (of_edges := read_edge_links(graph)) is not None:
+            links = Links(*of_edges, "the graph's edges")
         return cls(nodes, graph, links, file and folder / file)
 
     def read_kept(self) -> Plan | None:
@@ -84,31 +80,3 @@ def convert_table(table: LinkTable, source: str) -> Links:
     rates, latencies = np.array(table.rates), np.array(table.latencies)
     rates = np.minimum(rates, np.diag(rates))
     return Links(np.minimum(rates, rates.T), (latencies + latencies.T) / 2, source)
-
-
-def read_edge_links(graph: nx.Graph) -> Links | None:
-    """Return the links that the edges' `rate` and `latency` give, or None without these; raises ConfigError."""
-    if not any({"rate", "latency"} & data.keys() for *_, data in graph.edges(data=True)):
-        return None
-    rates, latencies, source = Links.of_equal_rates(len(graph), "the graph's edges")
-    is_rated = any("rate" in data for *_, data in graph.edges(data=True))
-    from decentral.config.link_matrices import LATENCIES, RATES
-
-    for i, j, data in graph.edges(data=True):
-        if is_rated and "rate" not in data:
-            raise ConfigError(f"found no `rate` at the edge {i}-{j}; give one to all edges, or to none")
-        rates[i, j] = rates[j, i] = _read_value(data.get("rate", inf), RATES, f"{i}-{j}")
-        latencies[i, j] = latencies[j, i] = _read_value(data.get("latency", 0), LATENCIES, f"{i}-{j}")
-    return Links(rates, latencies, source)
-
-
-def _read_value(value: Any, quantity: "Quantity", edge: str) -> float:
-    from decentral.config.link_matrices import read_matrix
-
-    try:
-        found = read_matrix([[None, value], [None, None]], quantity, 2)[0][1]
-    except ConfigError:
-        found = None
-    if found is None:
-        raise ConfigError(f"found {value!r} at the edge {edge}; required: {quantity.example}, or a number")
-    return found

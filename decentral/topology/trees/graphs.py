@@ -6,10 +6,10 @@ from collections.abc import Sequence
 import networkx as nx
 
 from decentral.errors import ConfigError, find_stack_level
-from decentral.topology.auto.request import read_edge_links
-from decentral.topology.builder import RawTopology, simplify_graphs
+from decentral.topology.edge_links import read_edge_links
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.node_labels import GIVEN
+from decentral.topology.raw_topology import RawTopology, simplify_graphs
 from decentral.topology.trees.routes import Routes
 
 
@@ -38,4 +38,4 @@ def read_graphs(graphs: RawTopology | Sequence[nx.Graph], nodes: int, *, warns: 
     for notice in raw.warnings if warns else ():
         warnings.warn(notice, stacklevel=find_stack_level())
     links = read_edge_links(raw.graphs[0])  # the validated graph has lost these attributes
-    return routes if links is None else routes.with_links(links.rates, links.latencies)
+    return routes if links is None else routes.with_links(*links)
