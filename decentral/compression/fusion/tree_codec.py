@@ -20,7 +20,7 @@ from decentral.compression.fusion.lanes import FLOAT32, INT32, Lanes
 from decentral.compression.fusion.machine_code import load_function
 from decentral.compression.fusion.words import Word, allocate, begin_function, load_floats, prefetch, store_floats
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
-from decentral.compression.trees.codec import FEEDBACK, Codec, Operands, Piece, Slot
+from decentral.compression.trees.codec import FEEDBACK, KEPT_RATIO, Codec, Operands, Piece, Slot
 from decentral.compression.trees.norms import LEAST_SCALE
 from decentral.compression.trees.rotation import STEP_STRIDE
 
@@ -141,7 +141,7 @@ class _PieceLoop:
         errors = self._load_ahead(self._errors).where(are_valid, 0.0)
         limits = self._load_scales() * self._nodes
         fed_back = (errors * FEEDBACK).maximum(limits * -1).minimum(limits)
-        store_floats(self._errors + self._offset, self._remaining, errors - fed_back)
+        store_floats(self._errors + self._offset, self._remaining, fed_back * KEPT_RATIO)
         return fed_back
 
     def _add_children(self, own_term: Lanes) -> Lanes:

@@ -8,11 +8,11 @@ For each block, with g the node's gradient, s the scales of `norms.py`, R the ro
 
 Below 4 bits the node keeps its error e, of which f = 0.3 e is fed back; otherwise f = 0:
 
-    e+ = e - f + s R^-1 (v - m)
+    e+ = (7/3) f + s R^-1 (v - m)
 
-All of e would inflate Adam's second moment. f is clipped to nodes * s, so that an old error neither drowns its
-neighbors, nor moves a row whose gradient is zero. At 16 and 32 bits nothing is scaled or rotated, and v = g / nodes +
-the children's messages.
+All of e would inflate Adam's second moment. f is clipped to nodes * s, and the rest of e with it. So an old error, as
+that of a spike, neither drowns later gradients, nor moves a row whose gradient is zero. At 16 and 32 bits nothing is
+scaled or rotated, and v = g / nodes + the children's messages.
 """
 
 from abc import ABC, abstractmethod
@@ -30,6 +30,8 @@ from decentral.compression.trees.rotation import draw_signs, multiply_by_hadamar
 
 FEEDBACK = 0.3
 """The fraction of the kept error that a message takes along."""
+KEPT_RATIO = (1 - FEEDBACK) / FEEDBACK
+"""The error that stays, as a multiple of what is fed back."""
 NORM_PADDING = 128
 """Bytes after a bucket's norms that a codec may read, and whose values do not matter."""
 
@@ -146,7 +148,7 @@ class TorchCodec(Codec):
             errors = operands.errors[_locate_elements(piece)]
             errors.masked_fill_(operands.nonfinite[(operands.step - 1) % 2] == operands.step - 1, 0.0)
             fed_back = (errors * FEEDBACK).clamp(scales * -self.nodes, scales * self.nodes)
-            errors -= fed_back
+            torch.mul(fed_back, KEPT_RATIO, out=errors)
             values = values + fed_back
         rotated = multiply_by_hadamard(_fill_blocks(values / scales.clamp(min=LEAST_SCALE)) * signs)
         total = self._write_sum(operands, piece, rotated)
