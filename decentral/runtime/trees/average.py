@@ -1,6 +1,6 @@
 """One rank's part in the averages of buckets of gradients along spanning trees."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -13,7 +13,7 @@ from torch.futures import Future
 
 from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
-from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.memory import TreeMemory, mark_if_nonfinite_
 from decentral.compression.trees.norms import Matrix
 from decentral.runtime.trees.hosts import cut_shard, surround_with_node
 from decentral.runtime.trees.lanes import Lanes, RunStages
@@ -114,9 +114,10 @@ class TreeAverage:
         device = self.lanes.device
         if self._terms == 1:
             return self.lanes.submit(lambda _: None, gradient)
+        memory.nonfinite = memory.nonfinite.to(device)
+        check_mean = partial(self._check_mean, memory.nonfinite, memory.step)
         if gradient.is_sparse:
-            job = partial(average_sparse_, gradient, *self.place.find_relatives(), self._terms, device)
-            return self.lanes.submit(job, gradient)
+            return self.lanes.submit(partial(self._run_sparse, gradient, check_mean), gradient)
         node_ranks = self.place.node_ranks
         shard = cut_shard(matrices, node_ranks.index(self.place.rank), len(node_ranks))
         errors = torch.empty(0, dtype=torch.float32, device=device)
@@ -130,12 +131,22 @@ class TreeAverage:
             values = on_device.float() if device.type == "cpu" else on_device
             if len(node_ranks) > 1:
                 run(surround_with_node(values, matrices, self.place.rank, node_ranks, list_stages))
+                check_mean(values)
             else:
                 run(list_stages(values))
             if values is not gradient:
                 gradient.copy_(values)
 
         return self.lanes.submit(run_bucket, gradient)
+
+    def _run_sparse(self, gradient: Tensor, check_mean: Callable[[Tensor], None], run: RunStages) -> None:
+        average_sparse_(gradient, *self.place.find_relatives(), self._terms, self.lanes.device, run)
+        check_mean(gradient.coalesce().values())
+
+    def _check_mean(self, nonfinite: Tensor, step: int, mean: Tensor) -> None:
+        """Look for non-finite values where the codec sees none: in other ranks' shards, and in sparse gradients."""
+        if has_error_feedback(self._bits):
+            mark_if_nonfinite_(nonfinite, step, mean.to(nonfinite.device))
 
     def _find_program(self, matrices: tuple[Matrix, ...]) -> BucketProgram:
         if matrices not in self._programs:
