@@ -67,6 +67,7 @@ class TreeState:
         self.bits = bits
         self.ranks_per_node = ranks_per_node
         self.process_group = process_group
+        self._needs_group = False
         self._memory = TreeMemory()
         self._nodes: tuple[Routes, int] | None = None
         self._average: TreeAverage | None = None
@@ -89,14 +90,15 @@ class TreeState:
         Raises:
             ConfigError: the argument is something else.
         """
-        if not isinstance(state_dict, Mapping) or state_dict.keys() != {"step", "errors"}:
+        if not _is_saved_state(state_dict):
             raise ConfigError("found no state of a TreeState; required: what its state_dict() has returned")
         errors = {number: error.to(torch.float32, copy=True) for number, error in enumerate(state_dict["errors"])}
         self._memory = TreeMemory(int(state_dict["step"]), errors)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the connections and the process group out of a copy, as DDP leaves out its own."""
-        return vars(self) | {"process_group": None, "_nodes": None, "_average": None}
+        needs_group = self._needs_group or self.process_group not in (None, dist.group.WORLD)
+        return vars(self) | {"process_group": None, "_needs_group": needs_group, "_nodes": None, "_average": None}
 
     def _average_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         if self._average is None:
@@ -117,7 +119,16 @@ class TreeState:
 
     def _read_nodes(self) -> tuple[Routes, int]:
         """Return the routes among the nodes, and the number of ranks of each."""
+        if self._needs_group and self.process_group is None:
+            raise ConfigError(
+                "found a copy of a TreeState for a subgroup, and groups are not copied; set its `process_group` again"
+            )
         ranks = dist.get_world_size(self.process_group)
+        if ranks < 0:
+            raise ConfigError(
+                f"found a `process_group` without rank {dist.get_rank()}; required: the group of this rank's "
+                "DistributedDataParallel"
+            )
         ranks_per_node = self._count_ranks_per_node(ranks)
         if ranks % ranks_per_node:
             raise ConfigError(
@@ -152,6 +163,14 @@ class TreeState:
             return count_ranks_per_node(self.ranks_per_node, launched)
         of_host = (launched and launched.local_size) or 1
         return of_host if len(self.topology) * of_host == ranks else 1
+
+
+def _is_saved_state(content: object) -> bool:
+    if not isinstance(content, Mapping) or content.keys() != {"step", "errors"}:
+        return False
+    errors = content["errors"]
+    are_tensors = isinstance(errors, list | tuple) and all(isinstance(error, Tensor) for error in errors)
+    return are_tensors and isinstance(content["step"], int | Tensor)
 
 
 def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
