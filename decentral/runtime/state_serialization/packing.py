@@ -60,7 +60,7 @@ class _Packer:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.tensors: dict[str, Tensor] = {}
-        self._owners: dict[int, tuple[str, Tensor]] = {}  # by memory address: the stored tensor and its name
+        self._owners: dict[int, list[tuple[str, Tensor]]] = {}  # by storage: the stored tensors and their names
         self._seen: dict[int, tuple[str, object]] = {}  # containers by id, kept alive so that no id is used twice
 
     def pack(self, value: object, name: str) -> Any:
@@ -131,17 +131,17 @@ class _Packer:
         if tensor.layout != torch.strided or tensor.dtype not in _DTYPES or tensor.device.type == "meta":
             kind = f"{tensor.layout} {tensor.dtype} on {tensor.device}"
             raise ConfigError(f"a checkpoint cannot hold {name}, a tensor of {kind}; dense real ones are required")
-        address = tensor.untyped_storage().data_ptr()
-        if tensor.numel() == 0 or address not in self._owners:
+        owners = self._owners.setdefault(tensor.untyped_storage().data_ptr(), [])
+        overlapping = next((entry for entry in owners if _may_overlap(tensor, entry[1])), None)
+        if overlapping is None:
             stored = self._store(tensor, name)
-            self._owners[address] = stored, tensor
+            owners.append((stored, tensor))
             is_kept_on_host = tensor.device == CPU and self._device != CPU
             return {"host" if is_kept_on_host else "tensor": stored}
-        owner, owner_tensor = self._owners[address]
+        owner, owner_tensor = overlapping
         # The offset within the stored tensor, which may itself lie in larger memory, such as a message's.
         offset = tensor.storage_offset() - owner_tensor.storage_offset()
-        last_index = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-        end = offset + last_index + 1
+        end = offset + _count_spanned(tensor)
         if (
             not owner_tensor.is_contiguous()
             or owner_tensor.dtype != tensor.dtype
@@ -157,6 +157,19 @@ class _Packer:
             name += "'"
         self.tensors[name] = tensor.detach().contiguous()
         return name
+
+
+def _count_spanned(tensor: Tensor) -> int:
+    """Return the elements of its storage from a tensor's first to its last."""
+    last_index = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return last_index + 1 if tensor.numel() else 0
+
+
+def _may_overlap(first: Tensor, second: Tensor) -> bool:
+    """Return whether the spans of two tensors in one storage have a byte in common."""
+    starts = [tensor.data_ptr() for tensor in (first, second)]
+    ends = [tensor.data_ptr() + _count_spanned(tensor) * tensor.element_size() for tensor in (first, second)]
+    return max(starts) < min(ends)
 
 
 def get_optimizer_state(bound: FlatOptimizer) -> dict[str, Any]:

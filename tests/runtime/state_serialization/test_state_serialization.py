@@ -301,3 +301,12 @@ def tensors_in(value: object) -> list[Tensor]:
         value = [getattr(value, name) for name in _names(type(value))]
     items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
     return [tensor for item in items for tensor in tensors_in(item)]
+
+
+def test_disjoint_views_of_one_vector_are_stored_each_by_itself() -> None:
+    vector = torch.arange(6.0)
+    tree, tensors = pack([vector[:2], vector[2:], vector[3:5]], "state")
+    first, second, within = unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, None)
+    assert [first.tolist(), second.tolist()] == [[0, 1], [2, 3, 4, 5]]
+    assert len(tensors) == 2
+    assert within.data_ptr() == second[1:].data_ptr()
