@@ -68,11 +68,6 @@ class TreeAllReduce(PlainStep):
         """Return the routes to which the method is bound, or else those of the complete graph."""
         return self.routes or Routes.of_complete_graph(nodes)
 
-    def count_bytes(self, layout: Layout, packing: Packing, node: int) -> int:
-        """Return the bytes that a node sends in one average."""
-        matrices = [Matrix.of_shape(block.shape) for block in layout]
-        return BucketRoutes(matrices, packing, node, self.bits).bytes_sent
-
     def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
         return replace(self, max_grad_norm=data.max_grad_norm)
 
@@ -121,3 +116,8 @@ class TreeAllReduce(PlainStep):
     @cached_property
     def _programs(self) -> dict[object, BucketProgram]:
         return {}
+
+
+def count_bytes_sent(layout: Layout, packing: Packing, node: int, bits: int) -> int:
+    """Return the bytes that a node sends in one average of a model."""
+    return BucketRoutes([Matrix.of_shape(block.shape) for block in layout], packing, node, bits).bytes_sent

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from decentral.algorithms.centralized.tree_allreduce import count_bytes_sent
 from decentral.config.user_code import describe_error
 from decentral.data.stored_samples import StoredColumn
 from decentral.errors import ConfigError
@@ -76,7 +77,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         if prepared.algorithm.sums_along_trees:
             method: Any = prepared.algorithm
             packing = method.get_routes(prepared.nodes).packing
-            return float(method.count_bytes(prepared.task.layout, packing, node) / method.every + agreement)
+            return float(count_bytes_sent(prepared.task.layout, packing, node, method.bits) / method.every + agreement)
         communication = prepared.build_ddp_communication()
         rounds = DRY_ROUNDS * communication.every
         return communication.count_bytes(rounds) / rounds + agreement

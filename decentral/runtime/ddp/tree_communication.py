@@ -3,12 +3,13 @@
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
+from weakref import finalize, proxy
 
 import torch
 from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
-from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce, TreeAllReduceState
+from decentral.algorithms.centralized.tree_allreduce import TreeAllReduceState, count_bytes_sent
 from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.memory import TreeMemory
 from decentral.config.options import method_section
@@ -19,6 +20,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.trees.average import TreeAverage
 from decentral.runtime.trees.connect import connect_trees
+from decentral.runtime.trees.lanes import Lanes
 
 
 class TreeCommunication(DDPCommunication):
@@ -46,25 +48,27 @@ class TreeCommunication(DDPCommunication):
         )
         super().__init__(options, layout, dtype, world.job.size)
         self.has_error_feedback = has_error_feedback(method.bits)
-        self._method: TreeAllReduce = method
+        # DDP's reducer holds this object where the garbage collector cannot see it. So it keeps nothing that leads to
+        # the model, as the method and the node do.
+        self._routes = method.get_routes(world.size)
+        self._bits: int = method.bits
         self.bucket_bytes: float = method.bucket_mb * 2**20
         self._layout = layout
         self._world = world
         self._epoch = epoch
         self._is_sharded = is_sharded
-        self._node: Node | None = None
+        self._lanes: Lanes | None = None
 
     def connect(self, node: Node, parameters: Sequence[nn.Parameter]) -> None:
-        method = self._method
-        routes = method.get_routes(self._world.size)
-        self.trees = connect_trees(self._world, self._epoch, routes, method.bits, parameters, self._is_sharded)
+        self.trees = connect_trees(self._world, self._epoch, self._routes, self._bits, parameters, self._is_sharded)
         self.transport = self.trees.lanes.name
-        self._node = node
+        self._lanes = self.trees.lanes
+        finalize(node, self._lanes.close).atexit = False
+        self._node = proxy(node)
 
     @property
     def memory(self) -> TreeMemory:
         """The memory in the node's present State, which a load may replace."""
-        assert self._node is not None
         state: TreeAllReduceState = self._node.state  # type: ignore[assignment]
         return state.memory
 
@@ -84,12 +88,12 @@ class TreeCommunication(DDPCommunication):
     @cached_property
     def _average_bytes(self) -> int:
         place = self.trees.place
-        of_rank = self._method.count_bytes(self._layout, place.packing, place.node)
+        of_rank = count_bytes_sent(self._layout, place.packing, place.node, self._bits)
         return of_rank * place.ranks_per_node if self._is_sharded else of_rank
 
     def close(self) -> None:
-        if self._node is not None:
-            self.trees.lanes.close()
+        if self._lanes is not None:
+            self._lanes.close()
 
 
 def _average_along_trees(communication: TreeCommunication, bucket: GradBucket) -> torch.futures.Future[Tensor]:

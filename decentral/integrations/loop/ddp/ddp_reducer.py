@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from time import monotonic
+from weakref import ref
 
 import torch
 from torch import Tensor, nn
@@ -137,10 +138,10 @@ class DDPReducer:
         self._has_error_feedback = communication.has_error_feedback
         self._average_count = 0  # of the averages that have been prepared; the same on all ranks
         # Hook the nodes of the autograd graph, as DDP does. A hook on the parameter itself would miss a backward pass
-        # if the parameter was frozen after the forward pass.
+        # if the parameter was frozen after the forward pass. The garbage collector cannot see what these hooks hold.
         self._handles = [
-            get_gradient_edge(parameter).node.register_prehook(partial(self._on_gradient, parameter))
-            for parameter in self._parameters
+            get_gradient_edge(parameter).node.register_prehook(partial(_pass_on_gradient, ref(self), index))
+            for index, parameter in enumerate(self._parameters)
         ]
 
     def see_forward(self, *, may_be_last: bool) -> None:
@@ -185,8 +186,9 @@ class DDPReducer:
             self.has_begun = True
             self._on_begin()
 
-    def _on_gradient(self, parameter: Tensor, _gradients: object) -> None:
-        """Record that a parameter gets a gradient. Autograd calls this hook during the backward pass."""
+    def _on_gradient(self, index: int) -> None:
+        """Record that a parameter gets a gradient, during the backward pass."""
+        parameter = self._parameters[index]
         self._check_further_pass()
         self.waits_since = monotonic()
         self._arrived.add(id(parameter))
@@ -352,6 +354,11 @@ class DDPReducer:
             handle.remove()
         if self._averager is not None:
             self._averager.close()
+
+
+def _pass_on_gradient(reference: "ref[DDPReducer]", index: int, _gradients: object) -> None:
+    if (reducer := reference()) is not None:
+        reducer._on_gradient(index)
 
 
 def _has_nonzero_gradient(parameter: Tensor) -> bool:
