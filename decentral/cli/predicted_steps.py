@@ -81,7 +81,7 @@ def predict_steps(
     shares_memory = experiment.transport.name in ("auto", "shared-memory")
     setting = Setting(experiment.nodes, model_bytes, compute_s, machine, link, shares_memory)
     costs = {method.label: predict_step(method, setting) for method in prepared}
-    ddp = next((costs[method.label] for method in prepared if method.is_ddp), None)
+    ddp = next((costs[method.label] for method in prepared if method.algorithm.needs_real_processes), None)
     return {
         "nodes": experiment.nodes,
         "link": None if link is None else asdict(link),

@@ -109,7 +109,7 @@ def bench_step(
         transports = {name: _name_transport(subjects[name], driver) for name in subjects if name not in unnamed}
     sent = {name: subject.bytes_per_step for name, subject in subjects.items()}
     timed = [method for method in prepared if method.label in subjects]
-    ddp = next((method.label for method in timed if method.is_ddp), None)
+    ddp = next((method.label for method in timed if method.algorithm.needs_real_processes), None)
     setting = _build_setting(world, prepared[0], machine, 1e-3 * median(measured[BARE]), carried_bytes_s)
     predictions = {} if setting is None else {method.label: predict_step(method, setting) for method in timed}
     predicted_ms = {label: 1e3 * cost.step_s for label, cost in predictions.items()}

@@ -5,7 +5,7 @@ from statistics import mean
 from decentral.experiment.results.recipe import Recipe
 from decentral.experiment.setup.preparation import PreparedRun
 
-_ACCUMULATING = ("allreduce", "ddp", "powersgd")
+_ACCUMULATING = ("allreduce", "ddp", "powersgd", "tree-allreduce")
 """Methods whose `every` counts the minibatches of one step."""
 
 

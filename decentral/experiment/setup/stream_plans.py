@@ -101,16 +101,13 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
 def find_routes(experiment: Experiment, section: config.Topology, seed: int) -> Routes:
     """Return the routes of a method that sums along trees, without probing any link.
 
-    The topology's own bandwidths come first, then the emulated links, then the clock's. That holds for simulated and
-    for real runs alike, so both have the same trees and the same bits.
+    The topology's own bandwidths come first, and then the clock's, so that real ranks have the simulator's trees. Real
+    ranks replace the clock's by those that they emulate or probe.
     """
     count = experiment.nodes
     routes = read_routes(gallery.apply_run_seed(section, seed), count, experiment.folder)
-    if experiment.transport.emulate is not None:
-        table = experiment.transport.emulate.read(count, experiment.folder)
-    elif experiment.clock is not None:
-        table = build_virtual_time(experiment.clock, count, folder=experiment.folder).tabulate_links()
-    else:
+    if experiment.clock is None:
         return routes
+    table = build_virtual_time(experiment.clock, count, folder=experiment.folder).tabulate_links()
     with locate_at(section.path):
-        return routes.with_links(table.rates, table.latencies)
+        return routes.assume_links(table.rates, table.latencies)

@@ -92,7 +92,7 @@ def wrap(
         optimizer: over parameters of the model; nodes do not exchange frozen parameters and those not in the optimizer.
             Several in a list become one.
         algorithm: a name such as "dsgd", `module:Class`, a class that extends Algorithm, or a mapping with one of
-            these as `name` and the algorithm's options; "ddp" for torch's DistributedDataParallel, "none" for no
+            these as `name` and the algorithm's options; "ddp" or "tree-allreduce" for torch's DDP, "none" for no
             communication.
         topology: a name of the gallery, the path of a graph file, a networkx graph with any labels, a list of graphs
             that apply in turn, or a mapping with one of these as `name`, `weights` and the graph's options; "auto" for

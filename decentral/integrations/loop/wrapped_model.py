@@ -47,6 +47,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
+from decentral.runtime.shards import get_shard
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
@@ -227,9 +228,10 @@ class WrappedModel:
         self.model.read_parameters()
         for tensor in tensors:
             if isinstance(tensor, Tensor) and tensor.is_floating_point():
-                values = tensor.reshape(-1)
+                own = get_shard(tensor)
+                values = own.reshape(-1)
                 mean = self.average.compute_mean(values if is_source else torch.zeros_like(values), float(is_source))
-                tensor.copy_(mean.view(tensor.shape))
+                own.copy_(mean.view(own.shape))
         self.model.point_at(self.model.x)
 
     def read_statistics(self) -> Statistics:

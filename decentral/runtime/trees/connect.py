@@ -50,7 +50,9 @@ def connect_trees(
 
 
 def _agree_on_packing(world: World, key: str, routes: Routes) -> Packing:
-    if routes.needs_probes and not world.one_machine and world.ranks.is_first:
+    if world.pacer is not None:
+        routes = routes.assume_links(world.pacer.table.rates, world.pacer.table.latencies)
+    elif routes.needs_probes and not world.one_machine and world.ranks.is_first:
         links = probe_links(world, key, routes.graph)
         routes = routes if links is None else routes.with_probes(links.rates, links.latencies)
     return Packing.parse(world.job.broadcast_text(key, routes.packing.to_json() if world.job.is_first else ""))

@@ -23,7 +23,8 @@ class Routes:
 
     Attributes:
         graph: connected and undirected, with the nodes 0..n-1.
-        network: the graph's links; their bandwidths are assumed unless `has_bandwidths`.
+        network: the graph's links.
+        has_bandwidths: whether the topology itself gives their bandwidths.
         is_auto: whether ranks are to measure bandwidths that are not known.
     """
 
@@ -49,10 +50,14 @@ class Routes:
         return self.is_auto and not self.has_bandwidths and len(self.graph) > 2
 
     def with_links(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
-        """Return the routes with `(n, n)` links as in `TreeNetwork.of_matrices`, unless they have their own."""
+        """Return the routes with the topology's own `(n, n)` links, as in `TreeNetwork.of_matrices`."""
+        return replace(self.assume_links(rates, latencies), has_bandwidths=True)
+
+    def assume_links(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
+        """Return the routes with the links of a clock, an emulation or probes, unless the topology has its own."""
         if self.has_bandwidths:
             return self
-        return replace(self, network=TreeNetwork.of_matrices(self.graph, rates, latencies), has_bandwidths=True)
+        return replace(self, network=TreeNetwork.of_matrices(self.graph, rates, latencies))
 
     def with_probes(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
         """Return the routes with what pairs of nodes have measured, one pair at a time; NaN where they have not.
@@ -64,7 +69,7 @@ class Routes:
         highest = np.nanmax(measured)
         measured[measured * ALIKE > highest] = highest
         np.fill_diagonal(measured, np.nanmax(measured, axis=1))
-        return self.with_links(measured, latencies)
+        return self.assume_links(measured, latencies)
 
     @cached_property
     def packing(self) -> Packing:

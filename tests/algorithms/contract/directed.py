@@ -15,7 +15,8 @@ from decentral.config.loading import validate_sections
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Payload, Peer
 from decentral.runtime.launch.world import World
-from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.builder import build_topology
+from decentral.topology.raw_topology import RawTopology
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.oracle import Matrix

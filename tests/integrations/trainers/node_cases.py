@@ -44,10 +44,10 @@ def build(wrapping: dict[str, Any], model: Any = None, **options: Any) -> Traine
         return build_trainer(wrapping, model or LlamaForCausalLM(TIED), **deepcopy(options))
 
 
-def trainer_resumes_exactly_with_copies_or_shards() -> None:
+def trainer_resumes_exactly_with_copies_or_shards(wrapping: dict[str, Any] = SCHEDULED) -> None:
     for inside in INSIDES:
         options = inside | {"gradient_accumulation_steps": 2, "max_steps": 5}
-        straight = build(SCHEDULED, save_strategy="steps", save_steps=3, **options)
+        straight = build(wrapping, save_strategy="steps", save_steps=3, **options)
         straight.train()
         assert is_sharded(next(straight.model.parameters())) == bool(inside)
         trained = flatten(straight.model)
@@ -56,9 +56,13 @@ def trainer_resumes_exactly_with_copies_or_shards() -> None:
             assert torch.equal(flatten(LlamaForCausalLM.from_pretrained("out/checkpoint-5")), trained)
             moments = torch.load("out/checkpoint-3/optimizer.pt")["state"].values()
             assert sum(each["exp_avg"].numel() for each in moments) == len(trained)
-        resumed = build(SCHEDULED, **options)
+        resumed = build(wrapping, **options)
         resumed.train(resume_from_checkpoint="out/checkpoint-3")
         assert torch.equal(flatten(resumed.model), trained)
+
+
+def trainer_resumes_trees_exactly_with_copies_or_shards() -> None:
+    trainer_resumes_exactly_with_copies_or_shards({"algorithm": {"name": "tree-allreduce", "bits": 2}})
 
 
 def trainer_learns_the_same_with_copies_and_shards() -> None:
@@ -199,6 +203,7 @@ def lightning_resumes_exactly() -> None:
 
 
 CASES = (
+    trainer_resumes_trees_exactly_with_copies_or_shards,
     trainer_learns_the_same_with_copies_and_shards,
     trainer_evaluates_and_keeps_the_best_merged_model,
     trainer_resumes_from_the_merged_model_if_one_rank_has_lost_its_file,

@@ -29,6 +29,7 @@ METHODS_WITH_MEMORY = (
     {"algorithm": {"name": "streaming", "schedule": "auto"}, "topology": "auto"},
     {"algorithm": {"name": "diloco", "every": 5}},
     {"algorithm": {"name": "delayed-dsgd", "delay": 2}},
+    {"algorithm": {"name": "tree-allreduce", "bits": 2}},
 )
 """Arguments of `wrap` for methods that remember earlier weights, or have messages in flight."""
 

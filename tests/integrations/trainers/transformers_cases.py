@@ -55,7 +55,8 @@ def resumes_exactly() -> None:
 
 
 def resumes_exactly_with_any_method() -> None:
-    for algorithm in ("ddp", "dsgd", {"name": "dsgd", "every": 4}, {"name": "streaming", "schedule": {"delay": 2}}):
+    streams = {"name": "streaming", "schedule": {"delay": 2}}
+    for algorithm in ("ddp", {"name": "tree-allreduce", "bits": 2}, "dsgd", {"name": "dsgd", "every": 4}, streams):
         check_resume(algorithm, gradient_accumulation_steps=2, bf16=True)
 
 

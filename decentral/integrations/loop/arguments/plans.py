@@ -218,8 +218,6 @@ class Planner:
             method = plain.build(local)
         if method.sums_along_trees:
             routes = resolve_routes(topology, world.size, seed)
-            if world.pacer is not None:
-                routes = routes.with_links(world.pacer.table.rates, world.pacer.table.latencies)
             method = method.for_routes(routes)
             description += f" on {routes.describe()}"
         with prefix_errors_with_key():

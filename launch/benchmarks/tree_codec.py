@@ -1,0 +1,64 @@
+"""The time in which one core encodes and decodes a large gradient for the tree all-reduce, in copies of that gradient.
+
+OMP_NUM_THREADS=1 python -m launch.benchmarks.tree_codec
+"""
+
+import argparse
+from statistics import median
+from time import thread_time
+
+import torch
+
+from decentral.compression.trees.block_codes import has_error_feedback
+from decentral.compression.trees.bucket import BucketRoutes
+from decentral.compression.trees.codec import NORM_PADDING, Operands
+from decentral.compression.trees.dispatch import choose_codec
+from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.norms import Matrix
+from decentral.topology.trees.routes import Routes
+
+CPU = torch.device("cpu")
+
+
+def time_codec(matrix: Matrix, bits: int, repetitions: int) -> dict[str, float]:
+    """Return the median processor seconds of a copy and of each part of a leaf's work, which take turns."""
+    routes = BucketRoutes([matrix], Routes.of_complete_graph(1).packing, 0, bits)
+    pieces = [piece for hop in routes.hops for chunk in hop.sums for piece in routes.list_pieces(chunk)]
+    codec = choose_codec(CPU)(routes.slots, pieces, bits, 1, CPU)
+    source = torch.randn(matrix.size)
+    norms = torch.zeros(routes.norm_buffer + NORM_PADDING, dtype=torch.uint8)
+    messages = torch.zeros(routes.sizes[1], dtype=torch.uint8)
+    errors = torch.zeros(matrix.size * has_error_feedback(bits))
+    operands = Operands(torch.zeros_like(source), norms, messages, errors, TreeMemory().nonfinite, 1)
+    parts = {
+        "copy": lambda: operands.gradient.copy_(source),
+        "norms": lambda: codec.measure(operands),
+        "encode": lambda: codec.encode(operands, 0, len(pieces)),
+        "decode": lambda: codec.decode(operands),
+    }
+    times_s: dict[str, list[float]] = {name: [] for name in parts}
+    for _ in range(repetitions):
+        for name, run in parts.items():
+            began_s = thread_time()
+            run()
+            times_s[name].append(thread_time() - began_s)
+    return {name: median(seconds) for name, seconds in times_s.items()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--shape", type=int, nargs=2, default=(50257, 768), help="by default GPT-2's embedding")
+    parser.add_argument("--repetitions", type=int, default=9)
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    matrix = Matrix(*given.shape)
+    print("bits | a copy, ns an element | norms, scaling, rotation and encoding, copies | decoding, copies")
+    for bits in (8, 4, 2, 1):
+        times_s = time_codec(matrix, bits, given.repetitions)
+        copy_s = times_s["copy"]
+        sending = (times_s["norms"] + times_s["encode"]) / copy_s
+        print(f"{bits} | {1e9 * copy_s / matrix.size:.2f} | {sending:.1f} | {times_s['decode'] / copy_s:.1f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,138 @@
+"""`tree-allreduce` in a wrapped loop, against torch's DDP and the bare hook; started as four ranks by a launcher.
+
+The argument is a transport, or `nodes` for two nodes of two ranks.
+"""
+
+import gc
+import sys
+import threading
+from collections.abc import Iterable
+from contextlib import nullcontext
+from copy import deepcopy
+from typing import Any
+
+import networkx as nx
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import decentral
+from decentral.integrations.loop.job import get_session
+
+
+def build() -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(20, 71), nn.Tanh(), nn.Linear(71, 71), nn.Tanh(), nn.Linear(71, 1))
+
+
+def build_optimizer(model: nn.Module) -> Any:
+    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+
+def wrap(model: nn.Module, topology: Any, **options: Any) -> tuple[Any, Any]:
+    algorithm = {"name": "tree-allreduce", "bucket_mb": 0.004, **options}
+    return decentral.wrap(model, build_optimizer(model), algorithm=algorithm, topology=topology)
+
+
+def train(model: Any, optimizer: Any, steps: Iterable[int], passes: int = 1) -> None:
+    """Train on each rank's own batches, with clipping that is always active."""
+    for step in steps:
+        optimizer.zero_grad()
+        for index in range(passes):
+            inputs = torch.randn(
+                8, 20, generator=torch.Generator().manual_seed(100 * step + 10 * index + dist.get_rank())
+            )
+            with model.no_sync() if index + 1 < passes else nullcontext():
+                (model(inputs) - inputs[:, :1]).square().mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+
+
+def flatten(model: nn.Module) -> Tensor:
+    """Return all parameters, and assert that all ranks have the same bits."""
+    whole = [getattr(parameter, "full_tensor", parameter.clone)() for parameter in model.parameters()]
+    own = nn.utils.parameters_to_vector(whole).detach()
+    of_ranks = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+    dist.all_gather(of_ranks, own)
+    assert all(torch.equal(own, other) for other in of_ranks)
+    return own
+
+
+def train_under_ddp(state: decentral.TreeState | None = None, passes: int = 1) -> Tensor:
+    model = DistributedDataParallel(build())
+    if state is not None:
+        model.register_comm_hook(state, decentral.tree_hook)
+    train(model, build_optimizer(model), range(5), passes)
+    return flatten(model)
+
+
+def compare_with_the_bare_hook(graph: nx.Graph, transport_name: str) -> None:
+    """Both run the same stages, whatever carries their messages. A saved state goes on with the same bits."""
+    expected = train_under_ddp(decentral.TreeState(graph, bits=2))
+    model, optimizer = wrap(build(), graph, bits=2)
+    train(model, optimizer, range(3))
+    saved = deepcopy([model.state_dict(), optimizer.state_dict(), decentral.state_dict(optimizer)])
+    train(model, optimizer, range(3, 5))
+    assert torch.equal(flatten(model), expected)
+    assert get_session().find_wrapped(model).rounds.transports == {transport_name}
+    decentral.unwrap(model)
+
+    model, optimizer = wrap(build(), graph, bits=2)
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    decentral.load_state_dict(optimizer, saved[2])
+    train(model, optimizer, range(3, 5))
+    assert torch.equal(flatten(model), expected)
+    decentral.unwrap(model)
+
+
+def compare_shards_with_ddp() -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    start = flatten(build())
+    for passes, bits, tolerance in ((2, 32, 1e-5), (1, 4, 0.2), (1, 2, 0.6)):
+        expected = train_under_ddp(passes=passes)
+        model = build()
+        for module in (model[2], model):
+            fully_shard(module, mesh=decentral.node_mesh())
+        model, optimizer = wrap(model, "complete", bits=bits)
+        train(model, optimizer, range(5), passes)
+        error = (flatten(model) - expected).norm() / (expected - start).norm()
+        assert error < tolerance, (bits, error)
+        assert bits == 32 or error > 1e-3
+        decentral.unwrap(model)
+
+
+def finish_after_unequal_steps(model: nn.Module) -> None:
+    model, optimizer = wrap(model, "complete")
+    train(model, optimizer, range(2 + decentral.rank()))
+    decentral.finish_steps(model)
+    assert not torch.equal(flatten(model), flatten(build()))
+    decentral.unwrap(model)
+
+
+def drop_models_without_unwrapping() -> None:
+    """A search for hyperparameters does that. The lanes' threads must end with the model."""
+    for _ in range(2):
+        train(*wrap(build(), "ring"), range(1))
+    dist.barrier()
+    gc.collect()
+    assert not [thread for thread in threading.enumerate() if thread.name == "decentral-trees"]
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "nodes":
+        from torch.distributed.fsdp import fully_shard
+
+        decentral.init(ranks_per_node=2)
+        compare_with_the_bare_hook(nx.path_graph(2), sys.argv[2])
+        compare_shards_with_ddp()
+        finish_after_unequal_steps(fully_shard(build(), mesh=decentral.node_mesh()))
+    else:
+        decentral.init(sys.argv[1])
+        compare_with_the_bare_hook(nx.Graph([(2, 0), (0, 3), (3, 1), (2, 3)]), sys.argv[2])
+        finish_after_unequal_steps(build())
+        drop_models_without_unwrapping()
+    print("all equal")  # noqa: T201
+    decentral.shutdown()
