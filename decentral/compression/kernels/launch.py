@@ -15,7 +15,7 @@ OPTIONS = {"enable_fp_fusion": False}
 """No fused multiply-adds: products and sums are rounded one by one, as in main memory."""
 TILE = 4096
 """Numbers that one program processes."""
-_VARYING = ("low", "high", "weight")
+_VARYING = ("low", "high", "weight", "step")
 """Arguments whose values change from call to call, and for which Triton must not compile again."""
 
 

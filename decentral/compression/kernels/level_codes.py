@@ -30,13 +30,13 @@ def write_blocks(
     blocks = tl.reshape(tl.where(inside, values, 0.0), [ROWS, LENGTH])
     if BITS == 1:
         counts = tl.minimum(size - first - tl.arange(0, ROWS) * LENGTH, LENGTH).to(tl.float32)
-        scales = _round_scales(tl.div_rn(_sum_halves(tl.abs(blocks), ROWS), counts) * 2.0)
+        scales = _round_scales(tl.div_rn(sum_halves(tl.abs(blocks), ROWS), counts) * 2.0)
         levels = tl.where(blocks > 0, 0.5, -0.5)
     elif BITS == 2:
         estimates = _round_scales(_find_extremes(blocks) * TWO_BIT_UNIT)
         levels = tl.minimum(tl.maximum(_round_levels(blocks, estimates), -1.0), 2.0)
         squares = tl.maximum(tl.sum(levels * levels, 1), 1.0)  # exact in any order
-        scales = _round_scales(tl.div_rn(_sum_halves(levels * blocks, ROWS), squares))
+        scales = _round_scales(tl.div_rn(sum_halves(levels * blocks, ROWS), squares))
     else:
         largest = tl.max(magnitude_keys(blocks), 1).to(tl.float32, bitcast=True)  # as integers, NaN is the largest
         scales = _round_scales(largest * (1 / OFFSET))
@@ -137,7 +137,7 @@ def _store_integers(
 
 
 @kernel
-def _sum_halves(blocks: tl.tensor, ROWS: tl.constexpr) -> tl.tensor:
+def sum_halves(blocks: tl.tensor, ROWS: tl.constexpr) -> tl.tensor:
     """Return the sum of each row, in the order of main memory. A sum of two numbers has only one order."""
     for halving in tl.static_range(1, HALVINGS + 1):
         blocks = tl.sum(tl.reshape(blocks, [ROWS, 2, BLOCK >> halving]), 1)
