@@ -25,6 +25,7 @@ from torch.nn.functional import pad
 
 from decentral.compression.block_levels import BLOCK
 from decentral.compression.trees.block_codes import TREE_CODES, has_error_feedback, is_rotated
+from decentral.compression.trees.memory import mark_if_nonfinite_
 from decentral.compression.trees.norms import LEAST_SCALE, Matrix, compute_scales, measure_norms
 from decentral.compression.trees.rotation import draw_signs, multiply_by_hadamard
 
@@ -135,7 +136,7 @@ class TorchCodec(Codec):
             target = operands.gradient[_locate_elements(piece)]
             values = self._read(operands, piece, piece.message)
             if has_error_feedback(self.bits):
-                operands.nonfinite[operands.step % 2].masked_fill_(values.isnan().any(), operands.step)
+                mark_if_nonfinite_(operands.nonfinite, operands.step, values.amax())
             if is_rotated(self.bits):
                 factors = self._find_scales(operands, piece) * self._draw_signs(operands, piece)[: len(target)]
                 values = multiply_by_hadamard(values)[: len(target)] * (1 / (BLOCK * self.nodes)) * factors
