@@ -85,7 +85,8 @@ class BucketProgram:
     def list_stages(self, gradient: Tensor, errors: Tensor, nonfinite: Tensor, step: int) -> list[Stage[Tensor]]:
         """Allocate the messages of one average; return the stages that make `gradient` the mean. See `Operands`."""
         routes = self.routes
-        norms = gradient.new_empty(routes.norm_buffer + NORM_PADDING, dtype=torch.uint8)
+        norm_bytes = routes.sizes[0] if self._has_collective else routes.norm_buffer  # a collective needs no inbox
+        norms = gradient.new_empty(norm_bytes + NORM_PADDING, dtype=torch.uint8)
         messages = gradient.new_empty(routes.block_buffer * routes.block_bytes, dtype=torch.uint8)
         operands = Operands(gradient, norms, messages, errors, nonfinite, step)
         stages = self._list_norm_stages(operands) if is_rotated(routes.bits) else []
