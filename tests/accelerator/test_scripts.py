@@ -24,7 +24,10 @@ def test_the_readme_trains_with_four_ranks_and_one_gpu(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     blocks = [text for _, _, text, _ in BLOCK.findall((ROOT / "README.md").read_text())]
     (tmp_path / "train.py").write_text(next(text for text in blocks if text.startswith("# train.py")))
-    accuracies = re.findall(r"\b[01]\.\d{4,}|\b1\.0\b", run_job("train.py", 4, tmp_path, launcher))
+    output = run_job("train.py", 4, tmp_path, launcher)
+    # Only lines of ranks and accuracies, which may be interleaved; the log of `schedule: auto` has times.
+    printed = " ".join(re.findall(r"^[\d. ]+$", output, re.MULTILINE))
+    accuracies = re.findall(r"0\.\d+|1\.0", printed)
     assert accuracies
     assert min(map(float, accuracies)) > 0.9
     assert not (IS_ON_STAND_IN and read_records("context"))
