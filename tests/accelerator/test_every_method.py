@@ -10,7 +10,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.arguments import rank_agreement
 from decentral.interface import double_precision
 from tests.experiment.checkpoint import runs
-from tests.experiment.checkpoint.runs import VARIATIONS, Place, models
+from tests.experiment.checkpoint.runs import Place, models
 from tests.experiment.local_training.methods import EIGHT_ROUNDS
 from tests.integrations.loop import ordinary_loops as wrapped
 from tests.integrations.loop import surviving_loops
@@ -19,6 +19,7 @@ from tests.integrations.loop.methods import OWNING
 pytestmark = [pytest.mark.stand_in, pytest.mark.filterwarnings("ignore::UserWarning")]  # tests on the CPU assert them
 
 IN_LOOPS = wrapped.GROUPED | wrapped.MORE
+VARIATIONS = runs.VARIATIONS | {"tree-allreduce": {"algorithm": {"name": "tree-allreduce", "bits": 2}}}
 OTHER_SUMS = {"nadam", "batch norm"}
 """Torch computes them in another order of operations on accelerators."""
 

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <condition_variable>
 #include <cstring>
 #include <deque>
@@ -171,6 +172,13 @@ namespace {
 const char* last_error = "";
 thread_local int group_depth = 0;
 thread_local std::vector<Operation> grouped;
+thread_local bool is_group_empty = true;
+std::atomic<long> fused_count = 0;  // operations that follow another in their group
+
+void count_operation() {
+  stand_in_add_launch();
+  if (group_depth && !std::exchange(is_group_empty, false)) fused_count++;
+}
 
 ncclResult_t run_now(const Operation& operation) {
   try {
@@ -183,7 +191,7 @@ ncclResult_t run_now(const Operation& operation) {
 }
 
 ncclResult_t run_with_group(const Operation& operation) {
-  stand_in_add_launch();
+  count_operation();
   if (!group_depth) return run_now(operation);
   grouped.push_back(operation);
   return ncclSuccess;
@@ -244,6 +252,8 @@ ncclResult_t reduce(ncclComm_t comm, const void* source, void* target, size_t co
 
 extern "C" {
 
+long stand_in_count_fused_transfers() { return fused_count; }
+
 // Communicators
 
 const char* ncclGetLastError(ncclComm_t) { return last_error; }
@@ -295,13 +305,14 @@ ncclResult_t ncclGroupStart() {
 
 ncclResult_t ncclGroupEnd() {
   if (--group_depth) return ncclSuccess;
+  is_group_empty = true;
   return run_now([] {
     for (const auto& operation : std::exchange(grouped, {})) operation();
   });
 }
 
 ncclResult_t ncclSend(const void* source, size_t count, ncclDataType_t type, int member, ncclComm_t comm, cudaStream_t) {
-  stand_in_add_launch();
+  count_operation();
   return run_now([=] {
     size_t bytes = count_bytes(count, type);
     comm->send(member, TRANSFER, comm->open_buffer(source, bytes), bytes);

@@ -64,6 +64,11 @@ def count_launches() -> int:
     return _read_counter("launches")
 
 
+def count_fused_transfers() -> int:
+    """Return how many of `count_launches` follow another operation in a group of NCCL, which is one kernel."""
+    return _read_counter("fused_transfers")
+
+
 def count_bytes_to_host() -> int:
     """Return how many bytes this process has copied from a GPU to main memory."""
     return _read_counter("bytes_to_host")

@@ -23,7 +23,7 @@ bool stand_in_is_stalled = false;  // set by tests: no event that is recorded me
 
 namespace {
 
-constexpr int GPUS = 4;
+constexpr int GPUS = 8;
 constexpr int HOST = -1;
 constexpr size_t GPU_BYTES = size_t{80} << 30;
 

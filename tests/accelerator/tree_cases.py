@@ -1,0 +1,212 @@
+"""Scripts for ranks that have a GPU each: `torchrun ... -m tests.accelerator.tree_cases CASE`."""
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import Any
+
+import networkx as nx
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
+
+import decentral
+from tests.accelerator.stand_in import records
+
+TOLERANCES = {2: 0.8, 4: 0.2, 16: 0.01}
+"""By bits, the largest error of a mean, relative to its norm."""
+DDP_TIMED_STEPS = 10
+
+
+def choose_gpu() -> None:
+    """Take another GPU than that of the local rank, which torch would guess."""
+    torch.cuda.set_device((int(os.environ["LOCAL_RANK"]) + 1) % torch.cuda.device_count())
+
+
+def build_model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(19, 33), nn.Tanh(), nn.Linear(33, 7, bias=False))
+
+
+def compute_loss(model: nn.Module, step: int) -> Tensor:
+    generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
+    inputs = torch.randn(16, 19, generator=generator).to(next(model.parameters()), non_blocking=True)
+    return (model(inputs) - inputs[:, :7]).square().mean()
+
+
+def gather(vector: Tensor) -> Tensor:
+    rows = [torch.empty_like(vector) for _ in range(dist.get_world_size())]
+    dist.all_gather(rows, vector)
+    return torch.stack(rows)
+
+
+def assert_equal_on_all_ranks(vector: Tensor) -> None:
+    assert (gather(vector.detach()) == vector).all()
+
+
+def assert_communicators(count: int) -> None:
+    """On the stand-in, assert that this rank has connected so many communicators of NCCL."""
+    if records.IS_ON_STAND_IN:
+        assert [record.process for record in records.read_records("connect")].count(os.getpid()) == count
+
+
+def read_gradient(model: nn.Module) -> Tensor:
+    return torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).float()
+
+
+@contextmanager
+def forbid_waits() -> Iterator[None]:
+    """On the stand-in, let no event complete, and assert that this thread waits for nothing."""
+    if not records.IS_ON_STAND_IN:
+        yield
+        return
+    before = records.count_waits()
+    records.stall(True)
+    try:
+        yield
+    finally:
+        records.stall(False)
+    assert records.count_waits() == before
+
+
+def hook_without_waits(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """Call `tree_hook`, which may wait in its first two steps. It runs in autograd's thread."""
+    if state._memory.step <= 2:
+        return decentral.tree_hook(state, bucket)
+    with forbid_waits():
+        return decentral.tree_hook(state, bucket)
+
+
+def check_means(state: Any, dtype: torch.dtype = torch.float32, hook: Callable[..., Any] = hook_without_waits) -> None:
+    """Assert that all ranks get the same gradient, near the exact mean, before and after DDP rebuilds its buckets."""
+    local = build_model().to("cuda", dtype)
+    model = DistributedDataParallel(deepcopy(local), bucket_cap_mb=0.0005)
+    model.register_comm_hook(state, hook)
+    for step in range(4):
+        for replica in (local, model):
+            replica.zero_grad()
+            compute_loss(replica, step).backward()
+        found = read_gradient(model)
+        exact = gather(read_gradient(local)).mean(0)
+        assert_equal_on_all_ranks(found)
+        assert 0 < (found - exact).norm() < TOLERANCES[state.bits] * exact.norm(), (state.topology, state.bits, step)
+
+
+def hook_after_torch() -> None:
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    check_means(decentral.TreeState())
+    check_means(decentral.TreeState("ring", bits=2), torch.bfloat16)
+    check_means(decentral.TreeState(nx.path_graph(dist.get_world_size()), bits=16))
+    check_means(decentral.TreeState(ranks_per_node=2), torch.bfloat16)
+    check_means(decentral.TreeState("auto"))
+    assert_communicators(1)
+    dist.destroy_process_group()
+
+
+def hook_after_decentral() -> None:
+    decentral.init(timeout_s=120)
+    choose_gpu()
+    check_means(decentral.TreeState(bits=2))
+    check_means(decentral.TreeState("ring"))
+    check_means(decentral.TreeState(nx.path_graph(dist.get_world_size())), torch.bfloat16)
+    check_means(decentral.TreeState(bits=2, ranks_per_node=2))
+    check_means(decentral.TreeState("auto"))
+    assert_communicators(1)
+    decentral.shutdown()
+
+
+def hook_over_gloo() -> None:
+    choose_gpu()
+    dist.init_process_group("gloo")
+    check_means(decentral.TreeState(), hook=decentral.tree_hook)
+    check_means(decentral.TreeState(bits=2), torch.bfloat16, decentral.tree_hook)
+    assert_communicators(0)
+    dist.destroy_process_group()
+
+
+def hook_under_sanitizer() -> None:
+    """Torch's sanitizer raises an error if two streams use a tensor without an event between them."""
+    from torch.cuda._sanitizer import enable_cuda_sanitizer
+
+    enable_cuda_sanitizer()
+    choose_gpu()
+    dist.init_process_group("nccl", device_id=torch.cuda.current_device())
+    # Below 4 bits all lanes may set one flag, by an atomic operation that the sanitizer takes for a race.
+    check_means(decentral.TreeState(bits=4), hook=decentral.tree_hook)
+    dist.destroy_process_group()
+
+
+def train_wrapped(topology: str, bits: int) -> None:
+    model = build_model().cuda()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    algorithm = {"name": "tree-allreduce", "bits": bits}
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology=topology)
+
+    def take_step(step: int) -> Tensor:
+        optimizer.zero_grad()
+        loss = compute_loss(model, step)
+        loss.backward()
+        optimizer.step()
+        return loss.detach()
+
+    losses = [take_step(step) for step in range(DDP_TIMED_STEPS + 1)]
+    with forbid_waits():
+        losses += [take_step(step) for step in range(2)]
+    assert losses[-2] < losses[0] / 2, losses
+    assert_equal_on_all_ranks(parameters_to_vector(model.parameters()))
+    assert_communicators(1)
+    decentral.unwrap(model)  # the final average connects another, as under `ddp`
+
+
+def wrap_ranks() -> None:
+    decentral.init(timeout_s=120)
+    choose_gpu()
+    train_wrapped("ring", 2)
+    decentral.shutdown()
+
+
+def wrap_nodes() -> None:
+    decentral.init(timeout_s=120, ranks_per_node=2)
+    choose_gpu()
+    train_wrapped("complete", 4)
+    decentral.shutdown()
+
+
+def train_by_lightning() -> None:
+    import lightning
+    from lightning.pytorch.strategies import DDPStrategy
+
+    class Regression(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layers = build_model()
+
+        def training_step(self, step: Tensor) -> Tensor:
+            losses.append(compute_loss(self.layers, int(step)))
+            return losses[-1]
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.5)
+
+    losses: list[Tensor] = []
+    state = decentral.TreeState("ring", bits=2)
+    strategy = DDPStrategy(ddp_comm_state=state, ddp_comm_hook=decentral.tree_hook)
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    devices = int(os.environ["WORLD_SIZE"])
+    trainer = lightning.Trainer(accelerator="cuda", devices=devices, strategy=strategy, max_steps=12, **quiet)
+    module = Regression()
+    trainer.fit(module, torch.utils.data.DataLoader(range(100)))
+    assert state.state_dict()["step"] == 12
+    assert losses[-1] < losses[0] / 2, losses
+    assert_equal_on_all_ranks(parameters_to_vector(module.cuda().parameters()))
+    assert_communicators(1)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
