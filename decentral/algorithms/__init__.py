@@ -21,7 +21,7 @@ FAMILIES = {
     "PRIVATE_METHODS": "decentral.algorithms.private.private_method:PrivateMethod",
     "ALGORITHMS": "decentral.interface.algorithm:Algorithm",
 }
-"""Base class of each family. A method is in the first one that it extends; DDP, which no driver runs, is in none."""
+"""Base class of each family. A method is in the first one that it extends; those that torch's DDP runs are in none."""
 
 
 @cache

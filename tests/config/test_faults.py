@@ -24,7 +24,7 @@ from decentral.config.strict_yaml import parse_yaml
 from tests.support.combinations import for_each_row
 
 NEEDED = {"nodes": 8, "rounds": 9, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
-METHODS = ", ".join(sorted([*ALGORITHMS, "ddp"]))
+METHODS = ", ".join(sorted([*ALGORITHMS, "ddp", "tree-allreduce"]))
 DATA = (
     "one of digits, mnist-5k, mnist, fashion-mnist, cifar10, cifar100, libsvm, quadratics, pydoc-topics, gcide, or "
     "./table.csv, ./folder or module:function"

@@ -65,7 +65,7 @@ def test_packages_have_no_other_names(package: ModuleType) -> None:
 
 def test_families_have_their_methods_and_what_these_extend() -> None:
     families = [getattr(algorithms, family) for family in algorithms.FAMILIES]
-    assert sorted(name for family in families for name in family) == sorted(METHODS.keys() - {"ddp"})
+    assert sorted(name for family in families for name in family) == sorted(METHODS.keys() - {"ddp", "tree-allreduce"})
     for family in ("Algorithm", "Asynchronous", "Hub", "TokenMethod"):
         assert issubclass(getattr(algorithms, family), algorithms.Algorithm)
 

@@ -69,7 +69,7 @@ class TreeCommunication(DDPCommunication):
     @property
     def memory(self) -> TreeMemory:
         """The memory in the node's present State, which a load may replace."""
-        state: TreeAllReduceState = self._node.state  # type: ignore[assignment]
+        state: TreeAllReduceState = self._node.state
         return state.memory
 
     def _name_transport(self, averager: GradientAverager | None, device: torch.device) -> str:  # noqa: ARG002

@@ -18,12 +18,13 @@ from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import NODES, build_settings
 from tests.data.site_tables import write_sites
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
+from tests.integrations.loop.registry_script import ELSEWHERE
 
 
 @pytest.mark.long
 @IGNORE_NOTICES_OF_METHODS
 @pytest.mark.filterwarnings(r"ignore:.*site-\{node\}\.csv")  # how its columns are read, which tests/data asserts
-@pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
+@pytest.mark.parametrize("name", [name for name in METHODS if name not in ELSEWHERE])
 def test_a_method_needs_no_row_of_another_node(name: str, tmp_path: Path) -> None:
     write_sites(tmp_path)
     settings = build_settings(name, data=str(tmp_path / "site-{node}.csv"), partition=None, batch_size=4, rounds=6)

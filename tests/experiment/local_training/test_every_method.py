@@ -98,7 +98,11 @@ def test_an_attacked_run_trains_as_without_matched_evaluations(tmp_path: Path) -
     assert_matching_changes_nothing(place, place.simulate("plain"))
 
 
-@pytest.mark.parametrize("name", [name for name in SIMULATED if name not in ("dsgd", "fedavg", "allreduce")])
+MAY_MATCH = ("dsgd", "fedavg", "allreduce", "tree-allreduce")
+"""The last two average gradients at equal models, which leaves nothing to match."""
+
+
+@pytest.mark.parametrize("name", [name for name in SIMULATED if name not in MAY_MATCH])
 def test_other_methods_refuse_to_match_while_they_mix(name: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="set weight_matching: "):
         prepare_main_method(build_place(tmp_path, name).experiment(weight_matching="mixing"))

@@ -39,8 +39,8 @@ NEED_SAMPLES = ("gt-hsgd", "lead-lsvrg", "trust-distillation", "feddf", "dp-sgd"
 
 def find_reason_to_leave_out(name: str) -> str | None:
     method = class_of(name)
-    if name == "ddp":
-        return "needs torch's default process group, which threads cannot have; see test_beside_torch"
+    if method.uses_torch_ddp:
+        return "needs torch's default process group, which threads cannot have; see test_beside_torch and ddp/"
     if name in NEED_SAMPLES or issubclass(method, ServerMethod):
         return "it needs samples, a closure or a server; see test_whole_registry"
     if method.is_asynchronous or issubclass(method, TokenMethod):

@@ -5,7 +5,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
-from decentral.config.registry import class_of
+from decentral.config.registry import METHODS, class_of
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
@@ -21,7 +21,11 @@ REFUSALS = {
     **dict.fromkeys(("scaffold", "fedspeed", "fedaware"), f"{NEEDS_SERVER}|{NEEDS_SAMPLES}"),
 }
 """Methods that `wrap` does not take, with the reason that they declare."""
-ELSEWHERE = {"ddp": "needs torch's default process group, which threads cannot have; see test_beside_torch"}
+ELSEWHERE = {
+    name: "needs torch's default process group, which threads cannot have; see test_beside_torch and ddp/"
+    for name in METHODS
+    if class_of(name).uses_torch_ddp
+}
 
 
 def choose_steps(name: str) -> tuple[int, int]:

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.timeout(120)
 TYPES = {"steps": int, "bytes_sent": int, "waited_s": float, "mean_staleness": float, "max_staleness": int}
 TYPES |= {"neighbors": int, "living_neighbors": int, "neighbor_distance": float, "averaged_nodes": int}
 TYPES_OF_STREAMS = {"pass_steps": float} | {f"limited_by_{each}": int for each in ("link", "latency", "processor")}
-NAMES = [*(name for name in METHODS if name != "ddp"), "none"]
+NAMES = [*(name for name in METHODS if not class_of(name).uses_torch_ddp), "none"]
 """Threads have no default process group, which DDP needs."""
 QUICK = ("dsgd", "gradient-tracking", "sgp", "ad-psgd", "swift", "fedavg", "sa-srrw", "none")
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 import decentral
 from decentral.config import Transport
-from decentral.config.registry import METHODS
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.comparison.compare import Recording
@@ -84,7 +84,7 @@ def check_methods(names: Iterable[str], **more: Any) -> int:
             assert any(reason in refusal for reason in REFUSALS), (name, refusal)
             continue
         settings = build_settings(name, **TWO_BY_TWO | more)
-        if name == "ddp":  # it writes no checkpoints; `test_experiments` compares it with all-reduce
+        if class_of(name).uses_torch_ddp:  # no checkpoints of such nodes; `test_speedup` compares their losses
             continue
         prepared = prepare_run(settings)
         folder, again = Path(name), Path(f"{name}-resumed")

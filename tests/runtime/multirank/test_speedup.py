@@ -60,11 +60,13 @@ def read_loss(folder: Path, result: dict[str, Any]) -> float:
     ids=["ranks", "survive", "both"],
 )
 def test_each_method_has_the_loss_of_the_simulator(settings: dict[str, Any], tmp_path: Path) -> None:
-    results, _ = compare(tmp_path, **settings)
-    gossip, allreduce, ddp, alone = (read_loss(tmp_path, result) for result in results.values())
+    trees = {"algorithm": {"name": "tree-allreduce", "bits": 32}}
+    results, _ = compare(tmp_path, baselines=[*COMPARISON["baselines"], trees], **settings)
+    gossip, allreduce, ddp, alone, along_trees = (read_loss(tmp_path, result) for result in results.values())
     assert gossip == pytest.approx(simulate_loss(), abs=1e-9)
     assert allreduce == pytest.approx(simulate_loss(algorithm="allreduce"), abs=1e-9)
     assert ddp == pytest.approx(allreduce, abs=1e-9)
+    assert along_trees == pytest.approx(allreduce, abs=1e-6)  # its sums are in float32
     assert alone == pytest.approx(simulate_loss(**ONE_NODE), abs=1e-9)
     assert alone != pytest.approx(allreduce, abs=1e-4)
 

@@ -76,7 +76,8 @@ def test_much_outer_momentum_on_links_that_change_gets_a_warning() -> None:
 
 @pytest.mark.filterwarnings("ignore:streaming steps", "ignore:.* shrinks the learning rate")
 def test_a_class_is_refused_like_its_name() -> None:
-    names = [name for name in METHODS if name != "ddp" and name not in IN_OWN_LOOPS]  # DDP is given by name alone
+    names = [name for name in METHODS if name not in IN_OWN_LOOPS]
+    names = [name for name in names if not class_of(name).uses_torch_ddp]  # these are given by name alone
     for name in names:
         verdicts = set()
         for algorithm in (name, class_of(name)):

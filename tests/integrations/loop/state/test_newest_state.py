@@ -19,7 +19,7 @@ from decentral.runtime.launch.world import World
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
-from tests.integrations.loop.registry_script import REFUSALS
+from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,
@@ -80,8 +80,7 @@ def check_resumed(outcomes: list[Outcome]) -> None:
 
 CASES = {"lost and older": [None, 1, 0], "more nodes": [1, 1, 1, None, None], "fewer nodes": [1, 1]}
 """For each node, the epoch of its checkpoint."""
-NAMES = [name for name in METHODS if name not in {"ddp", *REFUSALS}]
-"""Threads have no default process group, which DDP needs."""
+NAMES = [name for name in METHODS if name not in REFUSALS | ELSEWHERE]
 OTHER_SIZES = dict(zip(NAMES, cycle(("fewer nodes", "more nodes")))) | {
     "streaming": "more nodes",
     "choco": "fewer nodes",
