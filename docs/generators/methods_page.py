@@ -30,7 +30,8 @@ CHECKED_AGAINST = {
         swift async-sgd fedfix token-exchange trust-distillation feddf fedspeed fedaware fedga gradalign curriculum ef21
         diff2 monna""",
     "other code": """dsgd dcd ecd deepsqueeze motef gradient-tracking gt-hsgd d2 exact-diffusion decentlam slowmo
-        ad-psgd dc-asgd fedbuff mcgd walkman scaffold mime mime-lite ef14 allreduce ddp dp-sgd robust""",
+        ad-psgd dc-asgd fedbuff mcgd walkman scaffold mime mime-lite ef14 allreduce ddp dp-sgd robust
+        tree-allreduce""",
 }
 MATRICES = {"doubly-stochastic": "doubly stochastic W", "symmetric": "symmetric W", "column-stochastic": "any"}
 INTRODUCTION = """\
@@ -65,6 +66,7 @@ def build_row(name: str) -> str:
         "none" if kind.centralized is True or kind.has_server is True else MATRICES.get(kind.mixing, "by its options")
     )
     graph = "star" if find_family(name) == "hub" else graph
+    graph = "any undirected" if kind.sums_along_trees else graph
     optimizer = {True: "own step", False: "any"}.get(kind.replaces_optimizer, "by its options")
     return f"| [`{name}`](#{name}) | {graph} | {optimizer} | {source} |"
 
