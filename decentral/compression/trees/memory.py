@@ -40,6 +40,8 @@ class TreeMemory:
         parts = [self.errors[number] for number in numbers if number in self.errors]
         if len(parts) == len(numbers) and _fill_one_storage(parts, sizes, device):
             return parts[0].as_strided((sum(sizes),), (1,), 0)  # an empty part may have any offset
+        self._offload({part.untyped_storage().data_ptr() for part in parts})
+        del parts
         joined = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
         for number, view in zip(numbers, joined.split(list(sizes)), strict=True):  # type: ignore[no-untyped-call]
             if (kept := self.errors.get(number)) is not None:
@@ -51,6 +53,12 @@ class TreeMemory:
                 view.copy_(kept)
             self.errors[number] = view
         return joined
+
+    def _offload(self, storages: set[int]) -> None:
+        """Move the errors in some storages to main memory, so that a GPU does not hold them beside their new places."""
+        for number, error in self.errors.items():
+            if error.untyped_storage().data_ptr() in storages:
+                self.errors[number] = error.cpu()
 
     def copy_errors(self) -> dict[int, Tensor]:
         """Return copies of the errors that the next step will use, in main memory; zeros after a non-finite step."""
