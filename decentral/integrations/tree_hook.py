@@ -181,6 +181,12 @@ def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future
 
     Raises:
         ConfigError: in the first backward pass, if ranks have other graphs or bits.
+
+    Example:
+        >>> decentral.init()  # or torch.distributed.init_process_group
+        >>> model = nn.parallel.DistributedDataParallel(model)
+        >>> model.register_comm_hook(decentral.TreeState("ring"), decentral.tree_hook)
+        >>> model(inputs).sum().backward()
     """
     if not isinstance(state, TreeState):
         raise ConfigError(f"found the state {state!r} for tree_hook; required: a TreeState, such as TreeState(graph)")

@@ -5,20 +5,16 @@ does not support, so that one algorithm runs on every driver that supports its e
 through the methods of `Peer`.
 """
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from torch import Tensor
 
 from decentral.interface.local_problem import LocalProblem, differentiate_in_parts
 from decentral.interface.local_problem import LossAndGradient as LossAndGradient
 from decentral.topology.mixing import Row
-
-if TYPE_CHECKING:
-    from decentral.topology.trees.hops import Stage
-    from decentral.topology.trees.packing import Packing
 
 T = TypeVar("T")
 
@@ -337,15 +333,3 @@ class Gather(Effect[Mapping[int, Payload]]):
     """
 
     payload: Payload
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class TreeHops(Effect[None]):
-    """Run the stages of an all-reduce of gradients along spanning trees. All nodes take part, with equally many stages.
-
-    Only simulators in rounds answer it; real ranks run the same stages in a hook of DDP, during the backward pass.
-    """
-
-    stages: "Sequence[Stage[Tensor]]"
-    packing: "Packing"
-    sizes: tuple[int, ...]  # bytes of the vectors that travel along the trees, one after the other

@@ -27,10 +27,11 @@ from decentral.compression.trees.norms import Matrix
 from decentral.config.options import Internal
 from decentral.config.resolved_methods import given
 from decentral.interface.algorithm import RunData
-from decentral.interface.effects import Gradient, LossAndGradient, TreeHops
+from decentral.interface.effects import Gradient, LossAndGradient
 from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Block, Layout, Peer
 from decentral.interface.plain_step import PlainState, PlainStep
+from decentral.interface.tree_hops import TreeHops
 from decentral.topology.trees.packing import Packing
 from decentral.topology.trees.routes import Routes
 

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from decentral.errors import DecentralError
-from decentral.interface.effects import TreeHops
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -34,6 +33,7 @@ from decentral.interface.peer import (
     first_tensors,
     weighted_sum,
 )
+from decentral.interface.tree_hops import TreeHops
 from decentral.runtime.drivers.driver import (
     PENDING,
     FinishedStep,

@@ -17,7 +17,6 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.interface.effects import TreeHops
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -30,6 +29,7 @@ from decentral.interface.peer import (
     Now,
     Post,
 )
+from decentral.interface.tree_hops import TreeHops
 from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step, resolve_members
 from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId, LockstepDriver
 from decentral.runtime.simulator.buckets import BUCKETS, BucketTimes, fill_buckets, reduce_buckets
