@@ -6,10 +6,9 @@ from typing import Any
 import pytest
 import torch
 import yaml
-from torch import Tensor
-from torch.nn.utils import parameters_to_vector
 
 import decentral
+from tests.accelerator.experiment_runs import build_experiment, read_models
 from tests.accelerator.jobs import count_ranks, run_job
 from tests.accelerator.stand_in.records import IS_ON_STAND_IN, read_records
 from tests.data.cifar_files import write_binary
@@ -32,15 +31,6 @@ FURTHER_WAYS = {
     "torch's group": "ddp",
 }
 """Methods whose numbers travel over NCCL in another way than those of `FAMILIES`."""
-
-
-def build_experiment(algorithm: Any, nodes: int) -> dict[str, Any]:
-    task = {"data": "digits", "model": {"name": "mlp", "hidden": [32]}, "optimizer": {"lr": 0.3}, "rounds": 20}
-    return task | {"algorithm": algorithm, "nodes": nodes, "topology": "ring", "device": "cuda"}
-
-
-def read_models(run: Any, nodes: int) -> Tensor:
-    return torch.stack([parameters_to_vector(run.model(node).parameters()) for node in range(nodes)])
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])

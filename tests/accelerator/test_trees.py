@@ -8,9 +8,9 @@ import torch
 import yaml
 
 import decentral
+from tests.accelerator.experiment_runs import build_experiment, read_models
 from tests.accelerator.jobs import count_ranks, run_job
 from tests.accelerator.stand_in.records import IS_ON_STAND_IN, read_records
-from tests.accelerator.test_experiments import build_experiment, read_models
 
 pytestmark = pytest.mark.timeout(600)
 CASES = "-m tests.accelerator.tree_cases"

@@ -39,6 +39,7 @@ from tests.compression.block_vectors import WIDTHS
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
 from tests.compression.fused_operations import draw_awkward, run_all_operations
 from tests.compression.remainder_checks import check_both_passes
+from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
 from tests.support.combinations import for_each
 
 pytestmark = [
@@ -62,20 +63,6 @@ ENTRIES = {
     "threshold then fp16": {"name": "threshold", "fraction": 0.02, "values": {"name": "fp16"}},
 }
 SIZES = [1, 513, 4096, 4097]  # a tile has 4096
-PLACE = "cuda" if torch.cuda.is_available() else "cpu"
-
-
-@pytest.fixture(scope="module", autouse=True)
-def interpreter() -> Iterator[None]:
-    """Triton with the interpreter, where there is no GPU."""
-    with pytest.MonkeyPatch.context() as patched:
-        if PLACE == "cpu":
-            if "triton" in sys.modules and os.environ.get("TRITON_INTERPRET") != "1":
-                pytest.skip("triton was imported without its interpreter; run this file in a process of its own")
-            patched.setenv("TRITON_INTERPRET", "1")
-        import decentral.compression.kernels.launch  # noqa: F401
-
-        yield
 
 
 def test_parameters_of_16_bits_are_read_by_the_definition(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from decentral.compression.trees.bucket import BucketRoutes
 from decentral.compression.trees.codec import NORM_PADDING, Codec, Operands, Piece, Slot, TorchCodec
 from decentral.compression.trees.norms import Matrix
 from decentral.topology.trees.routes import Routes
-from tests.compression.test_kernels import PLACE, interpreter  # noqa: F401
+from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
 
 pytestmark = [
     pytest.mark.skipif(find_spec("triton") is None, reason="triton is not installed; pip install triton"),

@@ -1,0 +1,23 @@
+"""Where tests run Triton's kernels: on a GPU, or else in its interpreter, by a fixture that a test file imports."""
+
+import os
+import sys
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+PLACE = "cuda" if torch.cuda.is_available() else "cpu"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def interpreter() -> Iterator[None]:
+    """Triton with the interpreter, where there is no GPU."""
+    with pytest.MonkeyPatch.context() as patched:
+        if PLACE == "cpu":
+            if "triton" in sys.modules and os.environ.get("TRITON_INTERPRET") != "1":
+                pytest.skip("triton was imported without its interpreter; run this file in a process of its own")
+            patched.setenv("TRITON_INTERPRET", "1")
+        import decentral.compression.kernels.launch  # noqa: F401
+
+        yield
