@@ -1,7 +1,7 @@
-"""Speed-up to the same loss over DDP in 16 bits, at five speeds of the line, on 8 nodes in virtual time.
+"""Speed-up to the same loss over DDP in 16 bits, at five bandwidths, on 8 nodes in virtual time.
 
 Every run finishes its cosine schedule. Finished runs of DDP of several lengths tell how many steps DDP needs for
-another run's loss. At each speed, a curve has the best of its contenders at seed 0.
+another run's loss. At each bandwidth, a curve has the best of its contenders at seed 0.
 
 Only runs that docs/results/line-speeds.json lacks are made. Changes of the code go unnoticed: after one, give
 `--again`.
@@ -12,21 +12,21 @@ import warnings
 from argparse import ArgumentParser
 from math import exp, log, nan, prod
 
-from matplotlib.figure import Figure
 from scipy.interpolate import make_interp_spline
 
 from decentral.errors import Notice
 from launch.benchmarks.line_speeds import runs
 from launch.benchmarks.line_speeds.contenders import Centralized, Contender
-from launch.benchmarks.line_speeds.curves import AUTO, CURVES, DDP, FIXED
-from launch.benchmarks.line_speeds.runs import ROOT, read_runs, write_runs
+from launch.benchmarks.line_speeds.curves import CURVES, DDP
+from launch.benchmarks.line_speeds.picture import draw
+from launch.benchmarks.line_speeds.runs import read_runs, write_runs
 
 RATIOS = (0.1, 0.4, 1, 4, 10)
 DDP_STEPS = (850, 600, 420, 300, 150)
 
 
-def compute_teaching(contender: Contender, ratio: float, seed: int) -> float:
-    """Return the steps that DDP needs for a contender's loss, divided by the contender's."""
+def compute_efficiency(contender: Contender, ratio: float, seed: int) -> float:
+    """Return the sample efficiency: the steps that DDP needs for a contender's loss, divided by the contender's."""
     losses = [Centralized(DDP, steps=steps).measure_loss(ratio, seed) for steps in DDP_STEPS]
     log_steps = make_interp_spline(losses, [*map(log, DDP_STEPS)], k=1)  # refuses losses that are out of order
     loss = contender.resolve(ratio).measure_loss(ratio, seed)
@@ -36,14 +36,14 @@ def compute_teaching(contender: Contender, ratio: float, seed: int) -> float:
 def compute_speedup(contender: Contender, ratio: float, seed: int) -> float:
     """Return the time that DDP needs for a contender's loss, divided by the contender's."""
     share = contender.resolve(ratio).measure_share(ratio)
-    return compute_teaching(contender, ratio, seed) * share / Centralized(DDP).measure_share(ratio)
+    return compute_efficiency(contender, ratio, seed) * share / Centralized(DDP).measure_share(ratio)
 
 
 def find_best(contenders: list[Contender], ratio: float) -> Contender:
     """Return the fastest contender at seed 0. Those that would lose even without waiting are not timed."""
-    best, *others = sorted(contenders, key=lambda contender: -compute_teaching(contender, ratio, 0))
+    best, *others = sorted(contenders, key=lambda contender: -compute_efficiency(contender, ratio, 0))
     for other in others:
-        without_waiting = compute_teaching(other, ratio, 0) / Centralized(DDP).measure_share(ratio)
+        without_waiting = compute_efficiency(other, ratio, 0) / Centralized(DDP).measure_share(ratio)
         to_beat = compute_speedup(best, ratio, 0)
         if without_waiting > to_beat and compute_speedup(other, ratio, 0) > to_beat:
             best = other
@@ -53,39 +53,16 @@ def find_best(contenders: list[Contender], ratio: float) -> Contender:
 def measure_point(curve: str, ratio: float, seeds: int) -> float:
     """Print the best contender of a curve, and return its mean speed-up; NaN if a run is missing or has failed."""
     best = find_best(CURVES[curve], ratio).resolve(ratio)
-    teaching = ", ".join(f"{compute_teaching(best, ratio, seed):.2f}" for seed in range(seeds))
+    efficiency = ", ".join(f"{compute_efficiency(best, ratio, seed):.2f}" for seed in range(seeds))
     settings = json.dumps([best.algorithm, best.topology, best.recipe])
-    print(f"{curve} at {ratio}: share {best.measure_share(ratio):.2f}, a step teaches {teaching}; {settings}")
+    print(f"{curve} at {ratio}: share {best.measure_share(ratio):.2f}, sample efficiency {efficiency}; {settings}")
     return prod(compute_speedup(best, ratio, seed) for seed in range(seeds)) ** (1 / seeds) or nan
-
-
-def draw(speedups: dict[str, list[float]]) -> None:
-    figure = Figure(figsize=(8, 3.8), layout="constrained")
-    axes = figure.subplots()
-    for (curve, points), marker in zip(speedups.items(), "o.s^v.DPX*", strict=True):
-        style = {"linewidth": 3, "zorder": 3} if curve == AUTO else {"linewidth": 1.2, "markersize": 5}
-        if curve not in (FIXED, "accumulating DDP"):
-            axes.loglog(RATIOS, points, marker=marker, linestyle="--" if "DDP" in curve else "-", label=curve, **style)
-    axes.axhline(1, color="black", linewidth=1, label="DDP in 16 bits")
-    axes.minorticks_off()
-    axes.set_xticks(RATIOS, map(str, RATIOS))
-    ticks = (0.25, 0.5, 1, 2, 4, 8)
-    axes.set_yticks(ticks, [f"{tick}x" for tick in ticks])
-    axes.set(xlabel="steps that a model of 32 bits takes over a host's line", ylabel="speed-up to the same loss")
-    rates = axes.secondary_xaxis("top")
-    rates.minorticks_off()
-    rates.set_xticks(RATIOS, [f"{32 / ratio:g}" for ratio in RATIOS])
-    rates.set_xlabel("Gbit/s of that line, for a billion parameters and steps of 1 s")
-    axes.grid(alpha=0.25)
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside right center", frameon=False, fontsize=9)
-    figure.savefig(ROOT / "docs" / "pictures" / "line-speeds.png", dpi=110, facecolor="white")
 
 
 def main() -> None:
     parser = ArgumentParser("python -m launch.benchmarks.line_speeds", description=__doc__)
     parser.add_argument("--curves", nargs="+", choices=[*CURVES], default=[*CURVES], help="only these; no picture")
-    parser.add_argument("--ratios", nargs="+", type=float, default=RATIOS, help="other speeds; no picture")
+    parser.add_argument("--ratios", nargs="+", type=float, default=RATIOS, help="other bandwidths; no picture")
     parser.add_argument("--seeds", type=int, choices=range(1, 10), default=1, help="of each point's best contender")
     methods = sorted({contender.algorithm["name"] for curve in CURVES.values() for contender in curve})
     parser.add_argument("--again", choices=methods, help="first forget the runs of this method")
@@ -102,7 +79,7 @@ def main() -> None:
     for curve, points in speedups.items():
         print(f"| {curve} |", " | ".join(f"{point:.2f}" for point in points), "|")
     if asked.curves == [*CURVES] and asked.ratios == RATIOS:
-        draw(speedups)
+        draw(RATIOS, speedups)
 
 
 if __name__ == "__main__":

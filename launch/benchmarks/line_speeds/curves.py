@@ -1,12 +1,22 @@
-"""The curves of the picture, each with all settings that were tried for it. Only the rivals' optimizers are tuned."""
+"""The curves of the picture, each with all settings that were tried for it.
+
+A curve has DDP's optimizer unless its name or its recipes say otherwise.
+"""
 
 from launch.benchmarks.line_speeds.contenders import Alone, Centralized, Contender, FreeRunning
 from launch.benchmarks.line_speeds.runs import RECIPE, STEPS, Settings
 
 AUTO = "schedule: auto"
 FIXED = "best fixed schedule"
+TREE_4_BITS = "tree-allreduce, 4 bits"
+TREE_TUNED = "tree-allreduce, tuned"
+TREE_NESTEROV = "tree-allreduce + Nesterov"
+POWERSGD_TUNED = "PowerSGD, tuned"
+POWERSGD_NESTEROV = "PowerSGD + Nesterov"
+DDP_TUNED = "DDP, tuned"
 DDP = {"name": "allreduce", "compression": "fp16"}
 POWERSGD = {"name": "powersgd", "compression": "fp16"}
+TREE = {"name": "tree-allreduce"}
 NESTEROV = {"name": "launch.benchmarks.line_speeds.nesterov.NesterovAdamW"}
 OVERLAPPED = {"order": "adapt-while-communicate"}
 DSGD = {"name": "dsgd", "compression": "fp16"}
@@ -14,6 +24,14 @@ ONE_PEER = "one_peer_exponential"
 CHOCO = {"name": "choco", "compression": "sign"}
 SPICE = {"name": "docs.examples.gossip.spice:Spice"}
 CIRCLES = {"name": "docs/examples/gossip/spice.py", "peers": 4}
+TREES = [
+    *(TREE | {"bits": bits} for bits in (1, 2, 4)),
+    *(TREE | {"bits": bits, "every": 2} for bits in (1, 2, 4)),
+]
+POWERSGDS = [
+    *(POWERSGD | {"rank": rank} for rank in (2, 3, 4, 6, 8, 12, 16, 24)),
+    *(POWERSGD | {"rank": rank, "every": 2} for rank in (4, 6, 8)),
+]
 SCHEDULES = [
     {"pass_steps": 1},
     {"pass_steps": 2, "warmup": 8},
@@ -28,21 +46,20 @@ def scale_rate(factor: float, momentum: float = 0.9) -> Settings:
 
 
 CURVES: dict[str, list[Contender]] = {
+    # Each hop quantizes a partial sum, so one node with the samples of all does not learn the same.
+    TREE_4_BITS: [Contender(TREE | {"bits": 4})],
+    TREE_TUNED: [Contender(method) for method in TREES],
+    POWERSGD_TUNED: [Centralized(method) for method in POWERSGDS],
+    TREE_NESTEROV: [Contender(method, recipe=NESTEROV) for method in TREES],
+    POWERSGD_NESTEROV: [Centralized(method, recipe=NESTEROV) for method in POWERSGDS],
     AUTO: [Contender({"name": "streaming", "schedule": "auto"}, "auto")],
     FIXED: [Contender({"name": "streaming", "schedule": schedule}, "auto") for schedule in SCHEDULES],
-    "free-running streams": [FreeRunning({"name": "streaming"}, "auto")],
-    "best DDP with Nesterov": [
-        *(Centralized(method, recipe=NESTEROV) for method in (DDP, DDP | {"every": 2})),
-        *(Centralized(POWERSGD | {"rank": rank}, recipe=NESTEROV) for rank in (2, 4, 8, 16)),
-        Centralized(POWERSGD | {"rank": 8, "every": 2}, recipe=NESTEROV),
-    ],
-    "best DDP with AdamW": [
+    "asynchronous streams": [FreeRunning({"name": "streaming"}, "auto")],
+    DDP_TUNED: [
         *(Centralized(DDP, recipe=recipe) for recipe in ({"lr": 0.01}, {}, {"lr": 0.04})),
-        Centralized(DDP | {"every": 2}),
-        *(Centralized(POWERSGD | {"rank": rank}) for rank in (4, 8, 16)),
-        Centralized(POWERSGD | {"rank": 8, "every": 2}),
+        *(Centralized(DDP | {"every": every}) for every in (2, 4)),
     ],
-    "accumulating DDP": [Centralized(DDP | {"every": every}) for every in (2, 4)],
+    "DDP + Nesterov": [Centralized(method, recipe=NESTEROV) for method in (DDP, DDP | {"every": 2})],
     "choco": [
         *(Contender(CHOCO, "complete", scale_rate(factor)) for factor in (1, 2, 4)),
         Contender(CHOCO | OVERLAPPED, "complete", scale_rate(0.5)),
