@@ -1,98 +1,98 @@
 """The tasks of `launch.benchmarks.recipes`, each with a recipe as one would write it for DDP."""
 
-import gzip
 from dataclasses import dataclass, replace
-from functools import cache, partial
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from launch.benchmarks.recipe_data import DISTILGPT2
 
-PRETRAINED = "distilbert/distilgpt2"
+Settings = dict[str, Any]
+DATA = "launch.benchmarks.recipe_data"
+MODELS = "launch.benchmarks.recipe_models"
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """An experiment without its method. The search for DDP's best rate begins at the optimizer's."""
+    """An experiment without its method."""
 
-    settings: dict[str, Any]
-    optimizer: dict[str, Any]
+    settings: Settings
+    optimizer: Settings
     batch: int  # samples of all nodes in a step
-    steps: int = 200
-    nodes: tuple[int, ...] = (8,)
-    seeds: int = 1
+    steps: int
+    nodes: int = 8
+    topology: str = "complete"
+    seeds: int = 3
+    warms_up: bool = True  # for a tenth of the steps, with a cosine to a tenth; otherwise a straight line to 0
     has_batch_norm: bool = False
+    has_dropout: bool = False
+    is_bf16: bool = False  # parameters, gradients and the optimizer's state
 
-    def build_experiment(self, nodes: int, seed: int, rate_factor: float, length: float) -> dict[str, Any]:
+    def build_experiment(self, seed: int, length: float = 1.0) -> Settings:
         """Return the keys of a run that has `length` times the steps, and its whole schedule within them."""
         steps = round(self.steps * length)
-        schedule = {"name": "cosine", "warmup": steps // 10, "final": 0.1}
+        schedule = {"name": "cosine", "warmup": steps // 10, "final": 0.1} if self.warms_up else {"name": "linear"}
         return self.settings | {
-            "nodes": nodes,
+            "nodes": self.nodes,
+            "topology": self.topology,
             "seeds": [seed],
             "rounds": steps,
             "evaluate_every": steps,
             "diagnostics": [],
-            "batch_size": self.batch // nodes,
-            "optimizer": self.optimizer | {"lr": self.optimizer["lr"] * rate_factor, "schedule": schedule},
+            "batch_size": self.batch // self.nodes,
+            "optimizer": self.optimizer | {"schedule": schedule},
         }
 
-    def build_ddp_experiment(self, nodes: int, seed: int, rate_factor: float, length: float) -> dict[str, Any]:
-        """Return the keys of DDP's run. On IID data, one node with the whole batch computes the same, and faster."""
-        simulated = nodes if "partition" in self.settings else 1
-        experiment = self.build_experiment(simulated, seed, rate_factor, length)
-        if self.has_batch_norm:
-            experiment["model"] = {"name": experiment["model"], "parts": nodes // simulated}
-        return experiment | {"algorithm": "allreduce", "topology": "complete"}
 
+CLIPPING = {"max_grad_norm": 1.0}
+CHARACTERS = CLIPPING | {"data": {"name": "gcide", "context": 32}}
+SMALL_GPT = CHARACTERS | {"model": {"name": "gpt", "width": 32, "heads": 2, "layers": 1}}
+GPT = CHARACTERS | {"model": f"{MODELS}:CharacterGPT"}
 
-class PartedBatchNorm(nn.BatchNorm2d):
-    """Normalizes equal parts of a batch each by itself, as the ranks of DDP do."""
+IMAGES = {"data": {"name": "fashion-mnist", "size": 14}}
+SMALL_CNN = IMAGES | {"model": f"{MODELS}:build_batch_norm_cnn"}
+DIRICHLET_CNN = SMALL_CNN | {"partition": {"name": "dirichlet", "alpha": 0.1}}
+CNN = IMAGES | {"model": f"{MODELS}:build_group_norm_cnn"}
+SORTED_CNN = CNN | {"partition": {"name": "shards", "per_node": 1}}
 
-    def __init__(self, channels: int, parts: int) -> None:
-        super().__init__(channels, momentum=1 - 0.9 ** (1 / parts))
-        self.parts = parts
+BAGS = {"data": f"{DATA}:load_bags_of_words"}
+RAW_TABLE = {"data": f"{DATA}:load_raw_table", "model": {"name": "mlp", "hidden": [1024]}}
 
-    def forward(self, images: Tensor) -> Tensor:
-        return torch.cat([*map(super().forward, images.chunk(self.parts))])
+MINILM = CLIPPING | {"data": f"{DATA}:load_definitions", "model": f"{MODELS}:ShortMiniLM"}
+TOKENS = CLIPPING | {"data": f"{DATA}:load_tokens"}
+FEW_TOKENS = CLIPPING | {"data": {"name": f"{DATA}:load_tokens", "renumbered": True}}
+TWO_LAYERS = FEW_TOKENS | {"model": {"name": f"{MODELS}:ShortDistilGPT2", "layers": 2}}
+ATTENTION_ADAPTERS = FEW_TOKENS | {"model": {"name": f"{MODELS}:ShortDistilGPT2", "layers": 6, "lora": True}}
+ALL_ADAPTERS = TOKENS | {"model": {"name": DISTILGPT2, "lora": {}}}
 
+ADAMW = {"name": "adamw", "betas": [0.9, 0.95], "weight_decay": 0.1}
+FINE_TUNING = {"name": "adamw", "weight_decay": 0.0, "fused": True}
+SGD = {"name": "sgd", "momentum": 0.9, "weight_decay": 0.0005}
+NESTEROV = SGD | {"nesterov": True}
 
-def build_network(parts: int = 1) -> nn.Module:
-    """Return two convolutions with BatchNorm and a linear layer, for images of 14 by 14 pixels."""
-    norm = nn.BatchNorm2d if parts == 1 else partial(PartedBatchNorm, parts=parts)
-    first = [nn.Conv2d(1, 16, 3, 2, 1, bias=False), norm(16), nn.ReLU()]
-    second = [nn.Conv2d(16, 32, 3, 2, 1, bias=False), norm(32), nn.ReLU()]
-    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(32 * 4 * 4, 10))
-
-
-@cache
-def load_tokens() -> tuple[Tensor, ...]:
-    """Return samples of 32 of distilgpt2's tokens from the dictionary, of which 48 are held out."""
-    from transformers import AutoTokenizer
-
-    with gzip.open("/usr/share/dictd/gcide.dict.dz") as file:
-        text = " ".join(file.read(500_000).decode(errors="replace").split())
-    tokens = torch.tensor(AutoTokenizer.from_pretrained(PRETRAINED)(text, verbose=False).input_ids).unfold(0, 33, 33)
-    tokens = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
-    return tokens[48:, :-1], tokens[48:, 1:], tokens[:48, :-1], tokens[:48, 1:]
-
-
-TEXT = {
-    "data": {"name": "gcide", "context": 32},
-    "model": {"name": "gpt", "width": 32, "heads": 2, "layers": 1},
-    "max_grad_norm": 1.0,
-}
-IMAGES = {"data": {"name": "fashion-mnist", "size": 14}, "model": f"{__name__}:build_network"}
-TOKENS = {"data": f"{__name__}:load_tokens", "model": {"name": PRETRAINED, "lora": {}}, "max_grad_norm": 1.0}
-ADAMW = {"name": "adamw", "lr": 0.02, "betas": [0.9, 0.95], "weight_decay": 0.1}
-SGD = {"name": "sgd", "lr": 0.15, "momentum": 0.9, "nesterov": True, "weight_decay": 0.0005}
-CONVOLUTIONAL = Recipe(IMAGES, SGD, 256, has_batch_norm=True)
 RECIPES = {
-    "adamw": Recipe(TEXT, ADAMW, 64, nodes=(8, 32), seeds=3),
-    "muon": Recipe(TEXT, ADAMW | {"name": "muon"}, 64, nodes=(8, 32), seeds=3),
-    "sgd": replace(CONVOLUTIONAL, nodes=(8, 32), seeds=3),
-    "clipped": Recipe(TEXT | {"max_grad_norm": 0.25}, {"name": "sgd", "lr": 2.0}, 64),
-    "skewed": replace(CONVOLUTIONAL, settings=IMAGES | {"partition": {"name": "dirichlet", "alpha": 0.1}}),
-    "large-batch": Recipe(TEXT, ADAMW | {"lr": 0.03}, 2000, steps=100),
-    "distilgpt2": Recipe(TOKENS, ADAMW | {"lr": 0.005}, 8, steps=30),
+    "adamw": Recipe(SMALL_GPT, ADAMW | {"lr": 0.045}, 64, 200),
+    "muon": Recipe(SMALL_GPT, ADAMW | {"name": "muon", "lr": 0.0675}, 64, 200),
+    "clipped": Recipe(SMALL_GPT | {"max_grad_norm": 0.25}, {"name": "sgd", "lr": 6.75}, 64, 200),
+    "large-batch": Recipe(SMALL_GPT, ADAMW | {"lr": 0.03}, 2000, 100),
+    "gpt-adamw": Recipe(GPT, ADAMW | {"lr": 0.01}, 32, 300),
+    "gpt-muon": Recipe(GPT, ADAMW | {"name": f"{MODELS}.HiddenMuon", "lr": 0.01}, 32, 300),
+    "gpt-soap": Recipe(GPT, {"name": "pytorch_optimizer.SOAP", "lr": 0.01, "weight_decay": 0.1}, 32, 300),
+    "gpt-lion": Recipe(GPT, {"name": "pytorch_optimizer.Lion", "lr": 0.002, "weight_decay": 0.3}, 32, 300),
+    "gpt-adafactor": Recipe(GPT, {"name": "torch.optim.Adafactor", "lr": 0.03}, 32, 300),
+    "gpt-large-batch": Recipe(GPT, ADAMW | {"lr": 0.01}, 512, 100),
+    "sgd": Recipe(SMALL_CNN, NESTEROV | {"lr": 0.15}, 256, 200, has_batch_norm=True),
+    "skewed": Recipe(DIRICHLET_CNN, NESTEROV | {"lr": 0.3375}, 256, 200, has_batch_norm=True),
+    "cnn-sgd": Recipe(CNN, SGD | {"lr": 0.02}, 64, 300),
+    "sorted-sgd": Recipe(SORTED_CNN, SGD | {"lr": 0.02}, 64, 300),
+    "sorted-adamw": Recipe(SORTED_CNN, ADAMW | {"lr": 0.003}, 64, 300),
+    "words": Recipe(BAGS | {"model": f"{MODELS}:BagClassifier"}, {"name": "adam", "lr": 0.01}, 64, 300),
+    "embedding": Recipe(BAGS | {"model": f"{MODELS}:NarrowEmbedding"}, {"name": "adam", "lr": 0.03}, 64, 300),
+    "raw-table": Recipe(RAW_TABLE, {"name": "adam", "lr": 0.03}, 128, 400, warms_up=False),
+    "minilm": Recipe(MINILM, FINE_TUNING | {"lr": 0.0003}, 32, 100, warms_up=False),
+    "two-layers": Recipe(TWO_LAYERS, FINE_TUNING | {"lr": 0.0005}, 8, 60, warms_up=False),
+    "lora": Recipe(ATTENTION_ADAPTERS, ADAMW | {"lr": 0.005}, 8, 30),
+    "distilgpt2": Recipe(ALL_ADAPTERS, ADAMW | {"lr": 0.0075}, 8, 30, has_dropout=True),
 }
+RECIPES |= {f"{name}-ring": replace(RECIPES[name], nodes=32, topology="ring") for name in ("adamw", "sgd")}
+RECIPES["full-bf16"] = Recipe(
+    TOKENS | {"model": DISTILGPT2}, FINE_TUNING | {"lr": 0.0005}, 4, 20, nodes=4, seeds=1, warms_up=False, is_bf16=True
+)

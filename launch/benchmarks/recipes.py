@@ -1,173 +1,149 @@
-"""What a sample teaches under `streaming`, with a recipe that is tuned for DDP alone; in the simulator.
+"""The sample efficiency of methods that save bandwidth, each with DDP's recipe; in the simulator.
 
 python -m launch.benchmarks.recipes [TASK ...]
 
-The figure is the share of our samples that DDP needs for our test loss. DDP runs its whole schedule at several lengths,
-between which the share is interpolated. Each run is kept, so the command goes on where it was stopped.
+The figure is the share of a method's samples that DDP needs for the same test loss. DDP runs its whole schedule at
+several lengths, between which the share is interpolated. Each run is kept, so the command resumes where it stopped.
 """
 
 import argparse
 import json
 import warnings
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from functools import cached_property, partial
-from itertools import product
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import mean
-from typing import Any
 
 import torch
-import yaml
 
-from decentral.errors import DivergedError
-from decentral.experiment.api.settings import load
-from decentral.experiment.results.evaluation import Evaluation
-from decentral.experiment.run import simulate
-from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.training.scoring import score
 from launch.benchmarks.cluster import keep, read_kept
-from launch.benchmarks.line_speeds.runs import read_choice
-from launch.benchmarks.recipe_tasks import RECIPES, Recipe
+from launch.benchmarks.recipe_runs import train_ddp, train_powersgd, train_streaming, train_trees
+from launch.benchmarks.recipe_tasks import RECIPES, Recipe, Settings
 
-RATIOS = (0.9, 3.5)
-"""The steps that a model of 32 bits takes over a node's line."""
-RATE_STEP = 1.5
-"""The factor between the rates that DDP tries."""
+METHODS: dict[str, Callable[[Recipe, Settings], Settings]] = {
+    "ddp": train_ddp,
+    "4-bit": partial(train_trees, bits=4),
+    "2-bit": partial(train_trees, bits=2),
+    "1-bit": partial(train_trees, bits=1),
+    "streaming": partial(train_streaming, transfer_steps=0.9),
+    "streaming-slow": partial(train_streaming, transfer_steps=3.5),
+    "powersgd": train_powersgd,
+}
+COLUMNS = ("4-bit", "2-bit", "1-bit", "streaming", "powersgd")
 LENGTH_STEP = 1.4
 """The factor between the lengths of DDP's runs."""
-MOST_LENGTHS = 4
-"""The most runs of DDP that are shorter than ours, or longer."""
-CHOICE_STEPS = 10
-"""Steps within which `schedule: auto` has chosen."""
+MOST_LENGTHS = 3
+"""The most runs of DDP that are shorter than the recipe's, or longer."""
+MOST_EXTRAPOLATED = 1.05
+"""Shares up to this are extrapolated from DDP's shorter run, which spares a longer one."""
+LEAST_FALL = 0.01
+"""The part of DDP's loss by which it must fall from one length to the next for an interpolation."""
 
 
-def prepare(experiment: dict[str, Any]) -> PreparedRun:
-    return prepare_main_method(load(experiment).experiment)
+class NotRunError(Exception):
+    """A run is not among the kept ones, and no new runs are to be made."""
 
 
-def keep_few_tests(prepared: PreparedRun) -> PreparedRun:
-    """Return the run with two test samples. It scores each node's model, which could take as long as the training."""
-    data = prepared.task.data
-    few_tests = replace(data, test_inputs=data.test_inputs[:2], test_targets=data.test_targets[:2])
-    return replace(prepared, task=replace(prepared.task, data=few_tests))
+def describe_share(loss: float, find_ddp_loss: Callable[[float], float], steps: int) -> str:
+    """Return the length of DDP's run that ends at a loss, as a share of `steps`, or else why there is none.
+
+    Args:
+        find_ddp_loss: returns DDP's loss after a whole schedule within a share of `steps`.
+    """
+    if loss == inf:
+        return "diverges"
+    power = -1
+    while -MOST_LENGTHS <= power < MOST_LENGTHS:
+        short, long = (round(steps * LENGTH_STEP**exponent) / steps for exponent in (power, power + 1))
+        fall = find_ddp_loss(short) - find_ddp_loss(long)
+        if not fall >= LEAST_FALL * find_ddp_loss(long):
+            return f"flat: loss {loss:.3f}, DDP {find_ddp_loss(1):.3f}"
+        share = short * (long / short) ** min((find_ddp_loss(short) - loss) / fall, 2)
+        if loss > find_ddp_loss(short):
+            power -= 1
+        elif loss < find_ddp_loss(long) and share > MOST_EXTRAPOLATED:
+            power += 1
+        else:
+            return f"{share:.2f}"
+    return f"below {short:.2f}" if power < 0 else f"above {long:.2f}"
 
 
-def train(experiment: dict[str, Any]) -> float:
-    """Return the last test loss of the mean of all nodes' weights and running statistics."""
-    prepared = prepare(experiment)
-    try:
-        modules = [*simulate(keep_few_tests(prepared), lambda _: None).values()]
-    except DivergedError:
-        return inf
-    for first, *others in zip(*(module.state_dict().values() for module in modules), strict=True):
-        if first.is_floating_point() and not all(torch.equal(first, other) for other in others):
-            first.copy_(sum(others, first) / len(modules))
-    return score(modules[0], prepared.task.data, pass_size=prepared.task.pass_size).loss
-
-
-def find_choice(experiment: dict[str, Any]) -> dict[str, int]:
-    """Return the fixed schedule that `schedule: auto` chooses in an experiment."""
-    optimizer = experiment["optimizer"] | {"schedule": "constant"}
-    rows: list[Evaluation] = []
-    prepared = prepare(experiment | {"rounds": CHOICE_STEPS, "batch_size": 1, "optimizer": optimizer})
-    simulate(keep_few_tests(prepared), rows.append)
-    return read_choice(rows[-1])
-
-
-@dataclass
+@dataclass(frozen=True)
 class Study:
-    """The runs of one recipe on a number of nodes; the file `kept` has a line for each."""
+    """The runs of one recipe; the file `kept` has a line for each."""
 
     recipe: Recipe
-    nodes: int
-    seeds: range
     kept: Path
+    trains: bool = True  # whether runs that are not kept are made
 
-    def _recall(self, key: object, compute: Callable[[], Any]) -> Any:
-        text = json.dumps(key, sort_keys=True)
-        if read_kept(self.kept, text) is None:
-            keep(self.kept, text, compute())
-        return read_kept(self.kept, text)
+    def run(self, method: str, seed: int, length: float = 1.0) -> Settings:
+        """Return the result of a run, which is made only if it is not kept."""
+        experiment = self.recipe.build_experiment(seed, length)
+        key = json.dumps([method, experiment], sort_keys=True)
+        if read_kept(self.kept, key) is None:
+            if not self.trains:
+                raise NotRunError
+            keep(self.kept, key, METHODS[method](self.recipe, experiment))
+        return read_kept(self.kept, key)
 
-    def train_ddp(self, seed: int, rate_factor: float, length: float = 1.0) -> float:
-        experiment = self.recipe.build_ddp_experiment(self.nodes, seed, rate_factor, length)
-        return float(self._recall(experiment, lambda: train(experiment)))
+    def find_loss(self, method: str, seeds: int, length: float = 1.0) -> float:
+        """Return a method's mean test loss over the first seeds."""
+        return mean(self.run(method, seed, length)["loss"] for seed in range(seeds))
 
-    @cached_property
-    def rate_factor(self) -> float:
-        """The factor on the recipe's rate at which DDP's mean loss is lower than at both neighboring rates."""
-        power = 0
-        for direction in (1, -1):
-            while self._try_rate(power + direction) < self._try_rate(power):
-                power += direction
-        return RATE_STEP**power
+    def describe_loss(self, method: str, seeds: int) -> str:
+        try:
+            return f"{self.find_loss(method, seeds):.3f}"
+        except NotRunError:
+            return "not run"
 
-    def _try_rate(self, power: int) -> float:
-        return mean(self.train_ddp(seed, RATE_STEP**power) for seed in range(self.recipe.seeds))
+    def describe_efficiency(self, method: str, seeds: int) -> str:
+        """Return a method's sample efficiency, against DDP at the same seeds."""
+        try:
+            share = describe_share(
+                self.find_loss(method, seeds), partial(self.find_loss, "ddp", seeds), self.recipe.steps
+            )
+        except NotRunError:
+            return "not run"
+        rank = self.run(method, 0).get("rank")
+        return share if rank is None else f"{share} ({rank})"
 
-    def compute_ddp_loss(self, length: float) -> float:
-        return mean(self.train_ddp(seed, self.rate_factor, length) for seed in self.seeds)
+    def list_cells(self, methods: Sequence[str] = COLUMNS, seeds: int | None = None) -> list[str]:
+        """Return the losses of DDP and of the first method, and then each method's sample efficiency.
 
-    def describe_share(self, loss: float) -> str:
-        """Return the length of DDP's run that ends at a loss, as a share of the recipe's."""
-        step = LENGTH_STEP if loss < self.compute_ddp_loss(1) else 1 / LENGTH_STEP
-        for power in range(MOST_LENGTHS):
-            near = self.compute_ddp_loss(step**power)
-            far = self.compute_ddp_loss(step ** (power + 1))
-            if min(near, far) <= loss <= max(near, far):
-                return f"{step ** (power + (loss - near) / (far - near)):.2f}"
-        return f"{'above' if step > 1 else 'below'} {step**MOST_LENGTHS:.2f}"
+        Args:
+            seeds: their number; by default the recipe's for 4 bits, and one for other methods.
+        """
+        counts = [seeds or (self.recipe.seeds if method == "4-bit" else 1) for method in methods]
+        losses = [self.describe_loss(method, counts[0]) for method in ("ddp", methods[0])]
+        return [*losses, *map(self.describe_efficiency, methods, counts)]
 
-    @cached_property
-    def _model_bits(self) -> int:
-        model = prepare(self.recipe.build_ddp_experiment(1, 0, 1, 1)).task.initial_model
-        return 32 * sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
 
-    def train_streams(self, ratio: float, options: dict[str, Any]) -> tuple[str, list[float]]:
-        """Return the schedule and the loss of each seed. Ratios that lead to the same schedule share their runs."""
-        algorithm = {"name": "streaming", "schedule": "auto"} | options
-        rates = [self._model_bits / ratio] * self.nodes
-        clock = {"clock": {"gradient_s": 1, "latency_s": 0, "rate_bit_s": None, "rates": rates}}
-        method = {"algorithm": algorithm, "topology": "auto"}
-        runs = [self.recipe.build_experiment(self.nodes, seed, self.rate_factor, 1) | method for seed in self.seeds]
-        schedule = algorithm["schedule"] or f"free-running at {ratio}"
-        if schedule == "auto":
-            schedule = self._recall(runs[0] | clock, partial(find_choice, runs[0] | clock))
-        return str(schedule), [self._recall([run, schedule], partial(train, run | clock)) for run in runs]
-
-    def measure(self, ratio: float, options: dict[str, Any]) -> list[str]:
-        """Return the cells of a row from `schedule` on."""
-        schedule, losses = self.train_streams(ratio, options)
-        ddp_losses = [self.train_ddp(seed, self.rate_factor) for seed in self.seeds]
-        listed = [", ".join(f"{loss:.3f}" for loss in side) for side in (ddp_losses, losses)]
-        rate = self.recipe.optimizer["lr"] * self.rate_factor
-        return [schedule, f"{rate:.2g}", *listed, self.describe_share(mean(losses))]
+def format_row(cells: list[str]) -> str:
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tasks", nargs="*", default=[*RECIPES], help=", ".join(RECIPES))
-    parser.add_argument("--nodes", type=int, nargs="+", choices=(2, 4, 8, 16, 32), help="by default the task's")
-    parser.add_argument("--seeds", type=int, help="their number; by default the task's")
-    parser.add_argument("--ratios", type=float, nargs="+", default=RATIOS)
-    parser.add_argument("--options", type=yaml.safe_load, nargs="+", default=[{}], help="of streaming, a row each")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=COLUMNS, help="a column each")
+    parser.add_argument("--seeds", type=int, help="their number; by default the task's for 4-bit, and otherwise 1")
     parser.add_argument(
         "--kept", type=Path, default=Path("docs/results/recipes.jsonl"), help="delete it to measure anew"
     )
+    parser.add_argument("--only-kept", action="store_true", help="make no new runs")
     given = parser.parse_args()
     if unknown := [name for name in given.tasks if name not in RECIPES]:
         parser.error(f"found the task {unknown[0]}; give some of {', '.join(RECIPES)}")
     given.kept.parent.mkdir(parents=True, exist_ok=True)
     warnings.simplefilter("ignore")
-    print("task | nodes | ratio | options | schedule | rate | DDP's losses | ours | share")
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    print(format_row(["task", "DDP's loss", f"loss of {given.methods[0]}", *given.methods]))
     for name in given.tasks:
-        recipe = RECIPES[name]
-        for nodes in given.nodes or recipe.nodes:
-            study = Study(recipe, nodes, range(given.seeds or recipe.seeds), given.kept)
-            for options, ratio in product(given.options, given.ratios):
-                print(name, nodes, ratio, options, *study.measure(ratio, options), sep=" | ", flush=True)
+        study = Study(RECIPES[name], given.kept, trains=not given.only_kept)
+        print(format_row([f"`{name}`", *study.list_cells(given.methods, given.seeds)]), flush=True)
 
 
 if __name__ == "__main__":
