@@ -26,6 +26,9 @@ class Recipe:
     has_dropout: bool = False
     is_bf16: bool = False  # parameters, gradients and the optimizer's state
 
+    def scale_lr(self, factor: float) -> "Recipe":
+        return replace(self, optimizer=self.optimizer | {"lr": self.optimizer["lr"] * factor})
+
     def build_experiment(self, seed: int, length: float = 1.0) -> Settings:
         """Return the keys of a run that has `length` times the steps, and its whole schedule within them."""
         steps = round(self.steps * length)

@@ -132,6 +132,7 @@ def main() -> None:
     parser.add_argument(
         "--kept", type=Path, default=Path("docs/results/recipes.jsonl"), help="delete it to measure anew"
     )
+    parser.add_argument("--lr-factor", type=float, default=1.0, help="multiplies the learning rate of all methods")
     parser.add_argument("--only-kept", action="store_true", help="make no new runs")
     given = parser.parse_args()
     if unknown := [name for name in given.tasks if name not in RECIPES]:
@@ -142,7 +143,7 @@ def main() -> None:
     torch.set_flush_denormal(True)
     print(format_row(["task", "DDP's loss", f"loss of {given.methods[0]}", *given.methods]))
     for name in given.tasks:
-        study = Study(RECIPES[name], given.kept, trains=not given.only_kept)
+        study = Study(RECIPES[name].scale_lr(given.lr_factor), given.kept, trains=not given.only_kept)
         print(format_row([f"`{name}`", *study.list_cells(given.methods, given.seeds)]), flush=True)
 
 
