@@ -41,7 +41,7 @@ def build_summary(cells: list[Cell]) -> list[str]:
         usual = _find_best([cell for name, cell in row.items() if name in USUAL])
         best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
         gains = [f"{_compare(row[OURS], rival).median:.1f}x ({rival['method']})" for rival in (usual, best)]
-        rows.append(f"| {words} | none | {' | '.join(gains)} |")
+        rows.append(f"| {words} | `streaming` | {' | '.join(gains)} |")
     return rows
 
 
