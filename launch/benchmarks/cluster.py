@@ -126,7 +126,8 @@ def open_cluster(module: str, job: dict[str, Any], rates: Sequence[float], log: 
 def read_kept(path: Path, key: str) -> Any:
     """Return what `keep` has stored in a file under a key, or None."""
     lines = path.read_text().splitlines() if path.exists() else []
-    return dict(map(json.loads, lines)).get(key)
+    start = json.dumps([key])[:-1] + ","
+    return next((json.loads(line)[1] for line in reversed(lines) if line.startswith(start)), None)
 
 
 def keep(path: Path, key: str, run: object) -> None:
