@@ -23,7 +23,7 @@ SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server
 """The settings that a search changes, in the order in which it tries them."""
 FACTOR = 1.5
 """Factor by which one move changes a setting."""
-BITS = (2, 4, 8, 16)
+BITS = (1, 2, 4, 8, 16)
 _KINDS = {"torch.optim.SGD": "SGD", "torch.optim.Muon": "Muon", "decentral.optim.Muon": "Muon"}
 """Whose default is the first `outer_momentum` of a search, by optimizer; others have Adam's. A script's optimizer is
 not known, so "default" stands for leaving the option unset, and `move` goes on from `OUTER_MOMENTUM`."""
@@ -98,8 +98,9 @@ def _is_repeated(settings: Settings, earlier: Settings) -> bool:
 def move(key: str, value: Any, direction: int) -> Any:
     """Return the next larger (`direction` 1) or next smaller (-1) value of the setting `key`."""
     if key == "bits":
-        place = BITS.index(value if value in BITS else 4) + direction  # any other value, such as "auto", counts as 4
-        return BITS[min(max(place, 0), len(BITS) - 1)]
+        width = value if isinstance(value, int) else 4  # "auto" counts as 4
+        widths_beyond = [bits for bits in BITS if (bits - width) * direction > 0]
+        return min(widths_beyond, key=lambda bits: abs(bits - width), default=width)
     if key == "outer_momentum":
         momentum = OUTER_MOMENTUM if value == "default" else value
         moved = round(1 - (1 - momentum) / FACTOR**direction, 2)  # the factor applies to the distance from 1

@@ -40,7 +40,10 @@ def test_no_trial_is_spent_on_a_rate_that_differs_only_by_rounding() -> None:
         ("every", 1, 1, 2),
         ("every", 2, 1, 3),
         ("bits", "auto", 2, 8),
+        ("bits", 1, 1, 2),
+        ("bits", 2, 1, 4),
         ("bits", 16, 8, 16),
+        ("bits", 32, 16, 32),
         ("outer_momentum", 0, 0, 0.33),
     ],
 )
