@@ -1,30 +1,29 @@
-"""A gloo group whose collectives take as long as on an emulated network.
+"""A process group whose collectives take as long as on an emulated network.
 
 A collective runs at the machine's speed. Each rank then sleeps until gloo's algorithm would have ended on the network,
 counted from when the last rank joined. Frames on links at the same time do not slow a collective down.
 
-Under `transport.emulate`, `process_groups.py` builds this group in place of one over gloo or shared memory.
+Under `transport.emulate`, `process_groups.py` builds this group around the one over shared memory or gloo.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from time import monotonic, sleep
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
 from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
-from decentral.runtime.transport.groups.collectives import GlooGroup, WorldGroup
+from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
 
 class PacedGroup(WorldGroup):
-    """Process group that wraps a gloo group, and delays the end of each collective.
+    """Process group that wraps another, and delays the end of each collective.
 
     Args:
-        make: creates the underlying process group of gloo.
+        group: performs the collectives. One that it does more slowly than the emulated network would ends late.
         members: the nodes of the group.
         pacer: computes the time of a message on the emulated network.
     """
@@ -32,8 +31,8 @@ class PacedGroup(WorldGroup):
     name = PacedLink.name
     is_paced = True
 
-    def __init__(self, make: Callable[[], Any], members: Sequence[int], pacer: Pacer) -> None:
-        self._group = GlooGroup(make, len(members))
+    def __init__(self, group: WorldGroup, members: Sequence[int], pacer: Pacer) -> None:
+        self._group = group
         self._members = members
         self._pacer = pacer
 

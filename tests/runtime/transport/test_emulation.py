@@ -3,6 +3,8 @@
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -17,7 +19,9 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.asynchronous_evaluation import AsynchronousEvaluation
 from decentral.runtime.emulation import paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
+from decentral.runtime.launch.groups import process_groups
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
+from decentral.runtime.transport.media.shared_memory import memory_domain
 from tests.support.combinations import for_each, for_each_row
 
 
@@ -66,6 +70,29 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
 
     arrivals = [send(0, 1, second), send(0, 2, second), send(2, 1, second), send(0, 1, 64)]
     assert arrivals == pytest.approx([1.5, 2.5, 2.5, 0.5], abs=1e-3)
+
+
+@pytest.mark.skipif(memory_domain() is None, reason="needs shared memory")
+def test_emulated_collectives_do_not_wait_for_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PowerSGD took no more steps than DDP. On two cores, gloo needed 16 ms for each of its three small all-reduces,
+    of which the emulated network needs 14 ms in all. Shared memory is fast enough, so no gloo group may be made."""
+    monkeypatch.setattr(process_groups, "create_gloo_group", Mock(side_effect=AssertionError))
+    store = torch.distributed.HashStore()
+    transport = validate_sections(transport="gloo").transport  # the name that emulation gives the transport
+
+    def sum_ranks(rank: int) -> float:
+        pacer = Pacer(rank, read("1gbit", 2))
+        builder = process_groups.GroupBuilder(
+            rank, 2, store, None, transport, True, None, None, torch.device("cpu"), pacer
+        )
+        x = torch.tensor([rank + 1.0])
+        with closing(builder.build_world_group()) as group:
+            assert group.is_paced
+            group.all_reduce(x, 10)
+        return x.item()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert [*pool.map(sum_ranks, range(2))] == [3, 3]
 
 
 def test_statistics_of_an_evaluation_are_not_delayed() -> None:

@@ -120,6 +120,15 @@ class GroupBuilder:
         return self._build_host_group(PrefixStore("all", self.store), tuple(range(self.size)))
 
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
+        """Build the process group of some nodes for main memory, which is as slow as the emulated network, if any."""
+        group = self._build_unpaced_group(store, among)
+        if self.pacer is None:
+            return group
+        from decentral.runtime.emulation.paced_groups import PacedGroup
+
+        return PacedGroup(group, among, self.pacer)
+
+    def _build_unpaced_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
         """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
         position = among.index(self.rank)
         patience_s = self.transport.connect_timeout_s
@@ -127,12 +136,9 @@ class GroupBuilder:
         def connect() -> Any:
             return authenticate_group(create_gloo_group(store, position, len(among), self.device, patience_s), store)
 
-        if self.pacer is not None:
-            from decentral.runtime.emulation.paced_groups import PacedGroup
-
-            return PacedGroup(connect, among, self.pacer)
         gloo = GlooGroup(connect, len(among))
-        if self.transport.name not in ("auto", "shared-memory"):
+        # With more ranks than cores, gloo takes longer for a small all-reduce than an emulated network would.
+        if self.pacer is None and self.transport.name not in ("auto", "shared-memory"):
             return gloo
 
         def select() -> WorldGroup:
