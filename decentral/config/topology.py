@@ -57,7 +57,9 @@ class Topology(OpenSection):
     only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
     `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of these. Or `auto`, which plans groups that
     fit the network, with the options `graph`, `rates`, `latencies`, `preset` and `file`; or the .yaml file of such a
-    plan. A random graph is the same at every seed; with the option `seed: run`, it is drawn by each run's seed."""
+    plan. A random graph is the same at every seed; with the option `seed: run`, it is drawn by each run's seed.
+    Any graph has the options `bandwidth` and `latency`, for its edges: one value for all, such as `100mbit`; the name
+    of their attribute; or a mapping with `attribute`, its `unit`, and a `default` for edges without it."""
     label: str | None = Field(None, min_length=1, max_length=60)
     """Name of the graph in tables and legends; by default `name`."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None

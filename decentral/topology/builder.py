@@ -12,6 +12,7 @@ from decentral.seeding import build_turn_generator
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.graph_validation import validate_graph, validate_turn
+from decentral.topology.link_keys import take_link_keys
 from decentral.topology.mixing import MixingMatrix, build_mixing_matrix
 from decentral.topology.node_labels import GIVEN, GraphOrTurns, list_turns
 from decentral.topology.raw_topology import RawTopology, simplify_graphs
@@ -45,7 +46,7 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
         ConfigError: the graphs are not valid, or do not permit what the section requires.
     """
     weights = section.weights or raw.weights or "metropolis"
-    raw = simplify_graphs(raw, nodes, weights)
+    raw = simplify_graphs(raw, nodes, weights, keeps_partial_links=True)
 
     def weigh(graph: nx.Graph) -> MixingMatrix:
         return scale_matrix(build_mixing_matrix(graph, weights), section.scaling)
@@ -77,8 +78,18 @@ def build_from_graph(graph: GraphOrTurns, section: config.Topology, nodes: int, 
     Raises:
         ConfigError: the graph has another number of nodes or is not valid, or the section has options of a graph.
     """
-    check_no_options(section)
-    return build_topology(RawTopology(list_turns(graph), GIVEN), section, nodes, mixes=mixes)
+    return build_topology(take_given_graphs(graph, section), section, nodes, mixes=mixes)
+
+
+def take_given_graphs(graph: GraphOrTurns, section: config.Topology) -> RawTopology:
+    """Return the graphs that the user passes, with the section's keys `bandwidth` and `latency`.
+
+    Raises:
+        ConfigError: these keys are invalid, or the section has options of a graph.
+    """
+    rest, link_keys = take_link_keys(section)
+    check_no_options(rest)
+    return RawTopology(list_turns(graph), GIVEN, link_keys=link_keys)
 
 
 def check_no_options(section: config.Topology) -> None:
@@ -109,11 +120,18 @@ def _build_cyclic(
 
 
 def merge_links(graphs: Iterable[nx.Graph]) -> nx.Graph:
-    """Return the links of all turns: an undirected graph with no attributes but the nodes' `pos`."""
+    """Return the links of all turns: an undirected graph with the nodes' attributes, and `rate` and `latency`.
+
+    A link whose turns differ in these has the lowest bandwidth and the highest latency.
+    """
     union = nx.Graph()
     for graph in graphs:
         union.add_nodes_from(graph.nodes(data=True))
         union.add_edges_from(graph.edges)
+        union.graph.update(graph.graph)
+        for key, slower in (("rate", min), ("latency", max)):
+            for edge, value in nx.get_edge_attributes(graph, key).items():
+                union.edges[edge][key] = slower(value, union.edges[edge].get(key, value))
     return nx.freeze(union)
 
 

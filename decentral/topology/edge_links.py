@@ -1,7 +1,7 @@
-"""Reads the bandwidths and latencies that the edges of a graph carry as the attributes `rate` and `latency`."""
+"""Reads the `rate` (bit/s) and `latency` (seconds one way) that `link_attributes` has given the edges of a graph."""
 
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -9,38 +9,61 @@ from numpy.typing import NDArray
 
 from decentral.errors import ConfigError
 
-if TYPE_CHECKING:
-    from decentral.config.link_matrices import Quantity
+LINK_ATTRIBUTES = ("rate", "latency")
+
+FAULT = "link fault"
+"""Attribute of a graph that describes its first invalid bandwidth or latency."""
+
+MAX_NAMED_EDGES = 3
+
+LinkMatrices = tuple[NDArray[np.float64], NDArray[np.float64]]
 
 
-def read_edge_links(graph: nx.Graph) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
+def read_edge_links(graph: nx.Graph) -> LinkMatrices | None:
     """Return `(n, n)` bits per second and seconds one way; None if no edge has either. Other pairs have no limit.
 
+    Args:
+        graph: that of a `Topology`, or one that `simplify_graphs` has returned.
+
     Raises:
-        ConfigError: a value is invalid, or only some edges have a rate.
+        ConfigError: a value is invalid, or only some edges have a bandwidth.
     """
-    if not any({"rate", "latency"} & data.keys() for *_, data in graph.edges(data=True)):
-        return None
+    if FAULT in graph.graph:
+        raise ConfigError(graph.graph[FAULT])
+    if any("rate" in data for data in graph.edges.values()):
+        return require_edge_links(graph)
+    return _build_matrices(graph) if any("latency" in data for data in graph.edges.values()) else None
+
+
+def require_edge_links(graph: nx.Graph) -> LinkMatrices:
+    """Return the matrices of `read_edge_links` for a graph that is to be the network.
+
+    Raises:
+        ConfigError: a value is invalid, or an edge has no bandwidth.
+    """
+    if FAULT in graph.graph:
+        raise ConfigError(graph.graph[FAULT])
+    edges = [(i, j) for i, j in graph.edges if i != j]
+    if missing := [edge for edge in edges if "rate" not in graph.edges[edge]]:
+        named = ", ".join(name_edge(graph, *edge) for edge in missing[:MAX_NAMED_EDGES])
+        raise ConfigError(
+            f"found no bandwidth at {len(missing):,} of {len(edges):,} edges: {named}"
+            f"{', ...' if len(missing) > MAX_NAMED_EDGES else ''}; give each a `rate`, name their attribute as "
+            "`topology.bandwidth.attribute`, or set `topology.bandwidth.default`, such as 100mbit"
+        )
+    return _build_matrices(graph)
+
+
+def name_edge(graph: nx.Graph, i: Any, j: Any) -> str:
+    """Return an edge as `0-3`, or as `0-3 (Bern to Basel)` if its nodes have names."""
+    names = [" ".join(str(graph.nodes[node].get("name", "")).split())[:30] for node in (i, j)]
+    return f"{i}-{j} ({names[0]} to {names[1]})" if all(names) else f"{i}-{j}"
+
+
+def _build_matrices(graph: nx.Graph) -> LinkMatrices:
     rates = np.full((len(graph), len(graph)), inf)
     latencies = np.zeros_like(rates)
-    is_rated = any("rate" in data for *_, data in graph.edges(data=True))
-    from decentral.config.link_matrices import LATENCIES, RATES
-
     for i, j, data in graph.edges(data=True):
-        if is_rated and "rate" not in data:
-            raise ConfigError(f"found no `rate` at the edge {i}-{j}; give one to all edges, or to none")
-        rates[i, j] = rates[j, i] = _read_value(data.get("rate", inf), RATES, f"{i}-{j}")
-        latencies[i, j] = latencies[j, i] = _read_value(data.get("latency", 0), LATENCIES, f"{i}-{j}")
+        rates[i, j] = rates[j, i] = data.get("rate", inf)
+        latencies[i, j] = latencies[j, i] = data.get("latency", 0.0)
     return rates, latencies
-
-
-def _read_value(value: Any, quantity: "Quantity", edge: str) -> float:
-    from decentral.config.link_matrices import read_matrix
-
-    try:
-        found = read_matrix([[None, value], [None, None]], quantity, 2)[0][1]
-    except ConfigError:
-        found = None
-    if found is None:
-        raise ConfigError(f"found {value!r} at the edge {edge}; required: {quantity.example}, or a number")
-    return found

@@ -45,6 +45,7 @@ from decentral.topology.builder import build_topology
 from decentral.topology.files.file_graph import FileGraph
 from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, find_format
 from decentral.topology.graph_validation import validate_graph
+from decentral.topology.link_keys import take_link_keys
 from decentral.topology.raw_topology import RawTopology, simplify_graphs
 from decentral.topology.topology import Topology
 
@@ -74,8 +75,7 @@ def load(
         if (plan := plan or _find_plan(section, nodes, folder)) is not None:
             if plan.nodes != nodes:
                 raise ConfigError(f"found a plan for {plan.nodes} nodes; required: {nodes}; edit or remove its file")
-            raw = RawTopology([plan.build_graph()], section.name)
-            return replace(build_topology(raw, section, nodes, mixes=mixes), plan=plan)
+            return replace(build_topology(_take_plan(plan, section), section, nodes, mixes=mixes), plan=plan)
         return build_topology(_load_raw_topology(section, nodes, folder), section, nodes, mixes=mixes)
     except ConfigError as error:
         if error.at is None:
@@ -91,9 +91,12 @@ def apply_run_seed(section: config.Topology, seed: int) -> config.Topology:
 def load_graphs(section: config.Topology, nodes: int, folder: Path) -> RawTopology:
     """Load the graphs of a section as they are, with their edges' attributes; the arguments are those of `load`."""
     plan = _find_plan(section, nodes, folder)
-    return (
-        _load_raw_topology(section, nodes, folder) if plan is None else RawTopology([plan.build_graph()], section.name)
-    )
+    return _load_raw_topology(section, nodes, folder) if plan is None else _take_plan(plan, section)
+
+
+def _take_plan(plan: Plan, section: config.Topology) -> RawTopology:
+    link_keys = {} if section.name == AUTO else take_link_keys(section)[1]
+    return RawTopology([plan.build_graph()], section.name, link_keys=link_keys)
 
 
 def _find_plan(section: config.Topology, nodes: int, folder: Path) -> Plan | None:
@@ -102,7 +105,7 @@ def _find_plan(section: config.Topology, nodes: int, folder: Path) -> Plan | Non
         return request.read_kept() or request.plan()
     if Path(section.name).suffix not in PLAN_SUFFIXES:
         return None
-    for key in section.options:
+    for key in take_link_keys(section)[0].options:
         raise ConfigError(f"unknown key; {section.name} is a plan and takes no options", (*section.path, key))
     return Plan.read(find(section.name, folder))
 
@@ -113,7 +116,9 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
     Raises:
         ConfigError: an option is unknown or invalid.
     """
-    options = validate_options(_auto, section.options, section.path)
+    rest, link_keys = take_link_keys(section)
+    options = validate_options(_auto, rest.options, section.path)
+    raw = None if graph is None else RawTopology([graph], "")
     if (given := options.pop("graph", None)) is not None:
         try:
             inner = config.Topology.model_validate({"name": given} if isinstance(given, str) else given)
@@ -121,10 +126,14 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
             raise ConfigError(f"found {given}; required: a topology, such as ring", (*section.path, "graph")) from error
         inner._path = (*section.path, "graph")
         with locate_at(inner.path):
-            graph = _load_raw_topology(inner, nodes, folder).graphs[0]
+            raw = _load_raw_topology(inner, nodes, folder)
     with locate_at(section.path):
-        if graph is not None:
-            raw = simplify_graphs(RawTopology([graph], "the graph of auto"), nodes)
+        if raw is None and link_keys:
+            raise ConfigError(f"found `{min(link_keys)}` without a `graph`; give one, or use `rates` and `latencies`")
+        if raw is not None:
+            link_keys = {**raw.link_keys, **link_keys}
+            raw = RawTopology(raw.graphs[:1], "the graph of auto", file=raw.file, link_keys=link_keys)
+            raw = simplify_graphs(raw, nodes)
             for notice in raw.warnings:
                 warnings.warn(notice, stacklevel=2)
             graph = raw.graphs[0]
@@ -261,16 +270,17 @@ def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> Ra
     source = section.name if _is_path(section.name) else f"topologies/{path.name}"
     remarks = _collect_other_file_warnings(section.name, path, folder)
     if path.suffix != ".py":
+        section, link_keys = take_link_keys(section)
         file_graph = _read_data_file(path, section.options, section.path)
-        remarks += filter(None, [file_graph.to_warning(source)])
-        return RawTopology([file_graph.graph], source, warnings=remarks, is_from_data=True)
+        return RawTopology([file_graph.graph], source, warnings=remarks, file=file_graph, link_keys=link_keys)
     module = _execute_file(path, section.path)
+    section, link_keys = take_link_keys(section, read_signature(get_function(module, "build", section.path)).parameters)
     raw = _build_from_module(module, source, section, nodes, folder)
     remarks += [*_collect_misspelling_warnings(module, source), *raw.warnings]
     if _is_path(section.name):  # run again as another process would, with the seeds that the file sets
         again = _build_from_module(_execute_file(path, section.path), source, section, nodes, folder)
         remarks += _collect_randomness_warnings(raw, again)
-    return replace(raw, warnings=remarks)
+    return replace(raw, warnings=remarks, link_keys=link_keys)
 
 
 def _build_from_module(

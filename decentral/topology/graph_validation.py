@@ -12,15 +12,16 @@ from typing import Any
 import networkx as nx
 
 from decentral.errors import ConfigError
+from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES
 
 MAX_EDGES = 20_000_000
 
 
 def validate_graph(graph: object, nodes: int, source: str) -> nx.Graph:
-    """Return a frozen copy with the nodes 0..nodes-1 in order; of attributes keep edges' `weight`, and nodes' `pos`
-    and `name`.
+    """Return a frozen copy with the nodes 0..nodes-1 in order.
 
-    Self-loops are kept; `pos` is kept if every node has two finite numbers.
+    Of attributes it keeps the edges' `weight`, `rate` and `latency`, and the nodes' `pos` and `name`. Self-loops are
+    kept; `pos` is kept if every node has two finite numbers.
 
     Args:
         graph: the result of a `build(nodes)`, or the content of a file.
@@ -127,10 +128,13 @@ def _check_connected(graph: nx.Graph, source: str) -> None:
 def _normalize_graph(graph: nx.Graph) -> nx.Graph:
     directed = graph.is_directed()
     plain = nx.empty_graph(len(graph), create_using=nx.DiGraph if directed else nx.Graph)
-    edges = ((int(i), int(j), weight) for i, j, weight in graph.edges(data="weight"))
+    edges = ((int(i), int(j), data) for i, j, data in graph.edges(data=True))
     oriented = (edge if directed else (*sorted(edge[:2]), edge[2]) for edge in edges)
-    for i, j, weight in sorted(oriented, key=itemgetter(0, 1)):
-        plain.add_edge(i, j, **({} if weight is None else {"weight": float(weight)}))
+    for i, j, data in sorted(oriented, key=itemgetter(0, 1)):
+        weight = {} if data.get("weight") is None else {"weight": float(data["weight"])}
+        plain.add_edge(i, j, **weight, **{key: data[key] for key in LINK_ATTRIBUTES if key in data})
+    if FAULT in graph.graph:
+        plain.graph[FAULT] = graph.graph[FAULT]
     nx.set_node_attributes(plain, _positions(graph), "pos")
     nx.set_node_attributes(plain, {int(i): str(name) for i, name in graph.nodes(data="name") if name}, "name")
     return plain

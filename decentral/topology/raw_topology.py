@@ -1,12 +1,14 @@
 """The graphs that a topology's name or file gives, before they are validated and get mixing weights."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import networkx as nx
 
 from decentral.errors import Notice
-from decentral.topology.files.file_graph import merge_parallel_edges
+from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES
+from decentral.topology.files.file_graph import FileGraph, list_attributes, merge_parallel_edges
+from decentral.topology.link_keys import LinkKeys
 from decentral.topology.node_labels import number_graphs, number_turn
 
 SYMMETRIC_WEIGHTS = ("metropolis", "fastest")
@@ -22,27 +24,62 @@ class RawTopology:
     turn_graph: Callable[[int], object] | None = None  # returns a turn's graph or edges
     weights: str | None = None  # declared by the file, used unless the experiment chooses others
     warnings: Sequence[Warning] = ()  # to issue once the graphs are valid
-    is_from_data: bool = False  # a data file's reader has numbered the nodes, unless their labels look like a slip
+    file: FileGraph | None = None  # of a data file, whose reader has numbered the nodes unless they look like a slip
+    link_keys: LinkKeys = field(default_factory=dict)
 
 
-def simplify_graphs(raw: RawTopology, nodes: int, weights: str | None = None) -> RawTopology:
-    """Number the nodes, and count parallel edges once; for symmetric weights also the two directions of a link.
+def simplify_graphs(
+    raw: RawTopology, nodes: int, weights: str | None = None, *, keeps_partial_links: bool = False
+) -> RawTopology:
+    """Number the nodes, count parallel edges once, and give the edges their `rate` and `latency` as floats.
 
-    Each change adds a notice to the result's warnings.
+    For symmetric weights, the two directions of a link count once too. Each change adds a notice to the result's
+    warnings.
+
+    Args:
+        keeps_partial_links: False to leave out what other programs' attributes give, unless they give all bandwidths.
+
+    Raises:
+        ConfigError: the keys `bandwidth` or `latency` are invalid, or do not fit the graph.
     """
-    numbered = number_graphs(raw.graphs, None if raw.is_from_data else nodes, raw.source)
+    numbered = number_graphs(raw.graphs, nodes if raw.file is None else None, raw.source)
     if numbered.numbers and (labeled_turn := raw.turn_graph) is not None:
         raw = replace(raw, turn_graph=lambda turn: number_turn(labeled_turn(turn), numbered.numbers))
     graphs = []
     remarks = [*raw.warnings, *numbered.notices]
+    link_note = ""
     for graph in numbered.graphs:
+        simple = raw.file
         if isinstance(graph, nx.MultiGraph):
             simple = merge_parallel_edges(graph)
             graph = simple.graph
-            remarks += filter(None, [simple.to_warning(raw.source)])
+        used: frozenset[str] = frozenset()
+        if isinstance(graph, nx.Graph):
+            graph, note, used = _attach_links(graph, raw, keeps_partial_links)
+            link_note = link_note or note
+        if simple is not None:
+            remarks += filter(None, [simple.to_warning(raw.source, used, names_attributes=raw.file is not None)])
         is_two_way = isinstance(graph, nx.DiGraph) and all(graph.has_edge(j, i) for i, j in graph.edges)
         if is_two_way and weights in SYMMETRIC_WEIGHTS:
             graph = nx.Graph(graph)
             remarks.append(Notice(f"{raw.source}: each link goes both ways, so it is undirected for {weights} weights"))
         graphs.append(graph)
+    remarks += [Notice(f"{raw.source}: {link_note}")] if link_note else []
     return replace(raw, graphs=graphs, warnings=remarks)
+
+
+def _attach_links(graph: nx.Graph, raw: RawTopology, keeps_partial: bool) -> tuple[nx.Graph, str, frozenset[str]]:
+    """Return the graph with its links' values, a note if a unit was assumed, and the attributes that were read."""
+    has_node_data = any(data.keys() - {"pos", "name"} for data in graph.nodes.values())
+    if not (raw.link_keys or has_node_data or set(list_attributes(graph)) - {"weight"}):
+        return graph, "", frozenset()
+    from decentral.topology.link_attributes import attach_links  # which loads the readers of units
+
+    linked = attach_links(graph, raw.link_keys)
+    if not (keeps_partial or raw.link_keys or linked.is_complete):
+        linked = attach_links(graph, {}, LINK_ATTRIBUTES)
+        is_rated = any("rate" in data for data in linked.graph.edges.values())
+        if raw.file is not None and not linked.is_complete and (is_rated or FAULT in linked.graph.graph):
+            return attach_links(graph, {}, ()).graph, "", frozenset()
+    is_plain = not linked.used or (raw.file is None and linked.used <= {*LINK_ATTRIBUTES})
+    return linked.graph, "" if is_plain else linked.note, linked.used

@@ -84,7 +84,7 @@ def test_two_directions_with_weights_of_their_own(tmp_path: Path) -> None:
 
 def test_the_column_type_says_it(tmp_path: Path) -> None:
     rows = "Source,Target,Type,Id,Label\n0,1,{0},0,a\n1,2,{0},1,b\n2,0,{1},2,c\n"
-    with pytest.warns(Notice, match=r"^a\.csv: 3 edges, undirected; not used: column label$"):
+    with pytest.warns(Notice, match=r"^a\.csv: 3 edges, undirected; not used: column Label$"):
         load(written(tmp_path, "a.csv", rows.format("Undirected", "Undirected")))
     path = written(tmp_path, "b.csv", rows.format("Directed", "Directed").replace("Label", "Key"))
     assert load(path, weights="column-stochastic").row(0).sources == (2,)

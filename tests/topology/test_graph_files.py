@@ -274,7 +274,7 @@ def test_node_links_take_edges_or_links_and_ids_that_write_numbers(tmp_path):
     weighted = [{"source": "0", "target": 1, "weight": 0.5, "color": "red"}]
     for content in (node_link(links=weighted), node_link(edges=weighted)):
         found = read_graph(written(tmp_path, "a.json", content))
-        assert list(found.edges(data=True)) == [(0, 1, {"weight": 0.5})]
+        assert list(found.edges(data="weight")) == [(0, 1, 0.5)]
     assert read_graph(written(tmp_path, "a.json", node_link(directed=True))).is_directed()
 
 

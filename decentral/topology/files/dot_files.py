@@ -21,6 +21,11 @@ _TOKEN = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _BRACKET = re.compile("[<>]")
+_DRAWING = re.compile(
+    r"(arrow|font|head|tail|label|edge|same|_|l(?:p|head|tail|ayer)).*|.*color.*|x?l(?:p|abel)|(?:min)?len|"
+    "weight|dir|pos|style|penwidth|constraint|decorate|tooltip|URL|href|class|comment"
+)
+"""Attributes by which Graphviz draws an edge."""
 _KEYWORDS = ("strict", "graph", "digraph", "subgraph", "node", "edge")
 _NAME, _END = "a name", "the end of the file"
 
@@ -67,6 +72,7 @@ class _Parser:
         self._directed = self._expect("graph", "digraph").kind == "digraph"
         self._nodes: nx.Graph = nx.Graph()
         self._edges: list[ListedEdge] = []
+        self._listed: set[tuple[Label, Label]] = set()
         self._accept(_NAME)
         self._parse_body(_Scope({}))
         self._accept(";")
@@ -140,9 +146,13 @@ class _Parser:
     def _add_edge(self, source: Label, target: Label, attributes: Attributes, where: str) -> None:
         """Add an edge; in a digraph, in the directions of its arrowheads, and both ways if it has none."""
         try:
-            data = {"weight": float(attributes["weight"])} if attributes.get("weight") else {}
+            weight = {"weight": float(attributes["weight"])} if attributes.get("weight") else {}
         except ValueError as error:
             raise ValueError(f"{where} has the weight {attributes['weight'][:40]!r}, which is no number") from error
+        data = {key: value for key, value in attributes.items() if not _DRAWING.fullmatch(key)} | weight
+        if not self._directed and (target, source) in self._listed:  # a parallel edge, not the way back
+            source, target = target, source
+        self._listed.add((source, target))
         arrowheads = attributes.get("dir") if self._directed else None
         if arrowheads != "back":
             self._edges.append((source, target, data, where))

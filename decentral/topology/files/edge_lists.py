@@ -19,7 +19,6 @@ from decentral.topology.files.file_graph import (
     Label,
     ListedEdge,
     build_graph,
-    describe_unused_attributes,
     format_names,
     parse_label,
     resolve_directed,
@@ -82,13 +81,16 @@ def _parse_rows(rows: list[Row], directed: bool | None, has_arrows: bool) -> Fil
     if has_arrows and directed is None:
         return _resolve_arrows(edges)
     found = build_graph(edges, directed)
-    unused = [name for name in columns if name not in ("", *USED_ATTRIBUTES) and not (name == "type" and types)]
-    attributes = describe_unused_attributes((data for _, _, data in found.graph.edges(data=True)), "edges")
     return replace(
         found,
         direction_note="" if declares_direction else found.direction_note,
-        unused=(*found.unused, *notes, *attributes, *format_names("column", unused)),
+        unused=notes,
+        columns=tuple(name for name in columns if _is_attribute(name) or (name == "type" and not types)),
     )
+
+
+def _is_attribute(column: str) -> bool:
+    return column not in ("", "type") and column.lower() not in USED_ATTRIBUTES
 
 
 def _resolve_arrows(edges: Sequence[ListedEdge]) -> FileGraph:
@@ -152,9 +154,11 @@ def _is_header(row: Row) -> bool:
 
 
 def _resolve_name(field: str) -> str:
-    """Return `source`, `target` or `weight` for the other names of these columns, and other names in lower case."""
+    """Return `source`, `target` or `weight` for the other names of these columns, and other names as they are."""
     plain = re.sub(r"[\W_]", "", field.lower())
-    return next((name for name, others in COLUMN_NAMES.items() if plain in others), field.lower())
+    return next(
+        (name for name, others in COLUMN_NAMES.items() if plain in others), "type" if plain == "type" else field
+    )
 
 
 def _is_numeric(text: str) -> bool:
@@ -178,6 +182,7 @@ def _parse_edge(row: Row, columns: Sequence[str]) -> ListedEdge:
             raise ValueError(f"{where} has no {end}: its cell is empty")
     weight = named.get("weight", "")
     data = _parse_data(row.rest, where) if row.rest else {}
+    data |= {name: cell for name, cell in named.items() if cell and _is_attribute(name)}
     if weight:
         data["weight"] = _parse_weight(weight, where)
     return _parse_end(named["source"], where), _parse_end(named["target"], where), data, where

@@ -4,7 +4,7 @@ Edge lists and some tables do not specify whether they are directed. Unless the 
 with a notice.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import Any, TypeGuard
@@ -24,6 +24,9 @@ USED_ATTRIBUTES = {"id", "key", "pos", "source", "target", "weight"}
 NAME_ATTRIBUTES = ("name", "label")
 """Attributes of a node that hold its name."""
 
+PARALLEL, REVERSE = "parallel edges", "reverse edges"
+"""Attributes of an edge that was listed several times: the data of the others in its direction, and in the opposite."""
+
 MAX_NAMES = 6
 
 
@@ -36,11 +39,20 @@ class FileGraph:
     numbering: str = ""  # how nodes got their numbers; empty if the file has 0..n-1
     unused: tuple[str, ...] = ()  # the parts of the file that are not used
     is_ambiguous: bool = False  # True if `direction_note` may well be wrong
+    repeated: tuple[str, ...] = ()  # the note on edges that are listed again
+    columns: tuple[str, ...] = ()  # of a table, beside the ends and the weight; they are attributes of its edges
 
-    def to_warning(self, source: str) -> Warning | None:
-        """Return one line on how the file `source` was read; None if nothing was assumed and all of it is used."""
+    def to_warning(self, source: str, used: Collection[str] = (), *, names_attributes: bool = True) -> Warning | None:
+        """Return one line on how the file `source` was read; None if nothing was assumed and all of it is used.
+
+        Args:
+            used: the attributes that give bandwidths and latencies.
+            names_attributes: whether the other attributes are named as unused.
+        """
         loops = sum(weight is None for _, _, weight in nx.selfloop_edges(self.graph, data="weight"))
-        unused = (*self.unused, *format_count("self-loop", loops))
+        repeated = () if PARALLEL in used else self.repeated
+        attributes = self._describe_unused_attributes({*USED_ATTRIBUTES, *used}) if names_attributes else ()
+        unused = (*repeated, *attributes, *self.unused, *format_count("self-loop", loops))
         if not (self.direction_note or self.numbering or unused):
             return None
         edges = self.graph.number_of_edges() - nx.number_of_selfloops(self.graph)
@@ -49,6 +61,22 @@ class FileGraph:
         text = f"{source}: {size}, {kind}{self.direction_note}{self.numbering}"
         text += f"; not used: {', '.join(unused)}" if unused else ""
         return UserWarning(text) if self.is_ambiguous else Notice(text)
+
+    def _describe_unused_attributes(self, used: set[str]) -> tuple[str, ...]:
+        of_nodes = dict.fromkeys(name for data in self.graph.nodes.values() for name in data)
+        unused = {
+            "nodes": [name for name in of_nodes if name not in used and name not in NAME_ATTRIBUTES],
+            "edges": [name for name in list_attributes(self.graph) if name not in used and name not in self.columns],
+        }
+        phrases = [f"{text} of the {of}" for of, names in unused.items() for text in format_names("attribute", names)]
+        return *phrases, *format_names("column", [name for name in self.columns if name not in used])
+
+
+def list_attributes(graph: nx.Graph) -> list[str]:
+    """Return the names of the attributes that any edge has, also one that was merged into another."""
+    links = (link for data in graph.edges.values() for link in (data, *data.get(PARALLEL, ()), *data.get(REVERSE, ())))
+    names = dict.fromkeys(name for link in links for name in link)
+    return [name for name in names if isinstance(name, str) and name not in (PARALLEL, REVERSE)]
 
 
 def number_nodes(found: FileGraph) -> FileGraph:
@@ -84,6 +112,7 @@ def order_nodes(labels: list[Any], order: str) -> tuple[list[Any], str]:
 def relabel_nodes(graph: nx.Graph, numbers: Mapping[Any, int]) -> nx.Graph:
     """Return a copy of a graph with ascending numbers as labels. Other labels than numbers stay as the `name`."""
     numbered = graph.__class__()
+    numbered.graph.update(graph.graph)
     for node in sorted(graph, key=numbers.__getitem__):
         name = _find_name(node, graph.nodes[node])
         numbered.add_nodes_from([(numbers[node], graph.nodes[node] | ({} if name is None else {"name": name}))])
@@ -102,33 +131,39 @@ def build_graph(edges: Iterable[ListedEdge], directed: bool | None, nodes: nx.Gr
     """Build the graph of the edges that a file lists.
 
     Args:
-        edges: in the file's order. Parallel edges count once, with the data of the first.
+        edges: in the file's order. Parallel edges count once, with the data of the first; see `PARALLEL`.
         directed: None if neither the file nor the user specifies it.
         nodes: the nodes with their attributes, if the file lists them too.
 
     Raises:
-        ValueError: `directed` is None, and an edge is listed in both directions with different data.
+        ValueError: `directed` is None, and an edge is listed in both directions with different weights.
     """
     graph: nx.Graph = nx.DiGraph() if directed else nx.Graph()
-    graph.add_nodes_from(() if nodes is None else nodes.nodes(data=True))
+    if nodes is not None:
+        graph.graph.update(nodes.graph)
+        graph.add_nodes_from(nodes.nodes(data=True))
+    firsts: dict[tuple[Label, Label], dict[str, Any]] = {}
     listed: set[tuple[Label, Label]] = set()
     repeated = other_weights = 0
     for i, j, data, where in edges:
-        first = graph.get_edge_data(i, j)
+        first = firsts.get((i, j), None if directed else firsts.get((j, i)))
         if first is None:
+            firsts[i, j] = data
             graph.add_edges_from([(i, j, data)])
-        elif first != data and directed is None and (i, j) not in listed:
+        elif first.get("weight") != data.get("weight") and directed is None and (i, j) not in listed:
             raise ValueError(
                 f"{where} gives the edge {i}-{j} again with other data; directed: true reads them as two edges"
             )
-        elif first != data or (i, j) in listed:
+        elif first.get("weight") != data.get("weight") or (i, j) in listed:
             repeated += 1
             other_weights += first.get("weight") != data.get("weight")
+        if first is not None and (first or data):
+            graph.edges[i, j].setdefault(PARALLEL if (i, j) in firsts else REVERSE, []).append(data)
         listed.add((i, j))
     direction, doubtful = _describe_direction(listed, directed)
     weights = f" ({other_weights:,} with another weight than the first, which counts)" if other_weights else ""
-    unused = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
-    return FileGraph(graph, direction, unused=unused, is_ambiguous=doubtful or other_weights > 0)
+    note = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
+    return FileGraph(graph, direction, repeated=note, is_ambiguous=doubtful or other_weights > 0)
 
 
 def merge_parallel_edges(graph: nx.Graph) -> FileGraph:
@@ -159,13 +194,6 @@ def parse_label(text: str) -> Label:
         return number if isinstance(number := parse_label(text[:-2]), int) else text
     plain = text.isascii() and text.isdigit() and len(text) < 10 and str(int(text)) == text
     return int(text) if plain else normalize("NFC", text)
-
-
-def describe_unused_attributes(elements: Iterable[Mapping[str, Any]], of: str) -> tuple[str, ...]:
-    """Describe the unused attributes among those of all nodes or edges; `of` is 'nodes' or 'edges'."""
-    used = USED_ATTRIBUTES | ({*NAME_ATTRIBUTES} if of == "nodes" else set())
-    names = dict.fromkeys(name for element in elements for name in element if name not in used)
-    return tuple(f"{phrase} of the {of}" for phrase in format_names("attribute", list(names)))
 
 
 def format_names(noun: str, names: list[str]) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ i -> j lets i send to j. Text labels that denote a number become that number.
 import gzip
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from inspect import signature
 from io import BytesIO
@@ -33,7 +33,6 @@ from decentral.topology.files.file_graph import (
     FileGraph,
     ListedEdge,
     build_graph,
-    describe_unused_attributes,
     format_count,
     format_names,
     merge_parallel_edges,
@@ -92,10 +91,8 @@ def parse_pajek(content: bytes) -> FileGraph:
 
 
 def _simplify(graph: nx.Graph, unused: tuple[str, ...] = ()) -> FileGraph:
-    """Return a graph without parallel edges, with notes on the attributes that are not used."""
-    simple = merge_parallel_edges(graph)
-    attributes = _describe_unused(graph.nodes.values(), graph.edges.values())
-    return replace(simple, unused=(*unused, *simple.unused, *attributes))
+    """Return a graph without parallel edges, with notes on the parts of its file that are not used."""
+    return replace(merge_parallel_edges(graph), unused=unused)
 
 
 def parse_npy(content: bytes) -> FileGraph:
@@ -169,14 +166,13 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
     if (declared := document.get("directed")) not in (None, True, False):
         raise ValueError(f"its `directed` is {str(declared)[:40]!r}, neither true nor false")
     nodes = nx.Graph()
-    for node in document["nodes"]:
-        nodes.add_node(_json_label(node["id"]), **({"pos": node["pos"]} if "pos" in node else {}))
+    nodes.graph.update(document["graph"] if isinstance(document.get("graph"), dict) else {})
+    nodes.add_nodes_from((_json_label(node["id"]), node) for node in document["nodes"])
     edges_key = "edges" if "edges" in document else "links"
     edges = (_json_edge(edge, nodes, f"edge {number}") for number, edge in enumerate(document[edges_key]))
     found = build_graph(edges, directed if declared is None else resolve_directed(bool(declared), directed), nodes)
     unused_keys = document.keys() - {"nodes", edges_key, "directed", "multigraph", "graph"}
-    attributes = _describe_unused(document["nodes"], document[edges_key])
-    unused = (*found.unused, *attributes, *format_names("key", sorted(unused_keys)))
+    unused = format_names("key", sorted(unused_keys))
     return replace(found, direction_note=found.direction_note if declared is None else "", unused=unused)
 
 
@@ -273,17 +269,13 @@ def _json_edge(edge: dict[str, Any], nodes: nx.Graph, where: str) -> ListedEdge:
     for end in (i, j):
         if end not in nodes:
             raise ValueError(f"{where} names the node {str(end)[:40]!r}, which is not among the nodes")
-    return i, j, {"weight": edge["weight"]} if "weight" in edge else {}, where
+    return i, j, {key: value for key, value in edge.items() if key not in ("source", "target", "key", "id")}, where
 
 
 def _json_label(label: Any) -> Any:
     if isinstance(label, list | dict) or label is None:
         raise ValueError(f"a node's id is {str(label)[:40]}")
     return parse_label(label) if isinstance(label, str) else label
-
-
-def _describe_unused(nodes: Iterable[Mapping[str, Any]], edges: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
-    return *describe_unused_attributes(nodes, "nodes"), *describe_unused_attributes(edges, "edges")
 
 
 def _reason(error: Exception) -> str:

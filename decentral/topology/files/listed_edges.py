@@ -1,13 +1,14 @@
 """The topology `edges`, whose edges the experiment lists: `{name: edges, edges: [[0, 1], [1, 2], [2, 0]]}`.
 
-A third number is the edge's weight, for `weights: given`. With `directed: true`, only the first node of an edge sends
-to the second. `turns` has several such lists, which apply in turn. The gallery executes this file like those of
-`topologies/`, but does not list it.
+A third number is the edge's weight, for `weights: given`. A mapping in its place has the edge's attributes:
+`[0, 1, {rate: 100mbit, latency: 5ms}]`. With `directed: true`, only the first node of an edge sends to the second.
+`turns` has several such lists, which apply in turn. The gallery executes this file like those of `topologies/`, but
+does not list it.
 """
 
 import networkx as nx
 
-Edges = list[tuple[int, int] | tuple[int, int, float]]
+Edges = list[tuple[int, int] | tuple[int, int, float | dict[str, float | str]]]
 
 
 def build(
@@ -22,8 +23,10 @@ def build(
 
 def _build_turn(nodes: int, edges: Edges, directed: bool) -> nx.Graph:
     graph = nx.empty_graph(nodes, create_using=nx.DiGraph if directed else nx.Graph)
-    for i, j, *weight in edges:
+    for i, j, *rest in edges:
         if not (0 <= i < nodes and 0 <= j < nodes):
             raise ValueError(f"found the edge [{i}, {j}]; required: two of the nodes 0 to {nodes - 1}")
-        graph.add_edge(i, j, **({"weight": weight[0]} if weight else {}))
+        graph.add_edge(i, j)
+        for data in rest:
+            graph.edges[i, j].update(data if isinstance(data, dict) else {"weight": data})
     return graph

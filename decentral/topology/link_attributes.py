@@ -1,0 +1,165 @@
+"""Gives the edges of a user's graph a `rate` in bit/s and a `latency` in seconds, from whichever attributes they have.
+
+Parallel links add their bandwidths, and have the largest of their latencies. Two directions have the values of the
+slower one. Missing and invalid values raise nothing here, since most runs need none: `edge_links` refuses them.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import networkx as nx
+
+from decentral.config.link_tables.cells import MissingUnitError
+from decentral.config.link_tables.quantities import RATES, explain_bytes
+from decentral.errors import ConfigError
+from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES, name_edge
+from decentral.topology.files.file_graph import PARALLEL, REVERSE
+from decentral.topology.link_keys import BANDWIDTH, LATENCY, LinkKey, LinkKeys
+from decentral.topology.link_sources import (
+    LENGTHS,
+    ZOO_PREFIX,
+    ZOO_SPEED,
+    LinkSource,
+    compute_fiber_latency,
+    find_coordinates,
+    find_sources,
+    parse_key_value,
+)
+
+Edge = tuple[Any, Any]
+
+
+class LinkedGraph(NamedTuple):
+    """A graph whose `rate` and `latency` are floats, and how they were found."""
+
+    graph: nx.Graph
+    note: str  # which attribute was read in which unit; empty if none was
+    used: frozenset[str]  # attributes of edges and nodes; with `PARALLEL` if parallel links were added up
+    is_complete: bool  # whether all edges have a bandwidth, and no value is invalid
+
+
+def attach_links(graph: nx.Graph, keys: LinkKeys, only: Collection[str] | None = None) -> LinkedGraph:
+    """Return a copy of a simple graph with the bandwidths and latencies of its edges.
+
+    Args:
+        only: the attributes that may be read; None for all.
+
+    Raises:
+        ConfigError: a key is invalid, or does not fit the graph.
+    """
+    linked = graph.copy()
+    linked.graph.pop(FAULT, None)
+    for data in linked.edges.values():
+        for attribute in LINK_ATTRIBUTES:
+            data.pop(attribute, None)
+    readers = [_Reader(graph, name, keys.get(name), only) for name in (BANDWIDTH, LATENCY)]
+    for reader, attribute in zip(readers, LINK_ATTRIBUTES, strict=True):
+        nx.set_edge_attributes(linked, reader.values, attribute)
+    if fault := readers[0].fault or readers[1].fault:
+        linked.graph[FAULT] = fault
+    note = "; ".join(reader.describe() for reader in readers if reader.values)
+    used = frozenset().union(*(reader.used for reader in readers))
+    return LinkedGraph(linked, note, used, not fault and not readers[0].missing)
+
+
+class _Reader:
+    """Reads one of the two quantities at all edges of a graph."""
+
+    def __init__(self, graph: nx.Graph, name: str, key: LinkKey | None, only: Collection[str] | None) -> None:
+        self._graph = graph
+        self._name = name
+        self._key = key or LinkKey(())
+        sources = find_sources(graph, name, self._key)
+        self._sources = [source for source in sources if only is None or source.attribute in only]
+        uses_places = name == LATENCY and only is None and self._key.attribute is None and self._key.value is None
+        self._coordinates = find_coordinates(graph) if uses_places else ()
+        default = self._key.default if self._key.value is None else self._key.value
+        self._default = None if default is None else parse_key_value(default, name, self._key)
+        self._origins: dict[str, None] = {}
+        self.used: set[str] = set()
+        self.fault = ""
+        values = {edge: self._read_edge(edge) for edge in graph.edges if edge[0] != edge[1]}
+        self.values = {edge: value for edge, value in values.items() if value is not None}
+        self.missing = len(values) - len(self.values)
+
+    def describe(self) -> str:
+        """Describe the range of the values, and where they come from."""
+        scale, unit = (1e-6, "Mbit/s") if self._name == BANDWIDTH else (1e3, "ms")
+        ends = dict.fromkeys(f"{float(f'{end(self.values.values()) * scale:.3g}'):,g}" for end in (min, max))
+        text = f"{self._name} {' to '.join(ends)} {unit}, from {', else '.join(self._origins)}"
+        text += ", parallel links added up" if PARALLEL in self.used else ""
+        return text + (
+            f", none at {self.missing:,} of {self.missing + len(self.values):,} edges" if self.missing else ""
+        )
+
+    def _read_edge(self, edge: Edge) -> float | None:
+        data = self._graph.edges[edge]
+        directions = [[data, *data.get(PARALLEL, ())], data.get(REVERSE)]
+        if self._graph.is_directed() and (back := self._graph.get_edge_data(*edge[::-1])) is not None:
+            directions.append([back, *back.get(PARALLEL, ())])
+        if self._key.value is not None:
+            directions = [[data]]
+        of_parallel, of_directions = (sum, min) if self._name == BANDWIDTH else (max, max)
+        values = [
+            _combine(of_parallel, (self._read_link(edge, link) for link in links)) for links in directions if links
+        ]
+        value = _combine(of_directions, values)
+        if value is not None and self._name == BANDWIDTH and len(directions[0]) > 1:
+            self.used.add(PARALLEL)
+        return value
+
+    def _read_link(self, edge: Edge, data: Mapping[str, Any]) -> float | None:
+        for source in self._sources:
+            try:
+                value = source.read(data)
+            except ValueError as error:
+                # `length` and `distance` without a unit are common in graphs that are no networks.
+                is_unrelated = source.quantity is LENGTHS and self._key.attribute is None
+                if is_unrelated or (self._key.default is not None and data[source.attribute] in (0, "0")):
+                    continue
+                self._keep_fault(edge, source, data[source.attribute], isinstance(error, MissingUnitError))
+                return None
+            if value is not None:
+                self._note_source(source, data)
+                return value
+        ends = (self._graph.nodes[node] for node in edge)
+        if self._coordinates and (value := compute_fiber_latency(ends, self._coordinates)) is not None:
+            self._origins[f"the nodes' `{self._coordinates[0]}` and `{self._coordinates[1]}`, by light in fiber"] = None
+            self.used.update(self._coordinates)
+            return value
+        if self._default is not None:
+            self._origins[f"the key `{self._name}{'.default' if self._key.value is None else ''}`"] = None
+        return self._default
+
+    def _note_source(self, source: LinkSource, data: Mapping[str, Any]) -> None:
+        self.used.add(source.attribute)
+        if source.attribute.startswith(ZOO_SPEED):
+            self.used |= {ZOO_SPEED, ZOO_PREFIX}
+        if source.attribute == ZOO_SPEED and data.get(ZOO_PREFIX):
+            source = replace(source, unit=f"`{ZOO_PREFIX}`")
+        elif str(data[source.attribute]).strip()[-1].isalpha():
+            source = replace(source, unit=None)
+        unit = f" in {source.unit}" if source.unit else ""
+        self._origins[f"`{source.attribute}`{unit}{', by light in fiber' if source.quantity is LENGTHS else ''}"] = None
+
+    def _keep_fault(self, edge: Edge, source: LinkSource, value: Any, lacks_unit: bool) -> None:
+        """Keep the first fault for later; raise it if the user has named the attribute."""
+        if self.fault:
+            return
+        found = f"found {str(value)[:40]!r} as `{source.attribute}` at the edge {name_edge(self._graph, *edge)}"
+        if lacks_unit:
+            example = "mbit" if self._name == BANDWIDTH else "ms"
+            self.fault = f"{found}, without a known unit; name it, such as `topology.{self._name}.unit: {example}`"
+        else:
+            hint = explain_bytes(str(value)) if source.quantity is RATES else ""
+            self.fault = f"{found}; required: {source.quantity.example}, or a positive number{hint}"
+        if self._key.attribute is not None:
+            raise ConfigError(self.fault, self._key.path)
+
+
+def _combine(function: Callable[[list[float]], float], values: Iterable[float | None]) -> float | None:
+    """Apply a function to some values; return None if one of them is missing."""
+    listed = list(values)
+    known = [value for value in listed if value is not None]
+    return function(known) if len(known) == len(listed) else None
