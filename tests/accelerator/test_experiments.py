@@ -50,7 +50,7 @@ def test_each_family_trains_under_each_launcher(
     assert metrics(tmp_path / "real")[-1]["accuracy"] > 0.5
     if family == "asynchronous":
         return
-    assert "linked by NCCL" in output
+    assert "(NCCL)" in output
     real = read_models(decentral.RunResult(tmp_path / "real"), nodes)
     simulated = read_models(decentral.simulate(experiment, out=tmp_path / "simulated"), nodes)
     torch.testing.assert_close(real, simulated, rtol=0, atol=0 if IS_ON_STAND_IN else 1e-4)

@@ -59,4 +59,4 @@ def test_the_private_network_of_the_manual_leads_through_it(create_hosts: Create
     boot = f"PATH={Path(sys.executable).parent}:$PATH; mount -t tmpfs run /run; mount --bind . /etc/wireguard\n"
     commands = [hosts.start(host, ["bash", "-ec", boot + typed.replace("RANK=1", f"RANK={host}")]) for host in range(3)]
     finish(hosts, commands)
-    assert "linked by gloo to 1, 2, over wg0" in commands[0].output
+    assert "linked to nodes 1, 2 (gloo), over network interface wg0" in commands[0].output

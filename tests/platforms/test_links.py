@@ -114,4 +114,4 @@ def test_a_killed_rank_comes_back(jobs: Jobs) -> None:
     jobs.kill(1)
     jobs.find(1)
     jobs.finish(process)
-    assert "linked by TCP to 1, 2" in jobs.log
+    assert "linked to nodes 1, 2 (TCP)" in jobs.log

@@ -200,11 +200,11 @@ def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed:
 
 
 def _describe_links(world: World, links: Links) -> str:
-    """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
+    """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked to nodes 1, 3 (NCCL)`."""
     interface = world.transport.interface
     media = links.describe()
-    linked = f"linked by {media}" if media else "without links to neighbors"
-    over = f", over {interface}" if interface else ""
+    linked = f"linked to {media}" if media else "without links to neighbors"
+    over = f", over network interface {interface}" if interface else ""
     host = "" if world.one_machine else f" on {socket.gethostname()}"  # tells the user where the run is recorded
     return f"node {world.rank}{host} computes on {describe_device(world.compute_device)}, {linked}{over}"
 

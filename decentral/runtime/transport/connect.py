@@ -70,11 +70,14 @@ class Links:
         return {neighbor: link for link_group in self.groups for neighbor, link in link_group.links.items()}
 
     def describe(self) -> str:
-        """Describe which neighbors are linked how, as `shared memory to 1, 2; gloo to 5`."""
+        """Describe which neighbors are linked how, as `nodes 1, 2 (shared memory) and node 5 (gloo)`."""
         neighbors: dict[str, list[int]] = {}
         for neighbor, link in sorted(self.by_neighbor.items()):
             neighbors.setdefault(link.name, []).append(neighbor)
-        return "; ".join(f"{name} to {', '.join(map(str, others))}" for name, others in neighbors.items())
+        return " and ".join(
+            f"node{'s' * (len(others) > 1)} {', '.join(map(str, others))} ({name})"
+            for name, others in neighbors.items()
+        )
 
     def close(self) -> None:
         """Close the connections and free the memory."""

@@ -34,6 +34,6 @@ def test_an_experiment_learns_by_exchanges_messages_and_pushes(name: str, tmp_pa
     (tmp_path / "e.yaml").write_text(yaml.safe_dump(settings | {"transport": "mpi"}))
     job = mpirun(NODES * RANKS, tmp_path, "-m", "decentral", "train", "e.yaml", "--out", "run")
     assert job.returncode == 0, job.stderr
-    assert "linked by MPI to 1" in job.stderr + job.stdout
+    assert "linked to node 1 (MPI)" in job.stderr + job.stdout
     first, *_, last = decentral.RunResult(tmp_path / "run").curves["test_loss"]
     assert last < first

@@ -69,4 +69,4 @@ def test_a_line_of_the_table_gives_a_node_the_links_of_its_opener(monkeypatch: p
         finish = links.by_neighbor[neighbor].start_exchange(torch.full((2,), world.rank, dtype=torch.uint8), 2, False)
         return links.describe(), finish(60.0).tolist()
 
-    assert on_ranks(2, work) == [("queue to 1", [1, 1]), ("queue to 0", [0, 0])]
+    assert on_ranks(2, work) == [("node 1 (queue)", [1, 1]), ("node 0 (queue)", [0, 0])]

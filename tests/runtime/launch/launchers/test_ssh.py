@@ -41,5 +41,5 @@ def test_the_script_for_mpirun_reaches_the_other_host(small: Path, decentral: Co
     (folder / "each.sh").write_text(ON_EACH_HOST)
     done = netlab("run", "--hosts", "2", "--debian", "--", "sh", "-c", f"cd '{folder}' && . ./each.sh", seconds=120)
     assert done.returncode == 0, done.stderr
-    assert "node 0 on host0 computes on cpu, linked by MPI to 1, over eth0" in done.stderr
+    assert "node 0 on host0 computes on cpu, linked to node 1 (MPI), over network interface eth0" in done.stderr
     assert len(list((folder / "run" / "models").iterdir())) == 2

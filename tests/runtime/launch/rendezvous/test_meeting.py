@@ -110,7 +110,7 @@ def test_a_route_to_this_host_is_known() -> None:
 def test_ranks_on_three_debian_hosts_with_docker_train(launcher: tuple[str, ...], tmp_path: Path) -> None:
     done = netlab(*launcher, *TRAIN, "--out", str(tmp_path / "run"), seconds=120)
     assert done.returncode == 0, done.stderr[-3000:]
-    assert ", over eth0\n" in done.stderr
+    assert ", over network interface eth0\n" in done.stderr
 
 
 @pytest.mark.long
@@ -121,4 +121,4 @@ def test_supervisors_find_stores_on_a_host_whose_name_is_loopback_to_itself(tmp_
     survive = ("-s", "transport={survive: true, vacant: [1]}")
     done = netlab(*by_hand, *TRAIN, *survive, "--out", str(tmp_path / "run"), seconds=200)
     assert done.returncode == 0, done.stderr[-3000:]
-    assert "linked by TCP to 2, over eth0\n" in done.stderr
+    assert "linked to node 2 (TCP), over network interface eth0\n" in done.stderr
