@@ -260,6 +260,7 @@ class Experiment(Section):
     """A pruned, narrow or low-rank model that is evaluated and saved in place of the dense one; none by default."""
     algorithm: Algorithm
     topology: Annotated[Topology, NameShorthand]
+    """Graph of the nodes; optional if no method uses one, as with allreduce and ddp."""
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Share of the nodes that take part at a time, such as 0.1, or a file that says when each is available. All take
     part by default, and in the baselines allreduce and ddp."""

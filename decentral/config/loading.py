@@ -107,7 +107,7 @@ def _validate_tree(tree: dict[str, Any], document: Document, path: Path | None) 
     """Validate the tree of a document, whose lengths are all in rounds."""
     folder = Path.cwd() if path is None else path.resolve().parent
     try:
-        experiment = Experiment.model_validate({"name": _name_from(path), **tree})
+        experiment = _validate_with_optional_topology({"name": _name_from(path), **tree})
     except ValidationError as error:
         raise to_config_error(document, extract_faults(error, folder)) from error
     values = experiment.model_dump() | {"sweep": experiment.sweep}
@@ -117,6 +117,17 @@ def _validate_tree(tree: dict[str, Any], document: Document, path: Path | None) 
         raise to_config_error(document, faults)
     _set_paths(experiment, ())
     experiment._folder = folder / (experiment.root or "")
+    return experiment
+
+
+def _validate_with_optional_topology(tree: dict[str, Any]) -> Experiment:
+    """Validate the tree of an experiment, which may lack `topology` if none of its methods would use that."""
+    # No default of the field: the digests of stored sweeps leave defaults out, and would change.
+    experiment = Experiment.model_validate({"topology": "complete", **tree})
+    entries = [entry for entry in (*experiment.compare, *experiment.baselines) if entry.topology is None]
+    algorithms = [experiment.algorithm, *(entry.algorithm for entry in entries if entry.algorithm is not None)]
+    if "topology" not in tree and any(algorithm.has_topology for algorithm in algorithms):
+        return Experiment.model_validate(tree)  # raises the error of the missing key
     return experiment
 
 

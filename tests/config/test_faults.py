@@ -117,7 +117,7 @@ METHODS = ", ".join(sorted(registry.METHODS))
         (
             "topology: [ring]",
             "6:1: topology: found ['ring']; required: a name, or a mapping with name, label, weights, scaling, "
-            "schedule",
+            "schedule - Graph of the nodes; optional if no method uses one, as with allreduce and ddp",
         ),
         (
             "topology: {name: ring, scaling: 3}",

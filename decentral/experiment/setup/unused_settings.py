@@ -116,9 +116,9 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
     for section in {id(method.topology): method.topology for method in methods}.values():
         names = [method.algorithm.name for method in methods if method.topology is section]
         is_used = any(method.algorithm.has_topology for method in methods if method.topology is section)
-        # Every experiment must have `topology`, so a plain name there does not show that the user expects an effect.
-        is_required = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
-        if not is_used and not is_required and (compared or section is experiment.topology):
+        # A plain name may be the default, or left from a method that has a graph: the user expects no effect.
+        is_plain = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
+        if not is_used and not is_plain and (compared or section is experiment.topology):
             where = format_key_path(section.path)
             why = "nodes share one model, without a graph" if class_of(names[0]).communicates else "nodes send nothing"
             yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
