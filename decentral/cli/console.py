@@ -11,6 +11,7 @@ from decentral.config.notices import print_stderr
 from decentral.config.refusals import RefusedMethodsError
 from decentral.errors import DecentralError, JobFailedError, PreemptedError
 from decentral.runtime.launch.launchers.detection import STARTED_BY, is_first_rank
+from decentral.runtime.launch.launchers.repeated_errors import print_once_per_host
 
 
 class JsonOutput:
@@ -43,7 +44,7 @@ def report_error(error: DecentralError) -> int:
 
         write_error_file(str(error))
     if not is_reported_elsewhere(error):
-        print_stderr(str(error))
+        print_once_per_host(str(error), lambda: print_stderr(str(error)))
     if "--json" in sys.argv and is_first_rank() and STARTED_BY not in os.environ:
         document: dict[str, object] = {"error": str(error), "exit_code": error.exit_code}
         if isinstance(error, RefusedMethodsError):

@@ -9,10 +9,11 @@ import signal
 import sys
 import warnings
 from contextlib import nullcontext
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 
+from decentral import __version__
 from decentral.cli import (
     bench,
     bench_cluster,
@@ -49,6 +50,7 @@ from decentral.cli.console import JsonOutput, report_error
 from decentral.config.notices import print_stderr, print_warnings
 from decentral.errors import INTERRUPTED, explain_error
 from decentral.runtime.launch.launchers.detection import RETURNS, STARTED_BY, is_first_rank, is_rank
+from decentral.runtime.launch.launchers.repeated_errors import print_once_per_host
 from decentral.runtime.launch.process_settings import IS_COMMAND_LINE
 
 UsageError: Any = typer.BadParameter.__base__  # not imported from click, which newer versions of typer bundle
@@ -100,6 +102,21 @@ app.add_typer(trace.app, name="trace", rich_help_panel=RESULTS)
 app.add_typer(bench.app, name="bench", rich_help_panel=TOOLS)
 
 
+def _print_version(is_asked: bool) -> None:
+    if is_asked:
+        typer.echo(f"decentral {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _declare_options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
+    pass
+
+
 def run() -> None:
     """Run the command line: the entry point of `decentral` and `python -m decentral`."""
     IS_COMMAND_LINE.set()
@@ -131,7 +148,7 @@ def _run_app() -> int | None:
     try:
         code: int | None = app(standalone_mode=False)
     except UsageError as error:
-        error.show()
+        print_once_per_host(error.format_message(), error.show)
         return int(error.exit_code)
     except (KeyboardInterrupt, typer.Abort):
         print_stderr("interrupted")

@@ -45,7 +45,10 @@ def describe_command(command: Any, words: str) -> Iterator[str]:
 
 
 def build_commands() -> str:
-    introduction = "FILE is an experiment file, or a name that `decentral list` shows; RUN is a run folder."
+    introduction = (
+        "FILE is an experiment file, or a name that `decentral list` shows; RUN is a run folder. "
+        "`decentral --version` prints the version."
+    )
     return (
         "\n\n".join(["# Commands", NOTE, introduction, *describe_command(typer.main.get_command(app), "decentral")])
         + "\n"
