@@ -105,13 +105,16 @@ def compare(
 
 def report_script_comparison(record: "ScriptComparison", folder: Path, json: bool) -> None:
     """Write the comparison of a script's runs, and report it like any other; `json` prints the record of the runs."""
+    from decentral.experiment.report.headline import build_verdict
     from decentral.experiment.report.page import write_report
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.run_folder import write_json
     from decentral.experiment.scripts.results import build_comparison
 
-    write_json(folder / COMPARISON_FILE, build_comparison(record).model_dump(mode="json"))
+    comparison = build_comparison(record)
+    write_json(folder / COMPARISON_FILE, comparison.model_dump(mode="json"))
     if json:
-        print_json(record.model_dump(mode="json") | {"report": str(write_report(folder))})
+        verdict = build_verdict(comparison).to_document()
+        print_json(record.model_dump(mode="json") | verdict | {"report": str(write_report(folder))})
     else:
         report_comparison(folder, json)

@@ -10,7 +10,7 @@ from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Plot
 from decentral.cli.speedup import report_comparison
 from decentral.errors import ConfigError
-from decentral.experiment.report.console import print_captioned, stdout
+from decentral.experiment.report.console import print_captioned, print_lines, stdout
 
 if TYPE_CHECKING:
     from decentral.experiment.report.joint_report import JointReport
@@ -48,11 +48,11 @@ def print_joint_report(joint: "JointReport", page: Path, json: bool, **more: Any
     from decentral.experiment.report.terminal_table import build_joint_tables
 
     if json:
-        print_json(more | {"rows": joint.table.to_records(), "missing": dict(joint.missing), "report": str(page)})
+        results = {"rows": joint.table.to_records(), "missing": dict(joint.missing)}
+        print_json(more | results | joint.verdict.to_document() | {"report": str(page)})
         return
     for table in build_joint_tables(joint):
         print_captioned(table)
         stdout().print()
-    if joint.missing:
-        stdout().print(f"{len(joint.missing)} cells have no result; the report names them")
+    print_lines(joint.verdict.format_lines())
     stdout().print(f"report: {page}", soft_wrap=True)

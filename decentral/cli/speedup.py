@@ -28,7 +28,7 @@ from decentral.cli.options import (
     add_emulation,
 )
 from decentral.errors import ConfigError
-from decentral.experiment.report.console import PIPE_WIDTH, print_captioned, stdout
+from decentral.experiment.report.console import print_captioned, print_lines, stdout
 from decentral.experiment.report.progress import show_progress
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ def _refuse_when_simulated(options: dict[str, object]) -> None:
 
 def report_comparison(folder: Path, json: bool) -> None:
     """Write the report of a finished comparison, and print its table or document."""
-    from decentral.experiment.report.headline import build_headline
+    from decentral.experiment.report.headline import build_verdict
     from decentral.experiment.report.page import write_report
     from decentral.experiment.report.terminal_table import (
         build_comparison_table,
@@ -151,14 +151,13 @@ def report_comparison(folder: Path, json: bool) -> None:
 
     page = write_report(folder)
     comparison = read_comparison(folder / COMPARISON_FILE)
+    verdict = build_verdict(comparison)
     if json:
-        print_json(comparison.model_dump(mode="json") | {"report": str(page)})
+        print_json(comparison.model_dump(mode="json") | verdict.to_document() | {"report": str(page)})
         return
     print_captioned(build_comparison_table(comparison))
     for table in filter(None, (build_table_of_sites(comparison), build_predicted_table(comparison))):
         stdout().print()
         print_captioned(table)
-    stdout(PIPE_WIDTH).print(f"\n{build_headline(comparison)}")
-    for note in comparison.script.notes if comparison.script else ():
-        stdout().print(f"note: {note}")
+    print_lines(["", *verdict.format_lines()])
     stdout().print(f"report: {page}", soft_wrap=True)

@@ -50,10 +50,10 @@ def test_a_score_stands_beside_accuracy_in_all_results(scored: Path, decentral: 
 
     assert "error" in decentral("report", "both").out.partition("\ndsgd")[0]  # among the table's titles
     page = Path("both/report.html").read_text()
-    assert "error against rounds" in page
+    assert "error (averaged model) against rounds" in page
     assert "Worst node error" in page
     comparison = ComparisonResult("both")
-    assert comparison.plot("metric").axes[0].get_ylabel() == "error"
+    assert comparison.plot("metric").axes[0].get_ylabel() == "error\n(averaged model)"
 
 
 @pytest.mark.usefixtures("blank_curves")

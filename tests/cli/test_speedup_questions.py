@@ -1,6 +1,7 @@
 """`decentral speedup` for the merged model, within a budget, beside the limit, with a search, and resumed."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +11,6 @@ import pytest
 
 from decentral.experiment.comparison import compare
 from decentral.experiment.report import throughput_section
-from decentral.experiment.report.headline import build_headline
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
 from tests.cli.conftest import Command
@@ -80,7 +80,7 @@ def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup
     assert [[run.seed for run in method.per_seed] for method in methods.values()] == [[3, 4], [3], [3, 4]]
     assert methods["lucky"].efficiency > methods["streaming auto"].efficiency
     assert "Only 1 of them ran for lucky." in out
-    assert "To reach the same loss, streaming auto" in out
+    assert "Fastest to the same loss, baselines aside: streaming auto" in out
 
 
 @pytest.mark.usefixtures("blank_curves")
@@ -172,12 +172,12 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
 
 
 @pytest.mark.usefixtures("blank_curves")
-def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: Path) -> None:
+def test_the_verdict_names_the_score_that_it_gives(speedup: Command) -> None:
     """It called a loss of 0.359 an accuracy of 35.9 %."""
     done = speedup(*PLAIN_GOSSIP, "-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
     assert "  test loss " in done.err
     (method,) = done.json["methods"]
-    *_, name, value = build_headline(read_comparison(tmp_path / "a" / "comparison.json")).removesuffix(".").split()
+    name, value = re.findall(r"Best (\w+) after .*: ([\d.]+), by", done.json["verdict"])[0]
     assert (name, float(value)) == ("loss", pytest.approx(method["per_seed"][0]["final_metric"], rel=1e-3))
 
 

@@ -25,9 +25,10 @@ from decentral.experiment.report import tables
 from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.estimates import RATIOS, name_ends, read_estimate
-from decentral.experiment.report.figures import COLORS, TITLES, Series, draw_curves
+from decentral.experiment.report.figures import COLORS, TITLES, Measurement, Series, draw_curves
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.progress import format_evaluation
+from decentral.experiment.report.scopes import AVERAGED_MODEL, CLOCKS, MEAN_OF_NODES
 from decentral.experiment.report.series import align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
@@ -125,6 +126,7 @@ class RunResult:
         if y in ("accuracy", "test_loss"):
             target = self.settings.get("target")
         curves = align_runs([self.evaluations])
+        model = AVERAGED_MODEL if all(row.has_averaged_model for row in self.evaluations) else MEAN_OF_NODES
         series = Series(
             self.name,
             COLORS[0],
@@ -132,9 +134,16 @@ class RunResult:
             dashed=False,
             values=curves,
             failed=(False,),
-            metric=describe_metric(metric),
+            measurement=Measurement(self._describe_clock(), model, describe_metric(metric)),
         )
         return _draw([series], x, y, target)
+
+    def _describe_clock(self) -> str:
+        """Return the words for the run's clock, from the comparison in its folder or in that of all its methods."""
+        for folder in (self.folder, self.folder.absolute().parent.parent):
+            if (folder / COMPARISON_FILE).exists():
+                return CLOCKS[read_comparison(folder / COMPARISON_FILE).clock]
+        return "time"  # an interrupted run has not recorded its clock
 
     @cached_property
     def graph(self) -> Graph | None:

@@ -1,7 +1,7 @@
 """Decides which columns the table of a comparison has. `tables.py` fills them."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from decentral.experiment.report.missing_values import describe_missing
@@ -24,6 +24,7 @@ from decentral.experiment.report.quantities import (
     in_times,
     to_printable,
 )
+from decentral.experiment.report.scopes import describe_scope
 from decentral.experiment.report.script_texts import describe_script_target
 from decentral.experiment.report.speedup_texts import (
     NOTE,
@@ -46,6 +47,7 @@ class Column:
         subtext: returns the text under a method's value; by default that is the range over the seeds.
         missing: returns the text in place of a missing value; by default that says why the seeds have none.
         note: a sentence about the column for the table's caption.
+        scope: whose model and which clock the values are of, such as `worst node, virtual time`; empty if neither.
     """
 
     key: str
@@ -55,6 +57,17 @@ class Column:
     subtext: Callable[[MethodResult], str] | None = None
     missing: Callable[[MethodResult], str] | None = None
     note: str = ""
+    scope: str = field(default="", compare=False)
+
+    @property
+    def heading(self) -> str:
+        """The title with the scope, such as `Seconds to target (worst node, virtual time)`."""
+        return f"{self.title} ({self.scope})" if self.scope else self.title
+
+    @property
+    def noun(self) -> str:
+        """The name of a final score within a sentence, such as `test loss`."""
+        return self.title.removeprefix("Final ")
 
 
 SCORES = {
@@ -73,7 +86,11 @@ WHOLE_RUN = [
     Column("bytes_per_node", "Bytes sent per node", in_bytes, "lower"),
     Column("seconds", "Seconds in all", in_seconds, "lower"),
 ]
-OBJECTIVE_COLUMN = Column("final_objective", "Final objective", in_loss, "lower")
+OPTIMIZATION_COLUMNS = [
+    Column("final_distance_to_optimum", "Final distance to the optimum", in_loss, "lower"),
+    Column("final_objective", "Final objective", in_loss, "lower"),
+]
+SHARPNESS_COLUMN = Column("final_sharpness", "Final sharpness", in_loss, None)
 EPSILON_COLUMN = Column("epsilon", "Epsilon", in_epsilon, None, describe_delta, describe_missing_epsilon)
 EFFICIENCY_COLUMN = Column(
     "efficiency",
@@ -93,7 +110,9 @@ _MOST_IMPORTANT = (
     "efficiency",
     "steps_per_second",
     "final_metric",
+    "final_distance_to_optimum",
     "final_objective",
+    "final_sharpness",
     "rounds_to_target",
     "bytes_to_target",
     "bytes_per_node",
@@ -133,29 +152,50 @@ SCRIPT_COLUMNS = [
 def select_scores(comparison: Comparison) -> list[Column]:
     """Select the columns of the scores, with the main score first.
 
-    The scores are the accuracy or the test loss, and the user's own `metric` if there is one. That metric is the main
-    score if `comparison.score` names it, or if the methods had a budget of time and no target.
+    The main score is that of the target. Without a target it is the first that was measured of these: the experiment's
+    `metric`, the distance to the optimum, the training objective, the accuracy, the test loss.
     """
+    built_in = SCORES["accuracy" if comparison.has_accuracy else "test_loss"]
+    of_metric = _select_metric(comparison)
+    optimization = [column for column in OPTIMIZATION_COLUMNS if _is_measured(column, comparison)]
+    if comparison.target is None:
+        # Runs of an earlier release may lack a value, and a score that only some runs have cannot rank the methods.
+        runs = [run for method in comparison.methods for run in method.per_seed if run.failure is None]
+        partial = [column for column in optimization if any(getattr(run, column.key) is None for run in runs)]
+        return [*of_metric, *(column for column in optimization if column not in partial), *built_in, *partial]
+    return (
+        [*of_metric, *built_in, *optimization]
+        if comparison.score == "metric"
+        else [*built_in, *of_metric, *optimization]
+    )
+
+
+def _is_measured(column: Column, comparison: Comparison) -> bool:
+    return any(read_value(method, column) is not None for method in comparison.methods)
+
+
+def _select_metric(comparison: Comparison) -> list[Column]:
     metric = comparison.metric
     if metric is None:
-        return SCORES["test_loss" if comparison.score == "test_loss" else "accuracy"]
+        return []
     name = to_printable(metric.name)
-    of_metric = [
+    return [
         Column("final_metric", f"Final {name}", in_loss, metric.better),
         Column("worst_node_metric", f"Worst node {name}", in_loss, metric.better),
     ]
-    built_in = SCORES["accuracy" if comparison.has_accuracy else "test_loss"]
-    is_metric_main = comparison.score == "metric" or (comparison.target is None and comparison.budget_s is not None)
-    return [*of_metric, *built_in] if is_metric_main else [*built_in, *of_metric]
 
 
 def select_columns(comparison: Comparison) -> list[Column]:
     """Select all columns that apply to a comparison: its scores, its costs, and its speed-ups."""
-    if comparison.script:
-        return _select_script_columns(comparison)
-    columns = list(select_scores(comparison))
-    if any(method.final_objective is not None for method in comparison.methods):
-        columns.append(OBJECTIVE_COLUMN)
+    columns = _select_script_columns(comparison) if comparison.script else _select_method_columns(comparison)
+    return [replace(column, scope=describe_scope(column.key, comparison)) for column in columns]
+
+
+def _select_method_columns(comparison: Comparison) -> list[Column]:
+    """Select the columns for the methods of an experiment."""
+    columns = select_scores(comparison)
+    if _is_measured(SHARPNESS_COLUMN, comparison):
+        columns.append(SHARPNESS_COLUMN)
     if any(method.privacy for method in comparison.methods):
         columns.append(EPSILON_COLUMN)
     columns += _select_costs(comparison)

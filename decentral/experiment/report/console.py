@@ -69,6 +69,11 @@ def print_captioned(table: TerminalTable) -> None:
     out.print(table.caption)
 
 
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines that fit into `PIPE_WIDTH`; only a narrower terminal wraps them."""
+    stdout().print("\n".join(lines))
+
+
 def fits_table(titles: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> bool:
     """Return whether `print_captioned` can print a table in one piece, and without breaking short lines of cells."""
     columns = _build_columns(titles, rows)

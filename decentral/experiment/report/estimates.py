@@ -5,13 +5,14 @@ CSV and LaTeX files, and the figures against these keys.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, NamedTuple
 
 from decentral.experiment.report.columns import Column, select_columns
 from decentral.experiment.report.fairness import has_hardly_begun
 from decentral.experiment.report.quantities import in_rounds, in_times
+from decentral.experiment.report.scopes import join_scopes
 from decentral.experiment.report.throughput_section import is_hub_method
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult, Speedup
@@ -115,7 +116,9 @@ def build_estimates(points: Sequence[Point], names: Sequence[Mapping[str, str]])
             rows.append(EstimateRow(point.values, name, method.baseline, len(method.per_seed), estimates))
     known = {key for row in rows for key, estimate in row.estimates.items() if estimate.median is not None}
     offered = [*columns.values(), THROUGHPUT, *SCALING_COLUMNS]
-    return EstimateTable(keys, [column for column in offered if column.key in known], rows)
+    comparisons = [point.comparison for point in points]
+    shown = [replace(column, scope=join_scopes(column.key, comparisons)) for column in offered if column.key in known]
+    return EstimateTable(keys, shown, rows)
 
 
 def _select_columns(comparison: Comparison) -> list[Column]:

@@ -28,6 +28,7 @@ from decentral.experiment.report.quantities import (
     in_percent,
     to_printable,
 )
+from decentral.experiment.report.scopes import AVERAGED_MODEL
 from decentral.experiment.results.comparison import MetricDescription
 from decentral.experiment.results.conditions import TopologySummary
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, render_svg
@@ -41,6 +42,14 @@ DRAWN_NODES = 2000
 """Maximum number of nodes of a graph that is drawn at all."""
 
 
+class Measurement(NamedTuple):
+    """How the curves of a comparison were measured, in the words of their axes."""
+
+    clock: str  # such as `virtual time`
+    model: str  # whose test scores are shown, such as `worst node`
+    metric: MetricDescription | None  # the user's own score, if there is one
+
+
 @dataclass(frozen=True)
 class Series:
     """Evaluations of one method over its seeds, and its style in every figure and in the table."""
@@ -52,14 +61,14 @@ class Series:
     values: Mapping[str, Floats]
     """An array `(seeds, evaluations)` for each quantity of `TITLES`, with NaN after the end of a run."""
     failed: tuple[bool, ...]  # for each seed, whether the run ended early
-    metric: MetricDescription | None = None  # the user's own score, if there is one
+    measurement: Measurement
 
 
 TITLES = {
     "round": "rounds",
     "steps": "steps of all nodes (visits)",
     "bytes_per_node": "{unit} sent per node",
-    "seconds": "training time (seconds)",
+    "seconds": "{clock} of training (seconds)",
     "accuracy": "test accuracy",
     "metric": "{metric}",
     "error": "test error",
@@ -86,16 +95,26 @@ LOG_SCALE_QUANTITIES = {
     "heterogeneity",
     "gradient_diversity",
 }
+_OF_AVERAGED_MODEL = {"objective", "suboptimality", "distance_to_optimum", "hessian_trace"}
 PERCENT_QUANTITIES = {"accuracy", "error", "disagreement", "accuracy_range"}
 
 
-def format_title(quantity: str, metric: MetricDescription | None = None, unit: str = "bytes") -> str:
+def format_title(quantity: str, measurement: Measurement, unit: str = "bytes") -> str:
     """Return the title of a quantity, such as `test accuracy`, or the name of the user's own score."""
-    return TITLES[quantity].format(unit=unit, metric=to_printable(metric.name) if metric else "metric")
+    metric = to_printable(measurement.metric.name) if measurement.metric else "metric"
+    return TITLES[quantity].format(unit=unit, metric=metric, clock=measurement.clock)
+
+
+def describe_model(quantity: str, measurement: Measurement) -> str:
+    """Return whose model a quantity is of, such as `worst node`; empty if it is of none."""
+    if quantity in ("accuracy", "metric", "error", "test_loss"):
+        return measurement.model
+    return AVERAGED_MODEL if quantity in _OF_AVERAGED_MODEL else ""
 
 
 def _is_higher_better(series: Series, y: str) -> bool:
-    return y == "accuracy" or (y == "metric" and series.metric is not None and series.metric.better == "higher")
+    metric = series.measurement.metric
+    return y == "accuracy" or (y == "metric" and metric is not None and metric.better == "higher")
 
 
 @matplotlib.rc_context(RC_PARAMS)
@@ -129,12 +148,12 @@ def draw_curves(
     style_axes(axes)
     if target is not None:
         _draw_target(axes, y, target)
-    metric = next((method.metric for method in series), None)
-    _name_axis(axes.xaxis, x, metric)
-    _name_axis(axes.yaxis, y, metric)
+    measurement = series[0].measurement
+    _name_axis(axes.xaxis, x, measurement)
+    _name_axis(axes.yaxis, y, measurement)
     names = [method.name if len(method.name) < 46 else f"{method.name[:44]}…" for method in series]
     if small:
-        axes.set_ylabel("log scale" if y in LOG_SCALE_QUANTITIES else "")
+        axes.set_ylabel("log scale" if y in LOG_SCALE_QUANTITIES else describe_model(y, measurement))
     else:
         figure.legend(lines, names, loc="outside lower left", ncols=legend_columns, frameon=False, labelcolor=INK)
     return figure
@@ -276,11 +295,11 @@ def _draw_target(axes: Axes, y: str, target: float) -> None:
     axes.annotate(text, (1, target), (4, 0), color=INK, va="center", **coordinates)
 
 
-def _name_axis(axis: Axis, quantity: str, metric: MetricDescription | None) -> None:
+def _name_axis(axis: Axis, quantity: str, measurement: Measurement) -> None:
     """Give an axis the title, ticks and number format of a quantity."""
     low, high = sorted(axis.get_view_interval())
     scale, unit = byte_unit(high) if quantity == "bytes_per_node" else (1.0, "")
-    title = format_title(quantity, metric, unit)
+    title = format_title(quantity, measurement, unit)
     if axis.get_scale() == "log":
         title += ", log scale"
         if high < 4 * low:  # so short a range of a log axis may contain only one of its usual ticks
@@ -289,7 +308,8 @@ def _name_axis(axis: Axis, quantity: str, metric: MetricDescription | None) -> N
             axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 500 * low else (1,)))
     else:
         axis.set_major_locator(MaxNLocator(6, steps=[1, 2, 2.5, 5, 10], integer=quantity == "round"))
-    axis.set_label_text(title, color=INK)
+    model = describe_model(quantity, measurement)
+    axis.set_label_text(f"{title}\n({model})" if model else title, color=INK)
     axis.set_minor_formatter(NullFormatter())
     axis.set_major_formatter(
         FuncFormatter(lambda value, _: format_tick(value / scale, percent=quantity in PERCENT_QUANTITIES))

@@ -14,7 +14,7 @@ from decentral.experiment.sweep.cells import format_setting
 MISSING = "\N{EN DASH}"
 RANGES = "Cells have the median over the seeds, and their range."
 INTERVALS = f"Cells have the median over the seeds, and from {FEWEST_PAIRS} seeds on its {CONFIDENCE:.0%} interval."
-DASHES = "A dash means that runs are missing, have failed, or have learned too little."
+DASHES = "A dash means that the method was not run there, has failed, or has learned too little."
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ def build_grids(table: EstimateTable) -> list[Grid]:
         return [_build_grid(table, column) for column in table.columns]
     rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.rows]
     caption = f"{RANGES} Ratios have a {CONFIDENCE:.0%} interval in its place, from {FEWEST_PAIRS} seeds on."
-    return [Grid("results", "Results", caption, ["Method"], [column.title for column in table.columns], rows)]
+    return [Grid("results", "Results", caption, ["Method"], [column.heading for column in table.columns], rows)]
 
 
 def _build_grid(table: EstimateTable, column: Column) -> Grid:
@@ -64,7 +64,7 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
     caption = INTERVALS if column.key in RATIOS else RANGES
     if any(cell.text == MISSING for _, row_cells in rows for cell in row_cells):
         caption += f" {DASHES}"
-    heading = f"{column.title}, by {to_printable(across)}"
+    heading = f"{column.heading}, by {to_printable(across)}"
     return Grid(column.key, heading, caption, [*map(to_printable, others), "Method"], [*titles], rows)
 
 

@@ -1,11 +1,17 @@
-"""The verdict of a comparison: how the best decentralized method compares with DDP, and with the best baseline."""
+"""The verdict of a comparison: how the best decentralized method does, by the measure that the experiment asks for.
+
+With a target, or with a budget and a limit, that is the time, against DDP and against the best baseline. Otherwise it
+is the main score of `columns.select_scores` at the end. An answer has at most three short sentences.
+"""
 
 import math
+from collections.abc import Sequence
 
 from decentral.experiment.report import tables
-from decentral.experiment.report.columns import read_value, select_columns
-from decentral.experiment.report.fairness import describe_differences, has_hardly_begun
-from decentral.experiment.report.missing_values import NOT_REACHED, count_missing, describe_failures
+from decentral.experiment.report.caveats import list_caveats, list_rivals
+from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
+from decentral.experiment.report.fairness import has_hardly_begun
+from decentral.experiment.report.missing_values import count_missing
 from decentral.experiment.report.quantities import (
     format_name,
     format_value,
@@ -15,201 +21,201 @@ from decentral.experiment.report.quantities import (
     in_seconds,
     to_printable,
 )
+from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.script_texts import describe_script_target, describe_variants
 from decentral.experiment.report.speedup_texts import describe_outcome
+from decentral.experiment.report.verdict import Caveat, Verdict
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult, Speedup
-from decentral.experiment.results.paired_ratio import FEWEST_PAIRS
-from decentral.experiment.results.speedups import find_best_baseline, find_ddp
+
+_FURTHER_RESULTS = {
+    "final_sharpness": (min, "{name} ends in the flattest minimum, of sharpness {value}."),
+    "steps_per_second": (max, "{name} takes the most steps per second: {value}."),
+    "bytes_per_node": (min, "{name} sends least, {value} a node, and ends at {score}."),
+}
+"""What else an experiment without a target may be about, in this order: how the best value is found, and a sentence."""
+_NOTABLE_FACTOR = 2
+"""A method is named for its bytes if the best one sends so many times as much."""
 
 
-def build_headline(comparison: Comparison) -> str:
-    """Return the verdict: on DDP, on the best centralized method, on one node if it beats DDP, and on what differs.
-
-    If nothing can be compared with them, the verdict says what the methods have reached.
-    """
+def build_verdict(comparison: Comparison) -> Verdict:
+    """Return the verdict on a comparison of methods, or of the variants of a script."""
+    names = [format_name(method.name) for method in comparison.methods]
+    names += [to_printable(comparison.metric.name)] if comparison.metric else []
     if comparison.script:
-        return describe_variants(comparison)
+        notes = [Caveat("conditions of the runs", to_printable(note)) for note in comparison.script.notes]
+        return Verdict(describe_variants(comparison), notes, names)
     decentralized = [method for method in tables.sort_methods(comparison) if not method.baseline]
     most_seeds = max((len(method.per_seed) for method in decentralized), default=0)
     decentralized = [method for method in decentralized if len(method.per_seed) == most_seeds]
-    sentences = [_describe_result(comparison, decentralized)]
-    if decentralized:
-        sentences += [describe_differences(decentralized[0], rival) for rival in _list_rivals(comparison)]
-    return " ".join(filter(None, sentences))
+    if any(method.rounds_to_target == 0 for method in comparison.methods):
+        sentence = f"The model meets {describe_target(comparison)} before any training."
+        return Verdict([sentence, "Compare the methods by a harder one."], names=names)
+    rivals = list_rivals(comparison)
+    best = decentralized[0] if decentralized else None
+    if best and best.speedup and best.has_arrived:
+        sentences = _compare_times(best, best.speedup, comparison)
+    elif any(tables.cost_to_target(method, comparison) < math.inf for method in comparison.methods):
+        sentences = _compare_costs(decentralized, rivals, comparison)
+    else:
+        column = select_scores(comparison)[0]
+        baselines = _rank([method for method in comparison.methods if method.baseline], column)[:1]
+        ranked = _rank(decentralized, column)
+        sentences = _compare_scores(ranked, baselines, comparison)
+        best = ranked[0] if ranked else best
+        rivals = [*{rival.name: rival for rival in (*rivals[:1], *baselines)}.values()]
+    return Verdict(sentences, list_caveats(comparison, best, rivals) if best else [], names)
 
 
-def _list_rivals(comparison: Comparison) -> list[MethodResult]:
-    """List DDP and the best baseline, each once, without one that has hardly begun to learn."""
-    best = find_best_baseline(
-        comparison.methods, "rounds_to_target" if comparison.clock == "none" else "seconds_to_target"
-    )
-    rivals = {rival.name: rival for rival in (find_ddp(comparison.methods), best) if rival}
-    return [rival for rival in rivals.values() if not has_hardly_begun(rival, comparison)]
+def describe_target(comparison: Comparison) -> str:
+    """Describe the target, such as `the target of 95.0% test accuracy`."""
+    return "no target" if comparison.target is None else f"the target of {describe_goal(comparison)}"
 
 
-def _describe_result(comparison: Comparison, decentralized: list[MethodResult]) -> str:
-    """Return what the methods have reached, given the decentralized ones with the best first."""
-    fastest = _find_fastest(comparison, comparison.methods)
-    if fastest and fastest[0].rounds_to_target == 0:
-        return f"The model meets {describe_target(comparison)} before any training; compare methods by a harder one."
-    if decentralized and decentralized[0].speedup and decentralized[0].has_arrived:
-        return _compare_times(decentralized[0], decentralized[0].speedup, comparison)
-    if not fastest:
-        return _describe_final_scores(comparison)
-    if fastest_decentralized := _find_fastest(comparison, decentralized):
-        return _compare_rounds(fastest_decentralized, comparison)
-    seeds = _describe_partial_success(comparison, baseline=False)
-    failure = f"No decentralized method reached {describe_target(comparison)}{seeds}."
-    return f"{failure} The {_name_baselines(fastest)} took {_format_cost(fastest[0], comparison)}."
+def describe_goal(comparison: Comparison) -> str:
+    """Describe what methods are timed to: the target, such as `95.0% test accuracy`, or else `the same loss`."""
+    if comparison.target is None:
+        return "the same loss"
+    if comparison.script:
+        return describe_script_target(comparison)
+    if comparison.score == "metric" and comparison.metric is not None:
+        return f"{to_printable(comparison.metric.name)} {format_value(in_loss, comparison.target)}"
+    if comparison.score == "accuracy":
+        return f"{format_value(in_percent, comparison.target)} test accuracy"
+    return f"test loss {format_value(in_loss, comparison.target)}"
 
 
-def _compare_times(method: MethodResult, over_best: Speedup, comparison: Comparison) -> str:
-    """Return the verdict on the fastest decentralized method of a comparison that has a clock and a baseline."""
+def _compare_times(method: MethodResult, over_best: Speedup, comparison: Comparison) -> list[str]:
+    """Return the sentences on the fastest decentralized method of a comparison that has a clock and a baseline."""
     baselines = {baseline.name: baseline for baseline in comparison.methods if baseline.baseline}
 
     def describe(speedup: Speedup, title: str = "") -> str:
         name = f"{title}{format_name(speedup.over)}"
         if speedup.median is None:
-            return f"beats {name}, which did not reach it{_describe_missed_seeds(baselines[speedup.over])}"
+            return f"It beats {name}, which {_describe_miss(baselines[speedup.over])}."
         if has_hardly_begun(baselines[speedup.over], comparison):
-            return f"{'is ahead of' if speedup.median > 1 else 'is behind'} {name}, which has hardly begun to learn"
-        return describe_outcome(speedup, name)
+            return f"It {'is ahead of' if speedup.median > 1 else 'is behind'} {name}, which has hardly begun to learn."
+        return f"It {describe_outcome(speedup, name)}."
 
-    goal = "the same loss" if comparison.target is None else describe_target(comparison)
-    subject = f"To reach {goal}, {format_name(method.name)}{_describe_lost_seeds(method)}"
-    best = describe(over_best, "the best centralized method, ")
+    opening = f"Fastest to {describe_goal(comparison)}, baselines aside: {format_name(method.name)}."
+    best = describe(over_best, "the best baseline, ")
     if method.over_ddp is None:
-        verdict = f"{subject} {best}. DDP was not run."
-    elif method.over_ddp.over != over_best.over:
-        verdict = f"{subject} {describe(method.over_ddp)}. It {best}."
-    else:
-        others = "did better" if len(baselines) > 1 else "was run"
-        verdict = f"{subject} {describe(method.over_ddp)}. No other centralized method {others}."
-    fewer, more = sorted((over_best, method.over_ddp or over_best), key=lambda speedup: speedup.pairs)
-    if method.over_one_node and _beats_ddp(alone := baselines[method.over_one_node.over]):
-        assert alone.over_ddp is not None
-        verdict += f" One node that sends nothing beats {format_name(alone.over_ddp.over)} too"
-        if alone.over_ddp.pairs < min(more.pairs, FEWEST_PAIRS):
-            verdict += f" (at {alone.over_ddp.pairs} of the {more.pairs} seeds)"
-        is_named = method.over_one_node.over == over_best.over
-        verdict += "." if is_named else f"; {format_name(method.name)} {describe(method.over_one_node)}."
-    if fewer.pairs < FEWEST_PAIRS:
-        compared = "this comparison" if more.pairs < FEWEST_PAIRS else f"the comparison with {format_name(fewer.over)}"
-        verdict += f" It takes {FEWEST_PAIRS} seeds to show a difference, and {compared} has {fewer.pairs}."
-    return verdict
+        return [opening, best]
+    if method.over_ddp.over != over_best.over:
+        return [opening, describe(method.over_ddp), best]
+    return [opening, describe(over_best), f"No other baseline {'did better' if len(baselines) > 1 else 'was run'}."]
 
 
-def _beats_ddp(method: MethodResult) -> bool:
-    over_ddp = method.over_ddp
-    return over_ddp is not None and method.has_arrived and (over_ddp.median is None or over_ddp.median > 1)
-
-
-def _compare_rounds(fastest: list[MethodResult], comparison: Comparison) -> str:
-    """Return the verdict on the fastest decentralized methods of a comparison that lacks a clock or a baseline."""
-
-    def describe(baseline: MethodResult) -> str:
-        if baseline.rounds_to_target is None:
-            return f"did not reach it{_describe_missed_seeds(baseline)}"
-        return f"took {_format_cost(baseline, comparison)}"
-
-    success = f"{_join_names(fastest)} reached {describe_target(comparison)} in {_format_cost(fastest[0], comparison)}"
-    best = find_best_baseline(comparison.methods, "rounds_to_target")
-    if best is None:
-        return f"{success}. No centralized method was run."
-    ddp = find_ddp(comparison.methods)
-    if ddp is not None and ddp is not best:
-        success += f", and {format_name(ddp.name)} {describe(ddp)}"
-    return f"{success}. The best centralized method, {format_name(best.name)}, {describe(best)}."
-
-
-def describe_target(comparison: Comparison) -> str:
-    """Describe the target, such as `the target of 95.0% test accuracy`."""
-    if comparison.target is None:
-        return "no target"
-    score = describe_script_target(comparison) if comparison.script else _format_score(comparison, comparison.target)
-    return f"the target of {score}"
-
-
-def _find_fastest(comparison: Comparison, methods: list[MethodResult]) -> list[MethodResult]:
-    """Return the methods with the lowest cost of reaching the target, decentralized ones first."""
-    lowest_cost = min((tables.cost_to_target(method, comparison) for method in methods), default=math.inf)
-    fastest = [method for method in methods if tables.cost_to_target(method, comparison) == lowest_cost < math.inf]
-    return sorted(fastest, key=lambda method: method.baseline)
-
-
-def _join_names(methods: list[MethodResult]) -> str:
-    """Join the names of methods as `a, b and c`."""
-    *others, last = (format_name(method.name) for method in methods)
-    return f"{', '.join(others)} and {last}" if others else last
-
-
-def _name_baselines(methods: list[MethodResult]) -> str:
-    return f"centralized baseline{'s' if len(methods) > 1 else ''} {_join_names(methods)}"
-
-
-def _describe_partial_success(comparison: Comparison, *, baseline: bool | None = None) -> str:
-    """Return ` in more than half of its seeds` if a method reached the target at some seed, and else nothing.
+def _compare_costs(decentralized: list[MethodResult], rivals: list[MethodResult], comparison: Comparison) -> list[str]:
+    """Return the sentences on a target that was reached, if there is no speed-up to give.
 
     Args:
-        baseline: True to consider only the baselines, False only the other methods, None all.
+        decentralized: the fastest first.
+        rivals: DDP and the best baseline, which comes last.
     """
-    selected = [method for method in comparison.methods if baseline is None or method.baseline == baseline]
-    has_success = any(run.rounds_to_target is not None for method in selected for run in method.per_seed)
-    return " in more than half of its seeds" if has_success else ""
+
+    def describe(baseline: MethodResult) -> str:
+        has_missed = baseline.rounds_to_target is None
+        return _describe_miss(baseline) if has_missed else f"took {_format_cost(baseline, comparison)}"
+
+    costs = [tables.cost_to_target(method, comparison) for method in decentralized]
+    fastest = [method for method, cost in zip(decentralized, costs, strict=True) if cost == costs[0] < math.inf]
+    goal = describe_goal(comparison)
+    if fastest:
+        opening = f"{_join_names(fastest)} reached {goal} in {_format_cost(fastest[0], comparison)}."
+    else:
+        opening = f"No decentralized method reached {goal}{_describe_partial_success(decentralized)}."
+    if not rivals:
+        return [opening, "No baseline was run."]
+    *others, best = rivals
+    sentences = [f"{format_name(ddp.name)} {describe(ddp)}." for ddp in others]
+    return [opening, *sentences, f"The best baseline, {format_name(best.name)}, {describe(best)}."]
 
 
-def _format_score(comparison: Comparison, value: float, *, is_metric: bool = False) -> str:
-    """Format a value of the main score with its name, or with `is_metric` a value of the user's own score."""
-    if (is_metric or comparison.score == "metric") and comparison.metric is not None:
-        return f"{to_printable(comparison.metric.name)} {format_value(in_loss, value)}"
-    text = f"{format_value(in_percent, value)} test accuracy"
-    return text if comparison.score == "accuracy" else f"test loss {format_value(in_loss, value)}"
+def _compare_scores(ranked: list[MethodResult], baselines: list[MethodResult], comparison: Comparison) -> list[str]:
+    """Return the sentences on the main score at the end, if there is no target or no method has reached it.
+
+    Args:
+        ranked: the decentralized methods that have a score, the best first.
+        baselines: the baseline with the best score, if any has one.
+    """
+    column = select_scores(comparison)[0]
+    sentences = []
+    if comparison.target is not None:
+        seeds = _describe_partial_success(comparison.methods)
+        sentences.append(f"No method reached {describe_goal(comparison)}{seeds}.")
+    if ranked:
+        score = _format_score(ranked[0], column)
+        winners = _join_names([method for method in ranked if _format_score(method, column) == score])
+        sentences.append(f"Best {column.noun} {_describe_end(comparison)}: {score}, by {winners}.")
+    else:
+        sentences.append("No decentralized method finished." if baselines else "No run finished.")
+    if baselines:
+        name, score = format_name(baselines[0].name), _format_score(baselines[0], column)
+        sentences.append(f"The best baseline, {name}, ends at {score if ranked else f'{column.noun} {score}'}.")
+    sentences += _describe_further_result(ranked, comparison)[:1]
+    if ranked and _format_score(ranked[-1], column) != _format_score(ranked[0], column):
+        name, score = format_name(ranked[-1].name), _format_score(ranked[-1], column)
+        sentences.append(f"The worst, {name}, ends at {score}.")
+    return sentences[:3]
+
+
+def _describe_further_result(ranked: list[MethodResult], comparison: Comparison) -> list[str]:
+    """Return a sentence on each of `_FURTHER_RESULTS` that the table has, and in which the methods differ."""
+    columns = {column.key: column for column in select_columns(comparison)}
+    sentences = []
+    for key, (choose, sentence) in _FURTHER_RESULTS.items():
+        methods = comparison.methods if key == "final_sharpness" else ranked
+        values = {method.name: value for method in methods if key in columns and (value := getattr(method, key))}
+        if len(set(values.values())) < 2:
+            continue
+        if key != "bytes_per_node" or values.get(ranked[0].name, 0) > _NOTABLE_FACTOR * min(values.values()):
+            method = next(each for each in methods if values.get(each.name) == choose(values.values()))
+            value = _format_score(method, columns[key])
+            score = _format_score(method, select_scores(comparison)[0])
+            sentences.append(sentence.format(name=format_name(method.name), value=value, score=score))
+    return sentences
+
+
+def _rank(methods: Sequence[MethodResult], column: Column) -> list[MethodResult]:
+    """Return the methods that have a value in a column, the best first."""
+    known = [method for method in methods if read_value(method, column) is not None]
+    return sorted(known, key=lambda method: read_value(method, column) or 0.0, reverse=column.better == "higher")
+
+
+def _describe_end(comparison: Comparison) -> str:
+    if comparison.budget_s:
+        return f"after {format_value(in_seconds, comparison.budget_s)}"
+    if any(method.staleness_counts for method in comparison.methods):  # an asynchronous method has no rounds
+        return "at the end"
+    return f"after {comparison.rounds:,} rounds"
+
+
+def _join_names(methods: Sequence[MethodResult]) -> str:
+    """Join the names of methods as `a and b`, or as `a and 2 others`."""
+    first, *others = (format_name(method.name) for method in methods)
+    return f"{first} and {len(others)} others" if len(others) > 1 else " and ".join([first, *others])
+
+
+def _describe_partial_success(methods: Sequence[MethodResult]) -> str:
+    """Return ` in most of its seeds` if one of some methods reached the target at some seed, and else nothing."""
+    has_success = any(run.rounds_to_target is not None for method in methods for run in method.per_seed)
+    return " in most of its seeds" if has_success else ""
+
+
+def _format_score(method: MethodResult, column: Column) -> str:
+    return format_value(column.quantity, read_value(method, column))
 
 
 def _format_cost(method: MethodResult, comparison: Comparison) -> str:
-    """Format a method's seconds or rounds to the target, and in brackets the seeds that failed or missed it."""
-    timed = comparison.clock != "none"
-    seconds = method.seconds_to_target
-    rounds = method.rounds_to_target
-    text = format_value(in_seconds, seconds) if timed else f"{format_value(in_rounds, rounds)} rounds"
-    return text + _describe_lost_seeds(method)
+    """Format a method's seconds to the target with their clock, or without a clock its rounds."""
+    if comparison.clock == "none":
+        return f"{format_value(in_rounds, method.rounds_to_target)} rounds"
+    return f"{format_value(in_seconds, method.seconds_to_target)} of {CLOCKS[comparison.clock]}"
 
 
-def _describe_lost_seeds(method: MethodResult) -> str:
-    """Count the seeds that failed or missed the target, such as ` (1 of 6 seeds diverged)`; empty if none did."""
-    missed = len([run for run in method.per_seed if not (run.failure or run.rounds_to_target or run.efficiency)])
-    misses = f"{NOT_REACHED} by {missed} of {len(method.per_seed)} seeds" if missed else ""
-    notes = ", ".join(note for note in (describe_failures(method), misses) if note)
-    return f" ({notes})" if notes else ""
-
-
-def _describe_missed_seeds(method: MethodResult) -> str:
-    """Count the seeds that missed the target, such as ` in 2 of 3 seeds`; empty if all did."""
+def _describe_miss(method: MethodResult) -> str:
+    """Say that a method did not reach the target, and in how many seeds unless in all."""
     missing = count_missing(method, "rounds_to_target").total()
     seeds = len(method.per_seed)
-    return f" in {missing} of {seeds} seeds" if missing < seeds else ""
-
-
-def _describe_final_scores(comparison: Comparison) -> str:
-    """Return the verdict on a comparison in which no method reached a target: name the best final score."""
-    column = select_columns(comparison)[0]
-    opening = "No target was set"
-    if comparison.target is not None:
-        opening = f"No method reached {describe_target(comparison)}{_describe_partial_success(comparison)}"
-    scores = [read_value(method, column) for method in comparison.methods]
-    known = [score for score in scores if score is not None]
-    if not known:
-        return f"{opening}, and no run finished."
-    best = max(known) if column.better == "higher" else min(known)
-    winners = [method for method in comparison.methods if read_value(method, column) == best]
-    winners.sort(key=lambda method: method.baseline)
-    name = f"the {_name_baselines(winners)}" if winners[0].baseline else _join_names(winners)
-    if comparison.budget_s:
-        when = f"after {format_value(in_seconds, comparison.budget_s)}"
-    elif any(method.staleness_counts for method in comparison.methods):  # an asynchronous method has no rounds
-        when = "at the end of all runs"
-    else:
-        when = f"after {comparison.rounds:,} rounds"
-    best_score = _format_score(comparison, best, is_metric=column.key == "final_metric")
-    return f"{opening}; {when} {name} {'was' if len(winners) == 1 else 'were'} best, with {best_score}."
+    return f"did not reach it in {missing} of {seeds} seeds" if missing < seeds else "did not reach it"

@@ -18,14 +18,17 @@ from decentral.experiment.report.estimates import (
     find_reference_method,
 )
 from decentral.experiment.report.grids import build_grids
-from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
 from decentral.experiment.report.page import draw_main_curves, write_page
 from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.series import read_series
+from decentral.experiment.report.sweep_verdict import build_sweep_verdict
 from decentral.experiment.report.swept_figures import choose_panels, draw_panel
+from decentral.experiment.report.swept_names import unify_names
 from decentral.experiment.report.tuning_table import describe_tuning
+from decentral.experiment.report.verdict import Verdict
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings
 from decentral.experiment.results.reading import read_comparison
@@ -59,11 +62,19 @@ class JointReport:
     @cached_property
     def table(self) -> EstimateTable:
         """All results, with their ranges and intervals."""
-        return build_estimates(self.points, self.joint.list_names())
+        names = self.joint.list_names()
+        if self.sweep:
+            names = unify_names([point.comparison for point in self.points], names)
+        return build_estimates(self.points, names)
+
+    @cached_property
+    def verdict(self) -> Verdict:
+        """The answer of all comparisons together, with the caveats of each."""
+        return build_sweep_verdict(self.points, self.table, self.missing)
 
     def describe_clock(self) -> str:
         """Return a sentence on what kind of time the comparisons have."""
-        words = {"wall": "real", "virtual": "virtual", "none": "not measured"}
+        words = {"wall": "wall time", "virtual": "virtual time", "none": "not measured"}
         return f"Times are {' or '.join({words[point.comparison.clock]: None for point in self.points})}."
 
     def describe_reference(self) -> str:
@@ -103,11 +114,14 @@ class JointReport:
             figures=[(title, Markup(render_svg(picture, name, title))) for name, title, picture in figures],
             left_out=left_out,
             grids=build_grids(table),
-            verdicts={
-                point.title: [build_headline(point.comparison), *describe_tuning(point.comparison)]
-                for point in self.points
-            },
+            verdicts={point.title: _describe_point(point) for point in self.points},
         )
+
+
+def _describe_point(point: Point) -> list[str]:
+    """Return the verdict of one comparison, its caveats, and how its methods were tuned."""
+    verdict = build_verdict(point.comparison)
+    return [verdict.answer, *(caveat.text for caveat in verdict.caveats), *describe_tuning(point.comparison)]
 
 
 def read_joint_report(folders: Sequence[Path]) -> JointReport:

@@ -6,7 +6,7 @@ table on its page, and `terminal_table.py` shows the same rows.
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from decentral.experiment.report import tables
 from decentral.experiment.report.columns import Column, select_scores
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
 from decentral.experiment.report.quantities import format_name
+from decentral.experiment.report.scopes import join_scopes
 from decentral.experiment.report.tables import Cell, Row
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.method_result import MethodResult
@@ -50,7 +51,8 @@ class JointComparison:
     @property
     def score(self) -> Column:
         """Column of the main score, which the cells show."""
-        return self._scores[0]
+        column = self._scores[0]
+        return replace(column, scope=join_scopes(column.key, self.comparisons.values()))
 
     @property
     def _scores(self) -> list[Column]:

@@ -5,6 +5,7 @@
 
 from functools import cache
 from importlib import resources
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,21 +15,23 @@ from markupsafe import Markup
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
-from decentral.experiment.report.columns import select_columns
+from decentral.experiment.report.columns import OPTIMIZATION_COLUMNS, select_columns, select_scores
 from decentral.experiment.report.figures import (
     DRAWN_EDGES,
     DRAWN_NODES,
     TITLES,
     Series,
     choose_color,
+    describe_model,
     draw_curves,
     format_title,
     topology_svg,
 )
-from decentral.experiment.report.headline import build_headline, describe_target
+from decentral.experiment.report.headline import build_verdict, describe_target
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import format_name, format_value, in_seconds, to_printable
-from decentral.experiment.report.series import read_series, shows_worst_node
+from decentral.experiment.report.scopes import shows_worst_node
+from decentral.experiment.report.series import read_series
 from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.throughput_section import build_throughput_section
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
@@ -67,7 +70,7 @@ def write_report(folder: Path) -> Path:
         folder,
         "report.html.j2",
         comparison=comparison,
-        summary=build_headline(comparison),
+        verdict=build_verdict(comparison),
         failed=[failed for method in series for failed in method.failed],
         columns=select_columns(comparison),
         rows=list(zip(tables.build_rows(comparison), series, strict=True)),
@@ -139,16 +142,22 @@ def _choose_objective_curves(series: list[Series]) -> list[tuple[str, str]]:
     """Return the quantities (x, y) of the figures of the training objective, as far as it was measured."""
     measured = {key for method in series for key, values in method.values.items() if np.isfinite(values).any()}
     objective = "suboptimality" if "suboptimality" in measured else "objective"
-    pairs = [("round", objective), ("bytes_per_node", objective), ("round", "distance_to_optimum")]
+    pairs = [("round", "distance_to_optimum"), ("round", objective), ("bytes_per_node", objective)]
     return [(x, y) for x, y in pairs if y in measured]
 
 
 def draw_main_curves(comparison: Comparison, series: list[Series]) -> list[tuple[str, str, Picture]]:
     """Draw the large figures of the section "Curves"; return a name, the title and the picture of each."""
     figures = []
-    for x, y in [*_choose_curves(comparison), *_choose_objective_curves(series)]:
-        name = format_title(y, comparison.metric)
-        title = f"{name if y == 'metric' else name.capitalize()} against {format_title(x)}"
+    measurement = series[0].measurement
+    groups = [_choose_curves(comparison), _choose_objective_curves(series)]
+    if select_scores(comparison)[0] in OPTIMIZATION_COLUMNS:
+        groups.reverse()
+    for x, y in chain(*groups):
+        name = format_title(y, measurement)
+        model = describe_model(y, measurement)
+        subject = (name if y == "metric" else name.capitalize()) + (f" ({model})" if model else "")
+        title = f"{subject} against {format_title(x, measurement)}"
         target = comparison.target if y == comparison.score else None
         figures.append((f"{y}-{x}", title, draw_curves(series, x, y, target=target)))
     return figures

@@ -16,8 +16,8 @@ from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison
 
 CAPTION = (
-    "Predicted in virtual time from the experiment's clock section alone, with DDP as all-reduce. Steps/s are those of "
-    "the median node; errors are predicted / measured - 1."
+    "Predicted in virtual time from the experiment's clock section alone, with DDP as all-reduce; measured in wall "
+    "time. Steps/s are those of the median node; errors are predicted / measured - 1."
 )
 
 

@@ -13,8 +13,9 @@ import numpy as np
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
-from decentral.experiment.report.figures import COLORS, TITLES, Series
+from decentral.experiment.report.figures import COLORS, TITLES, Measurement, Series
 from decentral.experiment.report.quantities import format_name
+from decentral.experiment.report.scopes import CLOCKS, WORST_NODE, describe_final_model, shows_worst_node
 from decentral.experiment.results.arrivals import find_worst
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.evaluation import Evaluation
@@ -39,6 +40,8 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
         ConfigError: a file is missing, or has other content than a run writes.
     """
     series = []
+    model = WORST_NODE if shows_worst_node(comparison) else describe_final_model(comparison)
+    measurement = Measurement(CLOCKS[comparison.clock], model, comparison.metric)
     palettes = {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
     # In the order of the experiment, so that a method has the same color in each of its reports.
     methods = [*comparison.methods, comparison.limit] if comparison.limit else comparison.methods
@@ -54,13 +57,8 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
         values = align_runs(runs, method.steps_per_round)
         color, marker = styles[method.name]
         dashed = method.baseline
-        series.append(Series(format_name(method.name), color, marker, dashed, values, failed, comparison.metric))
+        series.append(Series(format_name(method.name), color, marker, dashed, values, failed, measurement))
     return series
-
-
-def shows_worst_node(comparison: Comparison) -> bool:
-    """Whether the curves show the worst node's scores, as they do if every node must reach the target."""
-    return comparison.target is not None and comparison.target_model != "merged"
 
 
 def _with_worst_node_scores(row: Evaluation, comparison: Comparison) -> Evaluation:

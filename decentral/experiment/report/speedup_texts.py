@@ -45,18 +45,18 @@ def describe_missing_speedup(method: MethodResult, speedup: Speedup | None) -> s
 
 
 def describe_outcome(speedup: Speedup, baseline: str) -> str:
-    """Return the predicate of a sentence about a method, such as `is 2.10x as fast as ddp (95% interval: 1.90 – 2.75)`.
+    """Return the predicate of a sentence about a method, such as `is 2.10x as fast as ddp (95% CI 1.90 – 2.75)`.
 
     Args:
         speedup: must have a median.
         baseline: the words that name the baseline in the sentence.
     """
-    times = f"{format_value(in_times, speedup.median)} as fast"
+    times = format_value(in_times, speedup.median)
     if speedup.pairs < FEWEST_PAIRS:
-        return f"is {times} as {baseline}"
-    interval = f"{CONFIDENCE:.0%} interval: {format_interval(speedup)}"
+        return f"is {times} as fast as {baseline}"
+    interval = f"{CONFIDENCE:.0%} CI {format_interval(speedup)}"
     if speedup.finding == "faster":
-        return f"is {times} as {baseline} ({interval})"
+        return f"is {times} as fast as {baseline} ({interval})"
     verb = "is slower than" if speedup.finding == "slower" else "ties with"
     return f"{verb} {baseline} ({times}; {interval})"
 

@@ -169,4 +169,5 @@ def _set_y_axis(axes: Axes, panel: Panel) -> None:
     axes.yaxis.set_major_formatter(FuncFormatter(format_number))
     title = panel.y.title
     scale = "" if not is_log else ", log scale" if len(title) < 24 else "\nlog scale"
-    axes.set_ylabel(title[0].lower() + title[1:] + scale, color=INK)
+    scope = f"\n({panel.y.scope})" if panel.y.scope else ""
+    axes.set_ylabel(title[0].lower() + title[1:] + scale + scope, color=INK)

@@ -12,6 +12,7 @@ from decentral.experiment.report.joint_report import JointReport
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.tables import (
     Cell,
@@ -37,7 +38,8 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     all_columns = select_columns(comparison)
     columns = _select_fitting_columns(comparison, all_columns)
     rows = build_rows(comparison, columns)
-    notes = [build_caption(comparison), *build_notes(comparison, columns), *describe_tuning(comparison)]
+    notes = [build_caption(comparison), *_describe_scopes(comparison), *build_notes(comparison, columns)]
+    notes += describe_tuning(comparison)
     notes += describe_transports(comparison)
     if len(columns) < len(all_columns):
         notes.append("The report has further columns.")
@@ -46,6 +48,14 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     network = comparison.network
     heading = f"{network.kind}: {describe_network(network)}" if network else ""
     return TerminalTable(heading, _list_titles(columns), [_format_row(row) for row in rows], caption)
+
+
+def _describe_scopes(comparison: Comparison) -> list[str]:
+    """Return sentences on the clock and on whose scores are shown, for which a terminal's titles have no room."""
+    sentences = [] if comparison.clock == "none" else [f"Times are {CLOCKS[comparison.clock]}."]
+    if not comparison.script and any(method.has_averaged_model for method in comparison.methods):
+        sentences.append("Final scores are the averaged model's.")
+    return sentences
 
 
 def _select_fitting_columns(comparison: Comparison, columns: list[Column]) -> list[Column]:
@@ -116,7 +126,7 @@ def build_joint_table(joint: JointComparison) -> TerminalTable:
             title.append("\nbaseline", style="dim")
         rows.append([title, *map(_format_entry, entries)])
     titles = ["Method", *map(to_printable, joint.comparisons)]
-    return TerminalTable(joint.score.title, titles, rows, Text("\n".join(build_captions(joint)), style="dim"))
+    return TerminalTable(joint.score.heading, titles, rows, Text("\n".join(build_captions(joint)), style="dim"))
 
 
 def _format_name(row: Row) -> Text:

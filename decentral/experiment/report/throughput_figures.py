@@ -49,11 +49,12 @@ class ThroughputSeries:
 
 
 @matplotlib.rc_context(RC_PARAMS)
-def throughputs_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: str) -> str:
+def throughputs_svg(series: Sequence[ThroughputSeries], *, clock: str, prefix: str, label: str) -> str:
     """Draw a row for each method with a dot for each node, node 0 highest, and a line at the median.
 
     Args:
         series: methods, each with the throughput of at least one node.
+        clock: the words for the clock, such as `virtual time`.
         prefix: starts every id in the figure; unique in the page.
         label: text for screen readers.
     """
@@ -68,7 +69,7 @@ def throughputs_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: s
     style_axes(axes)
     axes.set_axisbelow(True)
     axes.tick_params(axis="y", length=0)
-    axes.set_xlabel(f"steps per second of each node{', log scale' if is_log else ''}", color=INK)
+    axes.set_xlabel(f"steps per second of each node ({clock}){', log scale' if is_log else ''}", color=INK)
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value, percent=False)))
     axes.xaxis.set_minor_formatter(NullFormatter())
     return render_svg(figure, prefix, label)

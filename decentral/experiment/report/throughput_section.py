@@ -13,6 +13,7 @@ from markupsafe import Markup
 from decentral.experiment.report import tables
 from decentral.experiment.report.figures import Series
 from decentral.experiment.report.quantities import format_name, format_value, in_percent, in_rate, to_printable
+from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.throughput_figures import (
     MAX_STALENESS,
     ThroughputSeries,
@@ -57,8 +58,10 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
     all_series = [_build_series(method, method_series) for method, method_series in zip(methods, series, strict=True)]
     timed = [method_series for method_series in all_series if np.isfinite(method_series.throughputs).any()]
     stale = [method_series for method_series in all_series if method_series.staleness_histogram.any()]
+    clock = CLOCKS[comparison.clock]
+    paces = throughputs_svg(timed, clock=clock, prefix="paces", label=_describe_throughputs(timed)) if timed else ""
     return ThroughputSection(
-        paces=Markup(throughputs_svg(timed, prefix="paces", label=_describe_throughputs(timed)) if timed else ""),
+        paces=Markup(paces),
         staleness=Markup(staleness_svg(stale, prefix="staleness", label=_describe_staleness(stale)) if stale else ""),
         counts=_describe_staleness_unit(asynchronous),
         hubs=[format_name(method.name) for method in asynchronous if is_hub_method(method)],

@@ -51,6 +51,10 @@ class SeedResult(Document):
     worst_node_metric: float | None = None
     final_objective: float | None = None
     """The training objective after the last round; null unless `diagnostics` has it."""
+    final_distance_to_optimum: float | None = None
+    """||xbar - x*|| after the last round; null unless the optimum is known, and in older documents."""
+    final_sharpness: float | None = None
+    """tr H after the last round; null unless `diagnostics` has sharpness, and in older documents."""
     has_averaged_model: bool = True
     """False if nodes keep separate models; the final scores are then means over the nodes."""
     consensus_distance: float | None
@@ -162,6 +166,8 @@ class MethodResult(Document):
     """The user's own score after the last round; null if the experiment has no `metric:`."""
     worst_node_metric: float | None = None
     final_objective: float | None = None
+    final_distance_to_optimum: float | None = None
+    final_sharpness: float | None = None
     rounds_to_target: float | None
     seconds_to_target: float | None
     bytes_to_target: float | None

@@ -37,6 +37,8 @@ MEASURES = (
 """Fields of `SeedResult` whose median and spread over the seeds every `MethodResult` has."""
 METRIC_MEASURES = ("final_metric", "worst_node_metric")
 """Fields that only runs with the user's own score have."""
+DIAGNOSTIC_MEASURES = ("final_objective", "final_distance_to_optimum", "final_sharpness")
+"""Fields that only runs with certain `diagnostics`, or with a known optimum, have."""
 BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "samples_per_second")
 """Fields that only runs with `adaptive_batch` have."""
 SCRIPT_MEASURES = ("waited_s", "step_bytes")
@@ -88,6 +90,8 @@ def summarize_run(
         final_metric=last.metric if last else None,
         worst_node_metric=find_worst(last.node_metrics, metric.better == "higher") if last and metric else None,
         final_objective=last.objective if last else None,
+        final_distance_to_optimum=last.distance_to_optimum if last else None,
+        final_sharpness=last.hessian_trace if last else None,
         has_averaged_model=all(row.has_averaged_model for row in rows),
         consensus_distance=last.consensus_distance if last else None,
         rounds_to_target=reached.row.round if reached else None,
@@ -148,8 +152,9 @@ def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None
     if any(run.waited_s is not None for run in runs):
         for name in SCRIPT_MEASURES:
             spreads[name] = _spread(_read_values(runs, name), name)
-    if any(run.final_objective is not None for run in runs):
-        spreads["final_objective"] = _spread(_read_values(runs, "final_objective"), "final_objective")
+    for name in DIAGNOSTIC_MEASURES:
+        if any(getattr(run, name) is not None for run in runs):
+            spreads[name] = _spread(_read_values(runs, name), name)
     if metric is not None:
         for name in METRIC_MEASURES:
             spreads[name] = _spread(_read_values(runs, name), name, is_higher_better=metric.better == "higher")

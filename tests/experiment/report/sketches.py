@@ -19,6 +19,7 @@ import pytest
 from rich.text import Text
 
 from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.tables import build_rows
 from decentral.experiment.report.terminal_table import build_comparison_table
@@ -117,6 +118,10 @@ def write_comparison(folder: Path, sketches: list[Sketch] = EVERY, **changes: An
         methods = compare_with_best_baseline(methods)
     (folder / COMPARISON_FILE).write_text((comparison := Comparison(**plain, methods=methods)).model_dump_json())
     return comparison
+
+
+def list_caveats(comparison: Comparison) -> list[str]:
+    return [caveat.text for caveat in build_verdict(comparison).caveats]
 
 
 class Checker(HTMLParser):

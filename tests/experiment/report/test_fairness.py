@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 import decentral
-from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.tables import build_full_caption
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
-from tests.experiment.report.sketches import write_comparison
+from tests.experiment.report.sketches import list_caveats, write_comparison
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 ONE_NODE = {"algorithm": "allreduce", "nodes": 1}
@@ -49,28 +49,25 @@ def compare(folder: Path, **settings: Any) -> Comparison:
     ids=["momentum", "equal", "batch", "optimizer"],
 )
 def test_the_verdict_says_where_the_sides_differ(settings: Any, difference: str | None, tmp_path: Path) -> None:
-    verdict = build_headline(compare(tmp_path, **settings))
+    verdict = " ".join(list_caveats(compare(tmp_path, **settings)))
     assert verdict.partition(" differ in ")[2].startswith(difference) if difference else "differ in" not in verdict
 
 
 @pytest.mark.parametrize(
-    ("round_s", "ending"),
+    ("round_s", "caveat"),
     [
-        (0.5, r"centralized method, rival \([^)]*\)\."),
-        (
-            0.05,
-            r"rival \([^)]*\)\. One node that sends nothing beats DDP too; ours is [456]\.\d+x as fast as one node .*",
-        ),
-        (0.02, r"centralized method, one node \([^)]*\)\. One node that sends nothing beats DDP too\."),
+        (0.5, ""),
+        (0.05, r"One node that sends nothing beats DDP; ours is [456]\.\d+x as fast as one node .*"),
+        (0.02, r"One node that sends nothing beats DDP; ours is [12]\.\d+x as fast as one node .*"),
     ],
     ids=["slower than DDP", "faster than DDP", "the best"],
 )
-def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, ending: str, tmp_path: Path) -> None:
+def test_the_verdict_names_one_node_whenever_it_beats_ddp(round_s: float, caveat: str, tmp_path: Path) -> None:
     alone = replace(DDP, name="one node", algorithm="allreduce", round_s=round_s)
     comparison = write_comparison(tmp_path, [OURS, alone, replace(RIVAL, round_s=0.03), DDP], seeds=SIX)
     methods = [each.model_copy(update={"nodes": 1}) if each.name == alone.name else each for each in comparison.methods]
-    verdict = build_headline(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
-    assert re.search(f"{ending}$", verdict), verdict
+    caveats = list_caveats(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
+    assert re.fullmatch(caveat, " ".join(caveats))
 
 
 @pytest.mark.parametrize("rival_seeds", [6, 1])
@@ -81,7 +78,7 @@ def test_the_verdict_says_if_one_node_ran_at_fewer_seeds(rival_seeds: int, tmp_p
     once = once.model_copy(update={"nodes": 1, "per_seed": once.per_seed[:1]})
     rival = rival.model_copy(update={"per_seed": rival.per_seed[:rival_seeds]})
     methods = compare_with_best_baseline([ours, once, rival, ddp])
-    assert "beats DDP too (at 1 of the 6 seeds);" in build_headline(comparison.model_copy(update={"methods": methods}))
+    assert "beats DDP (at 1 of the 6 seeds);" in list_caveats(comparison.model_copy(update={"methods": methods}))[0]
 
 
 @pytest.mark.parametrize("rival", ["rival", "DDP"])
@@ -91,9 +88,11 @@ def test_the_verdict_names_the_rival_that_has_too_few_seeds(rival: str, tmp_path
         each.model_copy(update={"per_seed": each.per_seed[:1]}) if each.name == rival else each
         for each in comparison.methods
     ]
-    verdict = build_headline(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
-    assert verdict.count("95% interval") == 1
-    assert verdict.endswith(f"It takes 6 seeds to show a difference, and the comparison with {rival} has 1.")
+    verdict = build_verdict(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
+    assert verdict.answer.count("95% CI") == 1
+    assert verdict.caveats == [
+        ("few seeds", f"It takes 6 seeds to show a difference, and the comparison with {rival} has 1.")
+    ]
 
 
 def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -> None:
@@ -108,8 +107,9 @@ def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -
         baselines=[ONE_NODE, {"algorithm": "allreduce"}],
         clock={"latency_s": 0.1, "rate_bit_s": None},
     )
-    verdict = build_headline(comparison)
+    verdict = build_verdict(comparison).answer
     assert "is ahead of allreduce, which has hardly begun to learn. It is 0." in verdict
-    assert "as the best centralized method, one node. One node that sends nothing beats allreduce too." in verdict
+    assert verdict.endswith("as the best baseline, one node.")
+    assert list_caveats(comparison)[0].startswith("One node that sends nothing beats allreduce;")
     assert "allreduce has hardly begun to learn" in build_full_caption(comparison)
     assert comparison.methods[1].bytes_per_node == 0

@@ -11,7 +11,8 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.experiment.report.columns import select_columns, sort_by_importance
 from decentral.experiment.report.figures import topology_svg
-from decentral.experiment.report.page import build_headline, write_report
+from decentral.experiment.report.headline import build_verdict
+from decentral.experiment.report.page import write_report
 from decentral.experiment.report.quantities import format_value, in_bytes, in_seconds
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.tables import build_notes, build_plain_rows, build_rows
@@ -215,7 +216,7 @@ def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path)
     assert not any(cell.best for cell in row.cells)
     assert row.name != build_rows(comparison)[0].name
     assert "not reached by 2 of 3 seeds" in checked(tmp_path, comparison)
-    assert "test accuracy, dsgd on" in build_headline(comparison)
+    assert "baselines aside: dsgd on" in build_verdict(comparison).answer
 
 
 def test_older_documents_are_read_with_every_seed_counted(tmp_path: Path) -> None:
@@ -233,7 +234,7 @@ def test_a_baseline_that_never_gets_there_is_named(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [sure, Sketch("ddp", "ddp", fails_at={0: 40, 1: 40})])
     assert comparison.methods[0].speedup_vs_ddp is None
     assert build_rows(comparison)[0].cells[-1].text == "ddp not reached"
-    assert "sure beats ddp, which did not reach it in 2 of 3 seeds." in build_headline(comparison)
+    assert "sure. It beats ddp, which did not reach it in 2 of 3 seeds." in build_verdict(comparison).answer
 
 
 def test_a_target_of_zero_is_a_target(tmp_path: Path) -> None:

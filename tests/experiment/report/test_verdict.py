@@ -8,31 +8,31 @@ import pytest
 
 from decentral.experiment.report.columns import select_columns
 from decentral.experiment.report.console import print_captioned
-from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.tables import build_rows
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
-from tests.experiment.report.sketches import EVERY, Sketch, printed, write_comparison
+from tests.experiment.report.sketches import EVERY, Sketch, list_caveats, printed, write_comparison
 
-GOAL = "To reach the target of 93.0% test accuracy, ours"
-INTERVAL = r"95% interval: [\d.]+( – [\d.]+)?"
+GOAL = "Fastest to 93.0% test accuracy, baselines aside: ours. It"
+INTERVAL = r"95% CI [\d.]+( – [\d.]+)?"
 
 
 @pytest.mark.parametrize(
     ("round_s", "outcome"),
     [
-        (0.04, rf"is [345]\.\d\dx as fast as the best centralized method, rival \({INTERVAL}\)"),
-        (0.01, rf"ties with the best centralized method, rival \([01]\.\d\dx as fast; {INTERVAL}\)"),
-        (0.0025, rf"is slower than the best centralized method, rival \(0\.[23]\dx as fast; {INTERVAL}\)"),
+        (0.04, rf"is [345]\.\d\dx as fast as the best baseline, rival \({INTERVAL}\)"),
+        (0.01, rf"ties with the best baseline, rival \([01]\.\d\dx; {INTERVAL}\)"),
+        (0.0025, rf"is slower than the best baseline, rival \(0\.[23]\dx; {INTERVAL}\)"),
     ],
     ids=["win", "tie", "loss"],
 )
 def test_the_verdict_names_both_baselines(round_s: float, outcome: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS, replace(RIVAL, round_s=round_s), DDP], seeds=SIX)
     required = rf"{GOAL} is ([89]|1[012])\.\d+x as fast as DDP \({INTERVAL}\)\. It {outcome}\."
-    assert re.fullmatch(required, build_headline(comparison))
+    assert re.fullmatch(required, build_verdict(comparison).answer)
     assert [column.title for column in select_columns(comparison)[-2:]] == ["Speed-up vs DDP", "Speed-up vs rival"]
     ours, *baselines = build_rows(comparison)
     assert ours.cells[-1].spread.endswith("tie") == (round_s == OURS.round_s)
@@ -42,37 +42,40 @@ def test_the_verdict_names_both_baselines(round_s: float, outcome: str, tmp_path
 @pytest.mark.parametrize(
     ("baselines", "ending"),
     [
-        ([DDP], r"as DDP \(.*\)\. No other centralized method was run\."),
-        ([DDP, replace(RIVAL, round_s=1.0)], r"as DDP \(.*\)\. No other centralized method did better\."),
-        ([replace(RIVAL, round_s=1.0)], r"as the best centralized method, rival \(.*\)\. DDP was not run\."),
-        ([], r" in [\d.]+ m?s\. No centralized method was run\."),
+        ([DDP], r"as DDP \(.*\)\. No other baseline was run\."),
+        ([DDP, replace(RIVAL, round_s=1.0)], r"as DDP \(.*\)\. No other baseline did better\."),
+        ([replace(RIVAL, round_s=1.0)], r"as the best baseline, rival \(.*\)\."),
+        ([], r" in [\d.]+ m?s of wall time\. No baseline was run\."),
     ],
     ids=["DDP alone", "DDP is the best", "no DDP", "no baseline"],
 )
 def test_the_verdict_says_which_baseline_is_missing(baselines: list[Sketch], ending: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS, *baselines], seeds=SIX)
-    assert re.search(f"{ending}$", build_headline(comparison))
+    assert re.search(f"{ending}$", build_verdict(comparison).answer)
+    assert ("DDP was not run." in list_caveats(comparison)) == (bool(baselines) and DDP not in baselines)
     assert sum(column.title.startswith("Speed-up") for column in select_columns(comparison)) == min(len(baselines), 1)
 
 
 def test_few_seeds_show_neither_a_win_nor_a_best_value(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS, DDP])
-    assert build_headline(comparison).endswith("It takes 6 seeds to show a difference, and this comparison has 3.")
+    assert list_caveats(comparison) == ["It takes 6 seeds to show a difference, and this comparison has 3."]
     assert not any(cell.best for row in build_rows(comparison) for cell in row.cells)
 
 
 def test_verdicts_without_a_speedup(tmp_path: Path) -> None:
-    assert build_headline(write_comparison(tmp_path / "none", target=0.999)).startswith("No method reached")
-    assert build_headline(write_comparison(tmp_path / "open", target=None)).startswith("No target was set")
-    lost = build_headline(write_comparison(tmp_path / "lost", [replace(OURS, ceiling=0.5), DDP]))
-    assert re.fullmatch(r"No decentralized method reached .*\. The centralized baseline DDP took [\d.]+ s\.", lost)
-    untimed = build_headline(
+    assert build_verdict(write_comparison(tmp_path / "none", target=0.999)).answer.startswith("No method reached")
+    assert build_verdict(write_comparison(tmp_path / "open", target=None)).answer.startswith(
+        "Best accuracy after 300 rounds"
+    )
+    lost = build_verdict(write_comparison(tmp_path / "lost", [replace(OURS, ceiling=0.5), DDP])).answer
+    assert re.fullmatch(
+        r"No decentralized method reached .*\. The best baseline, DDP, took [\d.]+ s of wall time\.", lost
+    )
+    untimed = build_verdict(
         write_comparison(tmp_path / "untimed", [OURS, DDP, replace(RIVAL, rate=0.2)], clock="none")
-    )
+    ).answer
     rounds = r"\d+ rounds"
-    required = (
-        rf"ours reached .* in {rounds}, and DDP took {rounds}\. The best centralized method, rival, took {rounds}\."
-    )
+    required = rf"ours reached .* in {rounds}\. DDP took {rounds}\. The best baseline, rival, took {rounds}\."
     assert re.fullmatch(required, untimed)
 
 

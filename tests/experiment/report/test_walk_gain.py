@@ -6,7 +6,7 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
-from decentral.experiment.report.figures import Series
+from decentral.experiment.report.figures import Measurement, Series
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, RepulsionSettings
@@ -32,7 +32,10 @@ def walked(folder: Path, alphas: list[int], a: float = 0.8, b: float = 0.9) -> C
 
 
 def series(comparison: Comparison) -> list[Series]:
-    return [Series(method.name, "#123456", "o", False, {}, ()) for method in comparison.methods]
+    return [
+        Series(method.name, "#123456", "o", False, {}, (), Measurement("wall time", "averaged model", None))
+        for method in comparison.methods
+    ]
 
 
 def table(text: str) -> list[list[str]]:

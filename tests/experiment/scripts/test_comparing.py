@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.tables import build_rows
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.scripts import running
@@ -52,7 +52,7 @@ def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
     assert len(order) == 12
     assert found.baseline == "ddp"
     assert (found.ratios["script"].median, found.ratios["script"].finding) == (2, "faster")
-    assert build_headline(build_comparison(found)) == ("script takes steps 2.00x as fast as ddp (95% interval: 2.00).")
+    assert build_verdict(build_comparison(found)).answer == ("script takes steps 2.00x as fast as ddp (95% CI 2.00).")
     assert json.loads((tmp_path / "script-comparison.json").read_text()) == found.model_dump(mode="json")
 
 
@@ -64,7 +64,7 @@ def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.45"))
     assert [variant.runs[0].arrived_s for variant in found.variants] == [0.5, 1.0, None]
     assert (found.ratios["script"].finding, found.ratios["late"].finding) == ("faster", "slower")
-    assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_headline(build_comparison(found))
+    assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_verdict(build_comparison(found)).answer
 
 
 @pytest.mark.long

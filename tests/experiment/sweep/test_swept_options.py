@@ -1,0 +1,78 @@
+"""A method has one row in a sweep of its options, and the sweep a short verdict."""
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import decentral as api
+from decentral.experiment.report.joint_report import read_joint_report
+from decentral.experiment.sweep.cells import list_cells
+from decentral.experiment.sweep.folder import SweepFolder
+from tests.cli.conftest import Command
+from tests.experiment.report.verdicts import LONG, assert_fits
+from tests.experiment.sweep.base_file import BASE
+
+pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+DELAYED = {"name": "delayed-dsgd", "delay": 0}
+TOP_K = {"name": "choco", "consensus_step": 0.5, "compression": {"name": "top-k", "fraction": 0.5}}
+
+
+def run_sweep(path: Path, **settings: Any) -> Path:
+    """Leave the folder of a finished sweep, whose cells run in this process."""
+    cells = list_cells(api.load(BASE | {"baselines": []} | settings))
+    folder = SweepFolder.create(path, "swept", "decentral sweep", cells, None, continues=False)
+    for cell, planned in zip(cells, folder.plan.cells, strict=True):
+        given = cell.experiment.model_dump(mode="json", exclude_unset=True)
+        api.speedup(given, simulated=True, out=folder.locate_comparison(planned))
+        folder.write_outcome(planned)
+    return path
+
+
+def test_a_swept_option_gives_one_row_everywhere(decentral: Command, tmp_path: Path) -> None:
+    """The label has the option's value, so each cell was another method, and the table a diagonal."""
+    folder = run_sweep(tmp_path / "run", algorithm=DELAYED, sweep={"algorithm.delay": [0, 2]})
+    table, *_, verdict = decentral("report", "run").out.split("\n\n")
+    assert [row.split()[0] for row in table.splitlines()[2:]] == ["delayed-dsgd"]
+    assert "\N{EN DASH}" not in table
+    assert verdict.startswith("Best accuracy: ")
+    files = folder / "report-files"
+    with (files / "results.csv").open() as file:
+        assert [row["method"] for row in csv.DictReader(file)] == ["delayed-dsgd"] * 2
+    assert (files / "table-final_accuracy.tex").read_text().count("delayed-dsgd") == 1
+    assert "final accuracy" in (page := (folder / "report.html").read_text())
+    assert "(averaged model)</text>" in page
+
+
+@pytest.mark.parametrize(
+    ("settings", "names"),
+    [
+        ({"algorithm": TOP_K, "sweep": {"algorithm.compression.fraction": [0.1, 0.5]}}, ["choco top-k"] * 2),
+        (
+            {"algorithm": DELAYED, "compare": [{"algorithm": DELAYED}], "sweep": {"algorithm.delay": [0, 2]}},
+            ["delayed-dsgd", "delayed-dsgd delay=0"] * 2,
+        ),
+        (
+            {"compare": [{"algorithm": "dsgd"}], "algorithm": {"name": "dsgd"}, "sweep": {"algorithm.every": [1, 2]}},
+            ["dsgd ring", "dsgd ring 2"] * 2,
+        ),
+        ({"sweep": {"algorithm": ["dsgd", "qg-dsgdm"]}}, ["dsgd", "qg-dsgdm"]),
+    ],
+    ids=["nested", "beside a fixed one", "beside the default", "other methods"],
+)
+def test_each_method_keeps_its_own_row(settings: Any, names: list[str], tmp_path: Path) -> None:
+    rows = read_joint_report([run_sweep(tmp_path / "run", **settings)]).table.rows
+    assert [row.method.replace(" ring", "") for row in rows] == [name.replace(" ring", "") for name in names]
+
+
+def test_the_verdict_of_a_sweep_takes_four_lines(tmp_path: Path) -> None:
+    settings = {"label": f"a {LONG}", "baselines": [{"algorithm": "allreduce", "label": f"b {LONG}"}]}
+    settings |= {"clock": {"gradient_s": 1}, "target": 0.2, "evaluate_every": 2, "optimizer": {"lr": 1.0}}
+    swept = {"clock.latency_s": [0.001, 1.0], "partition": [{"name": "dirichlet", "alpha": 100.0}]}
+    report = read_joint_report([run_sweep(tmp_path / "run", **settings, sweep=swept)])
+    speedups = [row.estimates["speedup_vs_best"].median for row in report.table.rows if not row.baseline]
+    first, second, *_ = report.verdict.sentences
+    assert f"best baseline: {max(speedups):.2f}x, by a {LONG} at" in first
+    assert f"Its worst is {min(speedups):.2f}x" in second
+    assert assert_fits(report.verdict)[-1] == "Caveats in the report: few seeds."
