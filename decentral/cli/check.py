@@ -62,6 +62,7 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
     """Prepare the methods that `train` and `speedup` run, and check what these commands check on any machine."""
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.checkpoint.resume import is_checkpointed
+    from decentral.experiment.setup.graph_baselines import choose_baselines
     from decentral.experiment.setup.preparation import check_transport_support, prepare_all
     from decentral.experiment.setup.sites import load_present_sites
     from decentral.runtime.launch.groups.transport_choice import check_transport_device
@@ -69,6 +70,7 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
 
     if experiment.device == "cpu":  # this machine need not have the GPUs of the run
         check_transport_device(experiment.transport, CPU)
+    experiment = choose_baselines(experiment, simulated=experiment.transport.emulate is None)
     methods = resolve_methods(experiment)
     main_label = methods[0].label
 

@@ -68,6 +68,7 @@ def explain(
         from decentral.config.loading import load_experiment
         from decentral.config.resolved_methods import resolve_methods
         from decentral.experiment.prediction.plan import launch_commands
+        from decentral.experiment.setup.graph_baselines import choose_baselines
         from decentral.experiment.setup.node_ranks import assume_node_ranks
         from decentral.experiment.setup.preparation import check_transport_support, prepare_all
         from decentral.experiment.setup.sites import load_present_sites
@@ -79,6 +80,7 @@ def explain(
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():
+        experiment = choose_baselines(experiment, simulated=experiment.transport.emulate is None)
         methods = resolve_methods(experiment)
         if refine:  # compared methods may name the schedule that is yet to be written
             methods = methods[:1]

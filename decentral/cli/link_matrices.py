@@ -13,20 +13,21 @@ LARGEST_TABLE = 12  # nodes
 
 
 def describe_network(experiment: "Experiment", parameters: int) -> dict[str, Any] | None:
-    """Return the rates and latencies that a clock with matrices uses, as a document; null is no limit."""
+    """Return the links of a clock with matrices or a graph, as a document; a rate of null is no limit, 0 no link."""
     from decentral.experiment.setup.simulator_setup import build_virtual_time
 
     clock = experiment.clock
     nodes = range(experiment.nodes)
-    if clock is None or (clock.rates is None and clock.latencies is None) or len(nodes) == 1:
+    if clock is None or len(nodes) == 1:
         return None
     time = build_virtual_time(clock, len(nodes), folder=experiment.folder)
-    lines = [time.lines[node][0].bytes_s if time.lines else time.node_bytes_s for node in nodes]
-    rates = [[lines[i] if i == j else time.link(i, j).bytes_s for j in nodes] for i in nodes]
+    if time.graph is None and (clock.rates, clock.latencies, clock.preset) == (None, None, None):
+        return None
+    table = time.tabulate_links()
     model_s = [time.compute_message_s(i, j, 2 * parameters) for i, j in permutations(nodes, 2)]
     return {
-        "rates_bit_s": [[None if rate == inf else 8 * rate for rate in row] for row in rates],
-        "latencies_s": [[None if i == j else time.link(i, j).latency_s for j in nodes] for i in nodes],
+        "rates_bit_s": [[None if rate == inf else rate for rate in row] for row in table.rates],
+        "latencies_s": [[None if i == j else table.latencies[i][j] for j in nodes] for i in nodes],
         "model_of_16_bits_s": {"least": min(model_s), "most": max(model_s)},
     }
 
@@ -35,7 +36,11 @@ def print_network(network: dict[str, Any]) -> None:
     """Print what `describe_network` returned."""
     nodes = len(network["rates_bit_s"])
     for key, title, scale in (
-        ("rates_bit_s", "Mbit/s from row to column; on the diagonal, of the node's line; - is no limit", 1e-6),
+        (
+            "rates_bit_s",
+            "Mbit/s from row to column; on the diagonal, of the node's line; - is no limit, 0 no link",
+            1e-6,
+        ),
         ("latencies_s", "ms from row to column", 1e3),
     ):
         if nodes <= LARGEST_TABLE:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from decentral.config.matrix_source import MatrixSource
+from decentral.config.networks import Bandwidth, GraphName, Latency, LinkSettings, LinkValues, Preset
 from decentral.config.section import ByName, NameShorthand, Section
 
 
@@ -89,15 +90,9 @@ class Crash(Interval):
     real run, up to four neighbors share the sending; the bytes count for the first."""
 
 
-class LinkTime(Section):
+class LinkTime(LinkValues):
     """Latency, rate and loss of one link, in both directions, if they differ from the other links'."""
 
-    between: tuple[int, int]
-    """The two nodes."""
-    latency_s: float = Field(0.0, ge=0)
-    """Seconds that a message takes one way."""
-    rate_bit_s: float | None = Field(None, gt=0)
-    """Bits per second; unlimited by default."""
     loss: float | None = Field(None, ge=0, le=0.9)
     """Share of lost messages; the clock's by default."""
 
@@ -113,7 +108,7 @@ class RealSize(Section):
     """Processor cores that the training leaves to each node's messages."""
 
 
-class Clock(Section):
+class Clock(LinkSettings):
     """Virtual time of simulated runs. What is not listed takes none; random times depend only on the run's seed."""
 
     gradient_s: float | list[float] = Field(0.01)
@@ -126,22 +121,29 @@ class Clock(Section):
     """Nodes that are slower, once or at random intervals."""
     crashes: list[Crash] = Field([])
     """Nodes that are down, once or at random intervals."""
-    latency_s: float = Field(0.001, ge=0)
-    """Seconds that a message takes one way on any link."""
-    rate_bit_s: float | None = Field(1e9, gt=0)
-    """Bits per second of each link in each direction, as a number such as 1e8; null for no limit."""
-    node_rate_bit_s: float | None = Field(None, gt=0)
-    """Bits per second of each node in each direction, shared by all its links; null for no limit."""
+    network: GraphName = None
+    """Which pairs of nodes are links. graph: only the edges of the experiment's `topology`, over which all other
+    traffic is routed; the name or section of another topology does the same for that one. all-pairs: every pair. The
+    default is `graph` if all edges have a bandwidth and this section gives no bandwidth or latency, else all-pairs."""
+    latency_s: Latency = 0.001
+    """Seconds that a message takes one way on any link, or a time such as 10ms."""
+    rate_bit_s: Bandwidth = 1e9
+    """Bits per second of each link in each direction, or a bandwidth such as 100mbit; null for no limit."""
+    node_rate_bit_s: Bandwidth = None
+    """The same for each node's uplink, which all its links share; null for no limit."""
     rates: MatrixSource | None = None
-    """Matrix of rates such as 100mbit, or its CSV file: a row for each sender, a column for each receiver. The diagonal
-    has the nodes' own lines, which their links share. Empty cells have the opposite direction's, or the rates above."""
+    """Matrix of bandwidths such as 100mbit, or its CSV file: a row for each sender, a column for each receiver. The
+    diagonal has the nodes' uplinks, and so has a single value. Empty cells have the opposite direction's, or the values
+    above."""
     latencies: MatrixSource | None = None
-    """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form."""
+    """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form; or one value for all links."""
+    preset: Preset | None = None
+    """A network that ships; `rates` and `latencies` replace its own."""
     links: list[LinkTime] = Field([])
     """Links with other values."""
     all_reduce: Literal["ring", "fastest"] = "ring"
     """Algorithm of centralized methods and of merges: ring, as in gloo; fastest: the best of a ring, recursive halving
-    and all links at once, if need be with the slowest node as a leaf."""
+    and all links at once, if need be with the slowest node as a leaf. A graph that is the network uses trees."""
     real_size: RealSize | None = None
     """A larger model that this one stands in for. Free-running streams get its processor time and its limits."""
     loss: float = Field(0.0, ge=0, le=0.9)

@@ -9,7 +9,7 @@ from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Augment, Data, Models, Partition, Shift
-from decentral.config.networks import NetworkOrName
+from decentral.config.networks import NetworkOrName, NetworkShorthand
 from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
@@ -273,7 +273,8 @@ class Experiment(Section):
     baselines: list[Method] = Field(
         [{"algorithm": {"name": "allreduce"}}, {"algorithm": {"name": "ddp"}}], validate_default=True
     )
-    """Centralized methods that `speedup` compares with."""
+    """Centralized methods that `speedup` compares with. Where the graph is the network, `tree-allreduce` in 16 bits
+    takes the place of `ddp`, and the default also has `tree-allreduce` in 4 bits."""
     limit: bool = False
     """Whether `speedup` also simulates the limit: all-reduce over a network that costs nothing. A method's efficiency
     is the limit's time divided by the method's, to reach the target or else the method's last test loss."""
@@ -284,8 +285,9 @@ class Experiment(Section):
     comparison for each combination. `seed` gives each seed a cell. `scaling: [strong, weak]` goes with `nodes`: strong
     divides the samples of this file's round among the nodes, and weak keeps `batch_size`."""
     transport: Annotated[Transport, NameShorthand] = Transport()
-    clock: Clock | None = None
-    """Virtual time of simulated runs, which have none by default; real processes use wall-clock time."""
+    clock: Annotated[Clock | None, NetworkShorthand] = None
+    """Virtual time of simulated runs, which have none by default; real processes use wall-clock time. A plain text is
+    read as in `transport.emulate`."""
     stragglers: list[SlowTime] = Field([])
     """Nodes that are slowed down. A real process sleeps after each gradient, in proportion to its time; with `cpu` it
     gets that share of one core instead. Random intervals follow from the seed, in simulations too."""

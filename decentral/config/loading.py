@@ -116,6 +116,7 @@ def _validate_tree(tree: dict[str, Any], document: Document, path: Path | None) 
     if faults:
         raise to_config_error(document, faults)
     _set_paths(experiment, ())
+    _offer_topology(experiment)
     experiment._folder = folder / (experiment.root or "")
     return experiment
 
@@ -162,7 +163,15 @@ def validate_sections(**sections: Any) -> Experiment:
         fault = min(extract_faults(error), key=lambda fault: not fault.unknown_key)
         raise ConfigError(fault.message, fault.path) from error
     _set_paths(experiment, ())
+    if "topology" in sections:
+        _offer_topology(experiment)
     return experiment
+
+
+def _offer_topology(experiment: Experiment) -> None:
+    """Give the experiment's topology to the sections that describe a network, since it may be that network."""
+    for section in filter(None, (experiment.clock, experiment.transport.emulate)):
+        section._topology = experiment.topology
 
 
 def _name_from(path: Path | None) -> str:

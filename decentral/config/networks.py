@@ -1,19 +1,27 @@
-"""A network by the rates and latencies between its nodes: given as one value, as matrices, or by a preset's name."""
+"""The keys by which `clock` and `transport.emulate` describe a network: values, matrices, links, or a preset's name."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import BeforeValidator
+from pydantic import BeforeValidator, Field, PrivateAttr
 
 from decentral.config.matrix_source import Matrix, MatrixSource
 from decentral.config.section import Section
+from decentral.config.topology import Topology
 from decentral.errors import ConfigError, locate_at, suggest_name
 
 if TYPE_CHECKING:
     from decentral.config.link_matrices import Quantity
+
+GRAPH = "graph"
+"""Value of `network` that makes the experiment's `topology` the network."""
+ALL_PAIRS = "all-pairs"
+LINK_KEYS = frozenset({"preset", "rates", "latencies", "rate_bit_s", "latency_s", "node_rate_bit_s", "links"})
+"""The keys that give bandwidths and latencies."""
 
 Preset = Literal["home-lines", "two-sites", "cloud-regions"]
 Link = tuple[float, float]
@@ -61,57 +69,210 @@ class LinkTable:
 
     rates: list[list[float]]  # bits per second; infinite for no limit
     latencies: list[list[float]]  # seconds one way
+    is_graph: bool = False  # whether only the edges of a graph are links; other pairs then have the rate 0
+
+    def list_edges(self) -> list[tuple[int, int]]:
+        """Return the pairs that are links, as (i, j) with i < j."""
+        return [(i, j) for i, row in enumerate(self.rates) for j, rate in enumerate(row) if i < j and rate]
 
     def find_rate(self, sender: int, receiver: int) -> float:
         """Return the bits per second between two nodes that have their lines to themselves."""
         return min(self.rates[sender][receiver], self.rates[sender][sender], self.rates[receiver][receiver])
 
 
-class Network(Section):
-    """Rates and latencies between the nodes. A plain text is the name of a preset, or else `rates`."""
+def _parse_value(key: str, raw: Any) -> Any:
+    """Convert a text with a unit, such as 100mbit or 10ms, to a number, and `unlimited` to None."""
+    if not isinstance(raw, str):
+        return raw
+    try:
+        value = _read_value(raw, _find_quantity(key))
+    except ConfigError as error:
+        raise ValueError(str(error).replace(" in row 0", "")) from error
+    return None if value == inf else value
 
-    preset: Preset | None = None
-    """A network that ships; `rates` and `latencies` replace its own."""
-    rates: MatrixSource | None = None
-    """Rate of each node's line, such as 100mbit; or a matrix or its CSV file, as in `clock.rates`."""
-    latencies: MatrixSource | None = None
-    """One-way latency of all links, such as 10ms; or a matrix or its CSV file."""
 
-    def read(self, nodes: int, folder: Path = Path()) -> LinkTable:
-        """Return the links between so many nodes.
+Bandwidth = Annotated[Annotated[float, Field(gt=0)] | None, BeforeValidator(partial(_parse_value, "rates"))]
+Latency = Annotated[float, Field(ge=0), BeforeValidator(partial(_parse_value, "latencies"))]
+GraphName = str | dict[str, Any] | None
+
+
+class LinkValues(Section):
+    """Bandwidth and latency of one link, in both directions, if they differ from the other links'."""
+
+    between: tuple[int, int]
+    """The two nodes."""
+    latency_s: Latency = 0.0
+    """Seconds that a message takes one way, or a time such as 10ms."""
+    rate_bit_s: Bandwidth = None
+    """Bits per second, or a bandwidth such as 100mbit; unlimited by default."""
+
+
+class LinkSettings(Section):
+    """A section that describes a network. Subclasses declare its keys, since their defaults differ."""
+
+    if TYPE_CHECKING:
+        network: GraphName = None
+        preset: Preset | None = None
+        rates: MatrixSource | None = None
+        latencies: MatrixSource | None = None
+        rate_bit_s: float | None = None
+        latency_s: float = 0.0
+        node_rate_bit_s: float | None = None
+        links: list[Any] = Field([])
+
+    _topology: Topology | None = PrivateAttr(default=None)
+
+    @property
+    def topology(self) -> Topology | None:
+        """The experiment's own topology, which may be the network; None in a script."""
+        return self._topology
+
+    @property
+    def has_own_links(self) -> bool:
+        """Whether the section gives any bandwidth or latency."""
+        return bool(self.model_fields_set & LINK_KEYS)
+
+    def read_matrices(self, nodes: int, folder: Path = Path()) -> dict[str, Matrix]:
+        """Return the matrices `rates` and `latencies`, with a preset's values in empty cells, as far as given.
 
         Raises:
             ConfigError: a value or a file is invalid, or of another number of nodes.
         """
-        from decentral.config.link_matrices import LATENCIES, RATES
-
-        link, numbers = PRESETS[self.preset] if self.preset else lambda *_: (inf, 0.0), range(nodes)
-        links = [[link(i, j, nodes) for j in numbers] for i in numbers]
-        tables = []
-        for place, (key, quantity) in enumerate((("rates", RATES), ("latencies", LATENCIES))):
+        matrices = {}
+        for place, key in enumerate(("rates", "latencies")):
+            if (source := getattr(self, key)) is None and self.preset is None:
+                continue
             with locate_at((*self.path, key)):
-                given = _read(getattr(self, key), quantity, nodes, folder)
-            rows = zip(given, links, strict=True)
-            tables.append([[own[place] if v is None else v for v, own in zip(*pair, strict=True)] for pair in rows])
-        return LinkTable(*tables)
+                matrix = _read_matrix(source, key, nodes, folder)
+            if self.preset is not None:
+                link = PRESETS[self.preset]
+                matrix = [
+                    [link(i, j, nodes)[place] if value is None else value for j, value in enumerate(row)]
+                    for i, row in enumerate(matrix)
+                ]
+            matrices[key] = matrix
+        return matrices
+
+    def map_links(self, nodes: int) -> dict[tuple[int, int], Any]:
+        """Return the entries of `links` by sender and receiver; raise ConfigError if one names no two nodes."""
+        links = {}
+        for index, link in enumerate(self.links):
+            low, high = sorted(link.between)
+            if not 0 <= low < high < nodes:
+                raise ConfigError(
+                    f"found a link between {low} and {high}; required: two of the nodes 0 to {nodes - 1}",
+                    (*self.path, "links", index, "between"),
+                )
+            links[low, high] = links[high, low] = link
+        return links
+
+    def build_link_finder(
+        self, nodes: int, matrices: Mapping[str, Matrix], edges: Mapping[tuple[int, int], Link] | None = None
+    ) -> Callable[[int, int], Link]:
+        """Return a function that finds the link from a sender to a receiver, or the uplink of a node to itself.
+
+        An entry of `links` comes first, then a cell of the matrices, then the value that an edge has, and last the
+        section's common value.
+
+        Args:
+            matrices: from `read_matrices`.
+            edges: the links of a graph's edges, in both directions.
+        """
+        listed = self.map_links(nodes)
+
+        def find_link(sender: int, receiver: int) -> Link:
+            if (link := listed.get((sender, receiver))) is not None:
+                return link.rate_bit_s or inf, link.latency_s
+            common = (self.node_rate_bit_s or inf, 0.0) if sender == receiver else self.common_link
+            rate, latency_s = (edges or {}).get((sender, receiver), common)
+            given_rate = matrices["rates"][sender][receiver] if "rates" in matrices else None
+            given_s = matrices["latencies"][sender][receiver] if "latencies" in matrices else None
+            return given_rate or rate, latency_s if given_s is None else given_s
+
+        return find_link
+
+    @property
+    def common_link(self) -> Link:
+        """The link of a pair for which nothing else is given."""
+        return self.rate_bit_s or inf, self.latency_s
+
+    def read(self, nodes: int, folder: Path = Path(), edges: Mapping[tuple[int, int], Link] | None = None) -> LinkTable:
+        """Return the links between so many nodes: between all pairs, or else on `edges`, as in `build_link_finder`.
+
+        Raises:
+            ConfigError: a value or a file is invalid, or of another number of nodes, or a listed link is no edge.
+        """
+        find_link = self.build_link_finder(nodes, self.read_matrices(nodes, folder), edges)
+        for index, link in enumerate(self.links):
+            if edges is not None and link.between not in edges:
+                first, second = link.between
+                raise ConfigError(
+                    f"found a link between {first} and {second}, which the graph lacks; add the edge, or remove this",
+                    (*self.path, "links", index, "between"),
+                )
+        rows = [
+            [find_link(i, j) if edges is None or i == j or (i, j) in edges else (0.0, 0.0) for j in range(nodes)]
+            for i in range(nodes)
+        ]
+        rates = [[rate for rate, _ in row] for row in rows]
+        return LinkTable(rates, [[latency_s for _, latency_s in row] for row in rows], edges is not None)
 
 
-def _read(source: MatrixSource | None, quantity: "Quantity", nodes: int, folder: Path) -> Matrix:
-    from decentral.config.link_matrices import RATES, is_value, read_matrix
+class Network(LinkSettings):
+    """An emulated network, with the keys of `clock`. A plain text is a preset, or `graph` for `network`, or `rates`."""
 
+    preset: Preset | None = None
+    """A network that ships; `rates` and `latencies` replace its own."""
+    rates: MatrixSource | None = None
+    """Bandwidth of each node's uplink, such as 100mbit; or a matrix or its CSV file, as in `clock.rates`."""
+    latencies: MatrixSource | None = None
+    """One-way latency of all links, such as 10ms; or a matrix or its CSV file."""
+    network: GraphName = None
+    """Which pairs of nodes are links, as in `clock.network`. A script gives its graph's file here."""
+    rate_bit_s: Bandwidth = None
+    """Bandwidth of each link in each direction; unlimited by default."""
+    latency_s: Latency = 0.0
+    """One-way latency of each link."""
+    node_rate_bit_s: Bandwidth = None
+    """Bandwidth of each node's uplink, which all its links share; unlimited by default."""
+    links: list[LinkValues] = Field([])
+    """Links with other values."""
+
+
+def _find_quantity(key: str) -> "Quantity":
+    from decentral.config.link_matrices import LATENCIES, RATES
+
+    return RATES if key == "rates" else LATENCIES
+
+
+def _read_value(text: str | None, quantity: "Quantity") -> float | None:
+    from decentral.config.link_matrices import read_matrix
+
+    return read_matrix([[None, text], [None, None]], quantity, 2)[0][1]
+
+
+def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path) -> Matrix:
+    """Read a matrix. One value is the bandwidth of each uplink, or the latency of each link."""
+    from decentral.config.link_matrices import is_value, read_matrix
+
+    quantity = _find_quantity(key)
     if isinstance(source, str) and not is_value(source):
         if not Path(source).suffix and not (folder / source).is_file():
-            hint = suggest_name(source, PRESETS)
+            hint = suggest_name(source, [*PRESETS, GRAPH])
             raise ConfigError(f"found {source!r}; required: {quantity.example}, a CSV file, or a preset{hint}")
     elif source is None or isinstance(source, str):
-        (line, value), _ = read_matrix([[source, source], [None, None]], quantity, 2)
-        on, off = (line, None) if quantity is RATES else (None, value)
+        value = _read_value(source, quantity)
+        on, off = (value, None) if key == "rates" else (None, value)
         return [[on if i == j else off for j in range(nodes)] for i in range(nodes)]
     return read_matrix(source, quantity, nodes, folder)
 
 
 def _expand(raw: Any) -> Any:
+    if raw == GRAPH:
+        return {"network": raw}
     return {"preset" if raw in [*PRESETS] else "rates": raw} if isinstance(raw, str | list) else raw
 
 
-NetworkOrName = Annotated[Network | None, BeforeValidator(_expand)]
+NetworkShorthand = BeforeValidator(_expand)
+"""Validator that reads a plain text or a list as a section that describes a network."""
+NetworkOrName = Annotated[Network | None, NetworkShorthand]

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any
 
 from decentral.config import Algorithm, Experiment, Method, MethodSection, Optimizer, OwnCode, Section, Topology
@@ -126,8 +125,7 @@ def _build_labels(resolved: Sequence[ResolvedMethod]) -> Iterator[str]:
 
 def _describe(method: ResolvedMethod) -> str:
     """Describe a method by its algorithm, options and graph, such as `dsgd awc ring tau=4`."""
-    name = method.topology.label or Path(method.topology.shown[0]).stem
-    graph = " ".join([name, *describe_schedule(method.topology)])
+    graph = " ".join([method.topology.short_name, *describe_schedule(method.topology)])
     present = method.participation.describe() if method.participation else ""
     words = [*filter(None, label_words(method.algorithm, graph))]
     if method.nodes == 1 and words == ["allreduce"]:

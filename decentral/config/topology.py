@@ -1,10 +1,12 @@
 """The `topology:` section: a graph, the mixing weights on it, and which edges are used in which round."""
 
 from collections.abc import Mapping
+from os import PathLike, fspath
+from pathlib import Path
 from typing import Annotated, Any, Literal
 from zlib import crc32
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from decentral.config.section import ByName, NameShorthand, OpenSection, Section
 
@@ -48,10 +50,14 @@ class Matcha(Section):
 Schedule = Annotated[Static | Matchings | RandomMatchings | Matcha, ByName, NameShorthand]
 
 
+def _spell_path(name: Any) -> Any:
+    return fspath(name) if isinstance(name, PathLike) else name
+
+
 class Topology(OpenSection):
     """A graph of nodes (groups, with algorithm hierarchical), its mixing weights, and its schedule."""
 
-    name: str = Field(min_length=1)
+    name: Annotated[str, Field(min_length=1), BeforeValidator(_spell_path)]
     """A name of `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
     .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
     only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
@@ -78,6 +84,11 @@ class Topology(OpenSection):
         options = hide_edges({"name": self.name, **self.options})
         name = options.pop("name")
         return self.label or name, options
+
+    @property
+    def short_name(self) -> str:
+        """The label, or else the name without folder and suffix."""
+        return self.label or Path(self.shown[0]).stem
 
 
 def hide_edges(section: Any) -> Any:

@@ -19,6 +19,7 @@ from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
 from decentral.experiment.run import check_simulatable
 from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from decentral.experiment.setup.stream_plans import add_plans, keep_plan
 from decentral.experiment.setup.unused_settings import warn_unused_settings
@@ -83,6 +84,7 @@ def compare_experiment(
     experiment = loaded.experiment
     warn_unused_settings(experiment, simulated=True, compared=True, tunes=tuning)
     with configure_torch(experiment), loaded.document.locate_errors():
+        experiment = choose_baselines(experiment, simulated=True)
         for key in ("budget_s", "limit"):
             if getattr(experiment, key) and experiment.clock is None:
                 raise ConfigError("found no `clock:`, without which simulated runs have no time; give one", (key,))

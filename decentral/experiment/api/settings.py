@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import reduce
+from math import inf
 from operator import getitem
 from os import PathLike
 from pathlib import Path
@@ -16,11 +17,13 @@ import numpy as np
 from torch.optim import Optimizer
 
 from decentral.config.document import Document
-from decentral.config.loading import LoadedExperiment, find_experiment, validate_document
+from decentral.config.loading import LoadedExperiment, find_experiment, validate_document, validate_sections
 from decentral.config.topology import LISTED_EDGES
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
+from decentral.topology.edge_links import FAULT
 from decentral.topology.graph_validation import validate_graph, validate_turn
+from decentral.topology.link_keys import BANDWIDTH, LATENCY, LinkKeys, take_link_keys
 from decentral.topology.node_labels import GIVEN, count_nodes, list_turns
 from decentral.topology.raw_topology import RawTopology, simplify_graphs
 
@@ -68,13 +71,14 @@ def to_plain(value: Any, *, is_swept: bool = False) -> Any:
     """
     if value is None or isinstance(value, str | bool | int | float):
         return value
+    if isinstance(value, Mapping) and (turns := list_turns(value.get("name"))):
+        # The keys that name the edges' attributes are applied here, since the list of edges has only their result.
+        keys = {key: to_plain(value[key]) for key in (BANDWIDTH, LATENCY) if key in value}
+        others = {key: item for key, item in value.items() if key != "name" and key not in keys}
+        _, link_keys = take_link_keys(validate_sections(topology={"name": LISTED_EDGES, **keys}).topology)
+        return _list_edges(turns, link_keys) | {str(key): to_plain(item) for key, item in others.items()}
     if isinstance(value, Mapping):
-        section = {str(key): to_plain(item, is_swept=is_swept or key == "sweep") for key, item in value.items()}
-        # In `{"name": graph, "weights": "uniform"}`, the networkx graph has just become the section
-        # `{"name": "edges", "edges": [...]}`. The two sections are merged into one.
-        if isinstance(graph := section.get("name"), dict):
-            return graph | section | {"name": graph.get("name")}
-        return section
+        return {str(key): to_plain(item, is_swept=is_swept or key == "sweep") for key, item in value.items()}
     if (turns := list_turns(value)) and (isinstance(value, nx.Graph) or not is_swept):
         return _list_edges(turns)
     if isinstance(value, list | tuple):
@@ -88,23 +92,31 @@ def to_plain(value: Any, *, is_swept: bool = False) -> Any:
     raise ConfigError(f"found a {type(value).__name__}; required: text, a number, a list, a mapping, code or a graph")
 
 
-def _list_edges(turns: Sequence[nx.Graph]) -> dict[str, Any]:
+def _list_edges(turns: Sequence[nx.Graph], link_keys: LinkKeys | None = None) -> dict[str, Any]:
     """Return the topology section of a networkx graph, or of several that apply in turn."""
     nodes = count_nodes(turns)
-    raw = simplify_graphs(RawTopology(turns, GIVEN), nodes)
+    raw = simplify_graphs(RawTopology(turns, GIVEN, link_keys=link_keys or {}), nodes, keeps_partial_links=True)
     validate = validate_graph if len(turns) == 1 else validate_turn
     graphs = [validate(graph, nodes, GIVEN) for graph in raw.graphs]
-    for notice in raw.warnings:
+    faults = [Notice(graph.graph[FAULT]) for graph in graphs if FAULT in graph.graph]
+    for notice in (*raw.warnings, *faults):
         warnings.warn(notice, stacklevel=2)
     section: dict[str, Any] = {"name": LISTED_EDGES}
     if any(graph.is_directed() for graph in graphs):
         section["directed"] = True
         graphs = [graph.to_directed() for graph in graphs]
-    edges = [[[i, j] if w is None else [i, j, w] for i, j, w in graph.edges(data="weight")] for graph in graphs]
+    edges = [[_list_edge(*edge) for edge in graph.edges(data=True)] for graph in graphs]
     section |= {"edges": edges[0]} if len(edges) == 1 else {"turns": edges}
     if len(turns) == 1 and (label := " ".join(str(turns[0].name).split())[:60]):
         section["label"] = label
     return section
+
+
+def _list_edge(i: int, j: int, data: Mapping[str, float]) -> list[Any]:
+    """Return an edge as the topology `edges` lists it: alone, with its weight, or with its attributes."""
+    if data.keys() - {"weight"}:
+        return [i, j, {key: "unlimited" if value == inf else value for key, value in data.items()}]
+    return [i, j, *data.values()]
 
 
 def _name_code(code: Any) -> str:

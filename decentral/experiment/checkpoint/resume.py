@@ -350,7 +350,8 @@ def _check_same_matrices(manifest: Manifest, experiment: Experiment) -> None:
     """Raise ConfigError if the clock's files of link rates or latencies have changed since the checkpoint."""
     for key, checksum in fingerprint_link_matrices(experiment).items():
         if manifest.matrices.get(key, checksum) != checksum and manifest.nodes == experiment.nodes:
-            problem = f"the {key} in {getattr(experiment.clock, key)} have changed since the checkpoint"
+            values = "the graph's links" if key == "network" else f"the {key} in {getattr(experiment.clock, key)}"
+            problem = f"{values} have changed since the checkpoint"
             raise ConfigError(f"{problem}; restore them, or start a new run", ("clock", key))
 
 

@@ -13,6 +13,7 @@ from decentral.algorithms.gossip.streaming_method import has_whole_passes
 from decentral.algorithms.updates.inner_step import OUTER_MOMENTA, OUTER_MOMENTUM, PASS_OUTER_MOMENTA
 from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.tuning import Candidate, TuningResult
+from decentral.experiment.setup.graph_baselines import stands_for_ddp
 
 Settings = Mapping[str, Any]
 Trial = Callable[[Settings, Candidate | None], Candidate]
@@ -51,6 +52,8 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
         del options["rank"]
     if section.name == "allreduce" and options["every"] == 1:  # speed-ups and the limit refer to the plain method
         del options["every"]
+    if stands_for_ddp(section):
+        del options["bits"]
     return {key: options[key] for key in SEARCHED if options.get(key) is not None}
 
 

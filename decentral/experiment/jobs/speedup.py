@@ -1,6 +1,7 @@
 """The command `decentral speedup`: compare all methods of an experiment at every seed, on real processes."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from decentral.config.loading import load_experiment
@@ -11,6 +12,7 @@ from decentral.experiment.comparison.tuning import check_tuning
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.report.progress import show_activity, show_progress
+from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.simulation import compare_experiment, configure_torch
 from decentral.runtime.events import omit_repeats
@@ -43,7 +45,9 @@ def measure_speedup(
         DecentralError: bad input, or a run failed; a JobFailedError if it failed in another process.
     """
     loaded = load_experiment(file, overrides)
-    experiment = loaded.experiment
+    with loaded.document.locate_errors():
+        experiment = choose_baselines(loaded.experiment, simulated=False)
+    loaded = replace(loaded, experiment=experiment)
     if not ranks.is_launched_by_decentral():
         warn_unused_settings(experiment, simulated=False, compared=True, tunes=tune)
     if tune and detect_launcher() is None:  # each rank would print the error again

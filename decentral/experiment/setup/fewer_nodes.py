@@ -3,8 +3,9 @@
 from typing import Any
 
 from decentral.config import Experiment, Quadratics, TableFile
+from decentral.config.networks import ALL_PAIRS
 from decentral.errors import ConfigError
-from decentral.experiment.setup.simulator_setup import read_link_matrices
+from decentral.topology.network_graph import read_graph_links
 
 
 def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
@@ -13,6 +14,8 @@ def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
     Raises:
         ConfigError: the samples of the other nodes cannot go to the first ones.
     """
+    if count == experiment.nodes > 1:
+        return experiment
     data = experiment.data
     is_bound = isinstance(data, Quadratics) or (isinstance(data, TableFile) and data.is_local)
     if is_bound and count == 1 < experiment.nodes:
@@ -32,10 +35,15 @@ def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
     if count == 1:
         changes["partition"] = None  # some partitions give a node only a part of the classes
     if (clock := experiment.clock) is not None:
-        clock_changes = cut(clock, "gradient_s")
+        if count > 1 and read_graph_links(clock, experiment.nodes, experiment.folder):
+            raise ConfigError(
+                f"found a method on {count} of the {experiment.nodes} nodes of a graph that is the network; let it run "
+                "on one node or on all"
+            )
+        clock_changes = cut(clock, "gradient_s") | {"preset": None, "network": ALL_PAIRS}
         clock_changes["crashes"] = [crash for crash in clock.crashes if crash.node < count]
         clock_changes["links"] = [link for link in clock.links if max(link.between) < count]
-        for key, matrix in read_link_matrices(clock, experiment.nodes, experiment.folder).items():
+        for key, matrix in clock.read_matrices(experiment.nodes, experiment.folder).items():
             clock_changes[key] = [list(row[:count]) for row in matrix[:count]]
         changes["clock"] = clock.model_copy(update=clock_changes)
     smaller = experiment.model_copy(update=changes)

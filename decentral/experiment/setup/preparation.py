@@ -16,6 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decentral.algorithms.centralized.tree_allreduce import TreeAllReduce
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
 from decentral.config import Experiment, MethodSection, OwnCode, Transport
@@ -36,7 +37,7 @@ from decentral.experiment.setup.separate_models import check_models, has_average
 from decentral.experiment.setup.simulator_setup import build_virtual_time
 from decentral.experiment.setup.sites import check_samples_stay
 from decentral.experiment.setup.stragglers import build_straggler
-from decentral.experiment.setup.stream_plans import find_plan, find_routes
+from decentral.experiment.setup.stream_plans import choose_trees, find_plan, find_routes
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.task import Task, build_task
@@ -297,6 +298,9 @@ def _bind_to_task(
         algorithm = algorithm.for_data(data, method.algorithm.name)
     except ConfigError as error:
         raise ConfigError(str(error), error.at or method.algorithm.path) from error
+    if isinstance(algorithm, TreeAllReduce):
+        routes = algorithm.get_routes(experiment.nodes)
+        algorithm = algorithm.for_routes(choose_trees(experiment, routes, task.parameter_count * algorithm.bits / 8))
     return set_up_privacy(algorithm, method, experiment, task)
 
 

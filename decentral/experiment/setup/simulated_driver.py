@@ -30,7 +30,10 @@ def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objec
     clock = complete_clock(prepared.experiment)
     if clock is None:
         return LockstepDriver(gradients)
-    time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
+    has_server = prepared.plan.has_server
+    time = build_virtual_time(
+        clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log, has_server=has_server
+    )
     time.work = {
         node: objective.adaptive_batches.count_work
         for node, objective in objectives.items()

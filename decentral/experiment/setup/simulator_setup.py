@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import permutations
+from functools import cache
+from itertools import pairwise, permutations
 from math import inf
 from pathlib import Path
 from zlib import crc32
 
 from decentral import config
-from decentral.config.link_matrices import LATENCIES, RATES, read_matrix
 from decentral.config.matrix_source import Matrix
 from decentral.errors import ConfigError, locate_at
 from decentral.experiment.results.comparison import ClockKind
@@ -19,8 +19,11 @@ from decentral.experiment.setup.gradient_times import (
     read_gradient_seconds,
 )
 from decentral.runtime.simulator import EventLog, Outages, RecordedRun, SimulatedLink, Slowdowns, VirtualTime
+from decentral.runtime.simulator.graph_links import GraphLinks
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.seeding import build_generator
+from decentral.topology.network_graph import read_graph_links
+from decentral.topology.routing import GraphNetwork
 
 EVENT_LOG_FILE = "events.jsonl"
 """Name of the event log in a run folder."""
@@ -32,12 +35,19 @@ def clock_kind(experiment: config.Experiment) -> ClockKind:
 
 
 def build_virtual_time(
-    section: config.Clock, nodes: int, seed: int = 0, folder: Path = Path(), log: EventLog | None = None
+    section: config.Clock,
+    nodes: int,
+    seed: int = 0,
+    folder: Path = Path(),
+    log: EventLog | None = None,
+    *,
+    has_server: bool = False,
 ) -> VirtualTime:
     """Build the virtual time of one run.
 
     Args:
         folder: folder in which relative paths start; the current one by default.
+        has_server: whether node 0 serves the others. Where the graph is the network, it then gets the best place.
 
     Raises:
         ConfigError: a setting does not fit the number of nodes, or a file cannot be read or is of another run.
@@ -51,7 +61,10 @@ def build_virtual_time(
     for index, crash in enumerate(section.crashes):
         intervals = build_intervals(crash, nodes, seed, (*section.path, "crashes", index))
         outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
-    matrices = read_link_matrices(section, nodes, folder)
+    matrices = section.read_matrices(nodes, folder)
+    network = read_graph_network(section, nodes, folder)
+    if network is not None and has_server:
+        network = network.place_server()
     line_bit_s = section.node_rate_bit_s or inf
     # A line is a node's own connection to the network, which all its links share. The diagonal of `rates` has the rates
     # of the lines. Without that matrix this list is empty, and `node_bytes_s` limits each node instead.
@@ -62,7 +75,8 @@ def build_virtual_time(
     real = section.real_size
     return VirtualTime(
         gradient_s,
-        _build_links(section, nodes, matrices),
+        _build_links(section, nodes, matrices, network),
+        graph=None if network is None else GraphLinks(network),
         factors=build_time_factors(section, nodes, seed, folder),
         slowdowns=slowdowns,
         outages=outages,
@@ -77,68 +91,64 @@ def build_virtual_time(
     )
 
 
-def read_link_matrices(section: config.Clock | None, nodes: int, folder: Path) -> dict[str, Matrix]:
-    """Return the clock's matrices by their keys, `rates` and `latencies`; a matrix that is not given is left out.
-
-    Raises:
-        ConfigError: a matrix is invalid, or does not have `nodes` rows and columns.
-    """
-    if section is None:
-        return {}
-    matrices = {}
-    for key, quantity in (("rates", RATES), ("latencies", LATENCIES)):
-        if (source := getattr(section, key)) is not None:
-            with locate_at((*section.path, key)):
-                matrices[key] = read_matrix(source, quantity, nodes, folder)
-    return matrices
+def read_graph_network(section: config.Clock, nodes: int, folder: Path) -> GraphNetwork | None:
+    """Return the network of a clock whose links are a graph's edges; None if all pairs are links."""
+    table = read_graph_links(section, nodes, folder)
+    return None if table is None else GraphNetwork.of_table(table)
 
 
 def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
-    """Return a checksum of the values of each of the clock's matrices.
+    """Return a checksum of the values of each of the clock's matrices, and of a graph that is the network.
 
     A matrix may be in a file, which can change while the settings stay the same. The checksums let a run notice that
     before it resumes from a checkpoint, and a comparison before it reuses a finished run.
     """
-    matrices = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
-    return {key: crc32(repr(matrix).encode()) for key, matrix in matrices.items()}
+    clock = experiment.clock
+    if clock is None:
+        return {}
+    values: dict[str, object] = {**clock.read_matrices(experiment.nodes, experiment.folder)}
+    if (table := read_graph_links(clock, experiment.nodes, experiment.folder)) is not None:
+        values["network"] = table.rates, table.latencies
+    return {key: crc32(repr(value).encode()) for key, value in values.items()}
 
 
-def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix]) -> Callable[[int, int], SimulatedLink]:
-    """Return the function that gives the link from a sender to a receiver.
+def _build_links(
+    section: config.Clock, nodes: int, matrices: dict[str, Matrix], network: GraphNetwork | None
+) -> Callable[[int, int], SimulatedLink]:
+    """Return the function that gives the link from a sender to a receiver; a path of several edges counts as one."""
+    find_link = section.build_link_finder(nodes, matrices)
+    losses = {pair: link.loss for pair, link in section.map_links(nodes).items() if link.loss is not None}
 
-    An entry of `links` sets both directions, and overrides the matrices. A cell of a matrix in turn overrides the
-    clock's common latency or rate.
-    """
-    links = {}
-    if matrices:
-        for i, j in permutations(range(nodes), 2):
-            rate = matrices["rates"][i][j] if "rates" in matrices else None
-            latency = matrices["latencies"][i][j] if "latencies" in matrices else None
-            if latency is None:
-                latency = section.latency_s
-            links[i, j] = _build_link(section, latency, rate or section.rate_bit_s, section.loss)
-    for index, link in enumerate(section.links):
-        low, high = sorted(link.between)
-        if not 0 <= low < high < nodes:
-            raise ConfigError(
-                f"found a link between {low} and {high}; required: two of the nodes 0 to {nodes - 1}",
-                (*section.path, "links", index, "between"),
-            )
-        loss = section.loss if link.loss is None else link.loss
-        links[low, high] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
-        links[high, low] = links[low, high]
-    common_link = _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
-    return lambda sender, receiver: links.get((sender, receiver), common_link)
+    @cache
+    def build_link(sender: int, receiver: int) -> SimulatedLink:
+        path = [sender, receiver]
+        rate_bit_s, latency_s = find_link(sender, receiver)
+        bytes_s = rate_bit_s / 8
+        if network is not None:
+            path = network.find_path(sender, receiver)
+            latency_s, bytes_s = network.measure_path(path)
+        loss = 0.0
+        for hop in pairwise(path):
+            loss += (1 - loss) * losses.get(hop, section.loss)
+        return SimulatedLink(latency_s, bytes_s, loss, section.retransmit_s)
+
+    if nodes > 1 and (section.loss or losses):
+        has_own_values = matrices or network is not None
+        pairs = permutations(range(nodes), 2) if has_own_values else section.map_links(nodes)
+        links = [build_link(*pair) for pair in pairs]
+        if not has_own_values:
+            links.append(SimulatedLink(section.latency_s, loss=section.loss))
+        _check_retransmission(section, max((link.latency_s for link in links if link.loss), default=0.0))
+    return build_link
 
 
-def _build_link(section: config.Clock, latency_s: float, rate_bit_s: float | None, loss: float) -> SimulatedLink:
-    if loss and section.retransmit_s <= 2 * latency_s:
+def _check_retransmission(section: config.Clock, latency_s: float) -> None:
+    """Raise ConfigError if a message would be sent again before its acknowledgment can have arrived."""
+    if section.retransmit_s <= 2 * latency_s:
         raise ConfigError(
             f"found {section.retransmit_s:g} s; required: more than {2 * latency_s:g} s, the latency there and back",
             (*section.path, "retransmit_s"),
         )
-    bytes_s = inf if rate_bit_s is None else rate_bit_s / 8
-    return SimulatedLink(latency_s, bytes_s, loss, section.retransmit_s)
 
 
 def _read_replay_log(section: config.Clock, nodes: int, folder: Path) -> RecordedRun | None:

@@ -15,13 +15,15 @@ from decentral import config
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import locate_at
-from decentral.experiment.setup.simulator_setup import build_virtual_time
+from decentral.experiment.setup.simulator_setup import build_virtual_time, read_graph_network
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.stream_plans import agree_on_plan, log_plan
+from decentral.runtime.simulator.graph_links import fit_routes
 from decentral.topology import gallery
 from decentral.topology.auto.plan import PLAN_FILE, Plan
 from decentral.topology.auto.planner import Links
 from decentral.topology.auto.request import AUTO, convert_table
+from decentral.topology.network_graph import read_links
 from decentral.topology.trees.reading import read_routes
 from decentral.topology.trees.routes import Routes
 
@@ -91,7 +93,7 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
     count = experiment.nodes
     emulated = experiment.transport.emulate
     if emulated is not None and not is_simulated:
-        return convert_table(emulated.read(count, experiment.folder), "emulated links")
+        return convert_table(read_links(emulated, count, experiment.folder), "emulated links")
     if experiment.clock is None:
         return Links.of_equal_rates(count)
     time = build_virtual_time(experiment.clock, count, folder=experiment.folder)
@@ -106,8 +108,14 @@ def find_routes(experiment: Experiment, section: config.Topology, seed: int) -> 
     """
     count = experiment.nodes
     routes = read_routes(gallery.apply_run_seed(section, seed), count, experiment.folder)
-    if experiment.clock is None:
+    if experiment.clock is None or read_graph_network(experiment.clock, count, experiment.folder):
         return routes
     table = build_virtual_time(experiment.clock, count, folder=experiment.folder).tabulate_links()
     with locate_at(section.path):
         return routes.assume_links(table.rates, table.latencies)
+
+
+def choose_trees(experiment: Experiment, routes: Routes, nbytes: float) -> Routes:
+    """Return the routes with the best trees for a message of `nbytes`, if the clock's network is a graph."""
+    network = experiment.clock and read_graph_network(experiment.clock, experiment.nodes, experiment.folder)
+    return fit_routes(network, routes, nbytes) if network else routes

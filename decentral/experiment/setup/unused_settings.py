@@ -9,9 +9,13 @@ from collections.abc import Iterator
 
 from decentral.config import Algorithm, Experiment, MethodSection
 from decentral.config.document import format_key_path
+from decentral.config.networks import GRAPH
 from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
-from decentral.errors import Notice
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.setup.graph_baselines import select_network
+from decentral.topology.edge_links import read_edge_links
+from decentral.topology.network_graph import find_network_graph, load_rated_graph
 
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
 
@@ -27,7 +31,8 @@ def warn_unused_settings(
         tunes: whether the command was given `--tune`.
     """
     lines = [*_unused_checkpoints(experiment, compared), *_unused_elsewhere(experiment, simulated)]
-    lines += _unused_topologies(experiment, compared)
+    lines += _unused_topologies(experiment, compared, simulated)
+    lines += _unused_bandwidths(experiment, simulated)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
     if compared and not simulated and experiment.transport.survive and experiment.transport.restarts:
@@ -59,7 +64,7 @@ def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
     transport = experiment.transport
     if simulated and experiment.stragglers and experiment.clock is None:
         yield "stragglers change nothing in simulated runs without `clock:`, which have no time"
-    if simulated and transport.emulate is not None:
+    if simulated and transport.emulate is not None and not (experiment.clock and experiment.clock.network):
         yield "transport.emulate changes nothing in simulated runs; their links are those of `clock:`"
     if not simulated and experiment.vectorize:
         yield "vectorize changes nothing on real processes, which compute one node each; it is for the simulator"
@@ -110,7 +115,7 @@ def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
         yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
 
 
-def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
+def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool) -> Iterator[str]:
     """Yield a notice for each topology that no method uses. `compare` and `baselines` get them only in `speedup`."""
     methods = resolve_methods(experiment)
     for section in {id(method.topology): method.topology for method in methods}.values():
@@ -119,9 +124,41 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
         # A plain name may be the default, or left from a method that has a graph: the user expects no effect.
         is_plain = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_plain and (compared or section is experiment.topology):
+            if section is experiment.topology and _is_network(experiment, simulated):
+                continue
             where = format_key_path(section.path)
             why = "nodes share one model, without a graph" if class_of(names[0]).communicates else "nodes send nothing"
             yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
+
+
+def _is_network(experiment: Experiment, simulated: bool) -> bool:
+    """Whether the experiment's own topology is the network of the run."""
+    section = select_network(experiment, simulated=simulated)
+    if section is None or section.network is not None:
+        return section is not None and section.network == GRAPH
+    return find_network_graph(section, experiment.nodes, experiment.folder) is not None
+
+
+def _unused_bandwidths(experiment: Experiment, simulated: bool) -> Iterator[str]:
+    """Yield a notice if the edges of the experiment's graph have bandwidths, and the run has another network."""
+    section = select_network(experiment, simulated=simulated)
+    if (section is None and not simulated) or (section is not None and section.network is not None):
+        return
+    graph = load_rated_graph(experiment.topology, experiment.nodes, experiment.folder)
+    if graph is None:
+        return
+    unused = f"the bandwidths of {experiment.topology.short_name} set no times"
+    if section is None:
+        yield f"{unused}, since a simulation without `clock:` has none; give `clock.gradient_s`"
+        return
+    key = format_key_path(section.path)
+    if section.has_own_links:
+        yield f"{unused}, since `{key}` has links of its own; `{key}.network: graph` makes that graph the network"
+    else:
+        try:
+            read_edge_links(graph)
+        except ConfigError as error:
+            yield f"{unused}: {error}"
 
 
 def _other_runs(experiment: Experiment) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """A process group whose collectives take as long as on an emulated network.
 
-A collective runs at the machine's speed. Each rank then sleeps until gloo's algorithm would have ended on the network,
-counted from when the last rank joined. Frames on links at the same time do not slow a collective down.
+A collective runs at the machine's speed. Each rank then sleeps until it would have ended on the network, counted from
+when the last rank joined. Only where the graph is the network do frames at the same time slow an all-reduce down.
 
 Under `transport.emulate`, `process_groups.py` builds this group around the one over shared memory or gloo.
 """
@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
-from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
@@ -40,32 +39,23 @@ class PacedGroup(WorldGroup):
         self._group.connect()
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        with self._take_at_least(self._compute_ring_s(x.nbytes), timeout_s):
+        with self._take_at_least(self._pacer.reserve_sum(self._members, x.nbytes), timeout_s):
             self._group.all_reduce(x, timeout_s)
 
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
-        seconds = compute_spread_s(self._members, x.nbytes, self._pacer.compute_message_s)
+        seconds = self._pacer.reserve_sum(self._members, x.nbytes, is_spread=True)
         with self._take_at_least(seconds, timeout_s):
             self._group.sum_over_all_links(x, timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
-        seconds = self._compute_ring_s(own.nbytes * len(self._members)) / 2  # the second half of an all-reduce
+        seconds = self._pacer.compute_gather_s(self._members, own.nbytes)
         with self._take_at_least(seconds, timeout_s):
             return self._group.all_gather(own, timeout_s, out)
 
     def broadcast(self, x: Tensor, timeout_s: float) -> None:
-        members = self._members
-        seconds = 0.0
-        # A binomial tree: at each level, every member that has the tensor sends it to one that does not.
-        for level in range((len(members) - 1).bit_length()):
-            distance = 1 << level
-            pairs = zip(members[:distance], members[distance:], strict=False)
-            seconds += max(self._pacer.compute_message_s(i, j, x.nbytes) for i, j in pairs)
+        seconds = self._pacer.compute_broadcast_s(self._members, x.nbytes)
         with self._take_at_least(seconds, timeout_s):
             self._group.broadcast(x, timeout_s)
-
-    def _compute_ring_s(self, nbytes: int) -> float:
-        return compute_ring_s(self._members, nbytes, self._pacer.compute_message_s)
 
     @contextmanager
     def _take_at_least(self, seconds: float, timeout_s: float) -> Iterator[None]:

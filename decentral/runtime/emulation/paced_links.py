@@ -7,7 +7,7 @@ The processes share nothing but the machine's monotonic clock.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -19,15 +19,17 @@ import torch
 from torch import Tensor
 
 from decentral.config.networks import LinkTable
+from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
 from decentral.runtime.transport.media.gloo import GlooLink
 from decentral.runtime.transport.media.tcp import TcpLink
+from decentral.topology.trees.routes import Routes
 
 T = TypeVar("T")
 
-_PACKET_BYTES = 256  # frames up to this size, such as heartbeats, do not queue behind other frames
+PACKET_BYTES = 256  # frames up to this size, such as heartbeats, do not queue behind other frames
 
 
 class Pacer:
@@ -56,6 +58,13 @@ class Pacer:
         finally:
             self._is_on = was_on
 
+    def begin_run(self, *, has_server: bool) -> None:
+        """Prepare for the run of a method, in which node 0 may serve all others; only a graph's pacer needs it."""
+
+    def fit_routes(self, routes: Routes, nbytes: float) -> Routes:  # noqa: ARG002  a graph's trees depend on it
+        """Return the routes of `tree-allreduce` on this network, for messages of `nbytes`."""
+        return routes.assume_links(self.table.rates, self.table.latencies)
+
     def _build_line(self, sender: int, receiver: int) -> SimulatedLine:
         return SimulatedLine(self.table.rates[sender][receiver] * PAYLOAD_SHARE / 8)
 
@@ -65,6 +74,25 @@ class Pacer:
             return 0.0
         rate = self.table.find_rate(sender, receiver) * PAYLOAD_SHARE
         return self.table.latencies[sender][receiver] + 8 * nbytes / rate
+
+    def reserve_sum(self, members: Sequence[int], nbytes: int, *, is_spread: bool = False) -> float:
+        """Return the seconds of an all-reduce that this node joins now: on a ring, or spread over all links."""
+        compute_s = compute_spread_s if is_spread else compute_ring_s
+        return compute_s(members, nbytes, self.compute_message_s)
+
+    def compute_gather_s(self, members: Sequence[int], nbytes: int) -> float:
+        """Return the seconds of an all-gather of `nbytes` from each member, as the second half of an all-reduce."""
+        return compute_ring_s(members, nbytes * len(members), self.compute_message_s) / 2
+
+    def compute_broadcast_s(self, members: Sequence[int], nbytes: int) -> float:
+        """Return the seconds in which the first member sends `nbytes` to all others."""
+        seconds = 0.0
+        # A binomial tree: at each level, every member that has the tensor sends it to one that does not.
+        for level in range((len(members) - 1).bit_length()):
+            distance = 1 << level
+            pairs = zip(members[:distance], members[distance:], strict=False)
+            seconds += max(self.compute_message_s(i, j, nbytes) for i, j in pairs)
+        return seconds
 
     def reserve_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
         """Reserve this node's line and its link to `receiver` for a frame.
@@ -81,7 +109,7 @@ class Pacer:
             begin_s = max(now_s, self._free_s[receiver])
             sent_s = max(self._outgoing.carry(nbytes, begin_s), begin_s + link_s)
             self._free_s[receiver] = sent_s
-        if nbytes <= _PACKET_BYTES:
+        if nbytes <= PACKET_BYTES:
             begin_s = now_s
             sent_s = now_s + max(link_s, nbytes / self._outgoing.bytes_s)
         return sent_s, max(begin_s, sent_s - receiver_line_s) + self.table.latencies[self.node][receiver]
@@ -92,7 +120,7 @@ class Pacer:
             return 0.0
         with self._lock:
             arrival_s = self._incoming.carry(nbytes, due_s)
-        return arrival_s if nbytes > _PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s
+        return arrival_s if nbytes > PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s
 
     def pace(self, link: GlooLink | TcpLink, neighbor: int) -> Link:
         """Wrap the link to a neighbor, so that it is as slow as the emulated network."""

@@ -179,13 +179,9 @@ class World:
         launched, transport = apply_supervisor_settings(launched, transport, supervisor, max_nodes, ranks_per_node)
         size = launched.size
         compute_device = device or CPU
-        pacer = None
         emulated_links = read_emulated_links(transport, size, folder, compute_device, launched.one_machine)
         if emulated_links is not None:
             transport = transport.model_copy(update={"name": "gloo"})
-            from decentral.runtime.emulation.paced_links import Pacer
-
-            pacer = Pacer(launched.rank, emulated_links)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
         arrival = arrive(launched, transport, digest, settings, supervisor, mpi_context)
@@ -196,6 +192,11 @@ class World:
         if interface is not None:
             transport = transport.model_copy(update={"interface": interface})
             select_nccl_interface(interface, address)
+        pacer = None
+        if emulated_links is not None:
+            from decentral.runtime.launch.rendezvous.pacers import build_pacer
+
+            pacer = build_pacer(launched.rank, emulated_links, arrival.store, size - len(transport.vacant))
         return cls(
             rank=launched.rank,
             size=size,

@@ -74,6 +74,11 @@ class NodePlan:
         return self.algorithm.is_asynchronous
 
     @property
+    def has_server(self) -> bool:
+        """Whether node 0 serves all others, in rounds or as a parameter server."""
+        return self.algorithm.has_server or self.algorithm.has_idle_hub
+
+    @property
     def mixed_graph(self) -> Topology | None:
         """The graph on which different models mix: the graph of groups if nodes form groups, or else `topology`."""
         return self.original_topology if self.algorithm.group_size > 1 else self.topology
@@ -180,6 +185,8 @@ class NodePlan:
         """
         x = torch.empty(x.shape, dtype=x.dtype, device="meta")
         frame_bytes = self.estimate_frame_bytes(torch.empty(x.shape, dtype=sent_dtype or x.dtype, device="meta"))
+        if world.pacer is not None:
+            world.pacer.begin_run(has_server=self.has_server)
         driver = build_driver(
             world,
             self.topology,

@@ -4,6 +4,7 @@ A gradient occupies its node for some time; sending does not. A message of S byt
 S divided by the link's rate, after the messages sent there before, and arrives one latency later. If messages can be
 lost, each occupies the link until it is acknowledged. Nothing else takes time. Random numbers are drawn from the run's
 seed, so an experiment gives the same times on any machine. `VirtualTime` in `durations.py` computes all durations.
+Where the graph is the network, it leaves messages and collectives to `graph_links.py`.
 
 There are two engines, and `experiment/setup/simulated_driver.py` chooses between them.
 

@@ -188,7 +188,7 @@ class AsynchronousSimulator(EventSimulator):
         if len(vectors) < len(members):
             return
         mean = mean_of(vectors)
-        end_s = at_s + self._time.all_reduce_s(members, effect.x.nbytes)
+        end_s = at_s + self._time.run_all_reduce(members, effect.x.nbytes, at_s)
         for member in members:
             del self._waiting[member]
             self.bytes_sent[member] += all_reduce_bytes(mean, len(members))

@@ -18,6 +18,7 @@ from decentral.interface.effects import Computation
 from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.simulator.all_reduces import compute_fastest_s, compute_ring_s
 from decentral.runtime.simulator.event_log import EventLog, RecordedRun, Transfer
+from decentral.runtime.simulator.graph_links import GraphLinks, compute_multicast_s, time_tree_sum
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
 from decentral.runtime.simulator.saved_state import SimulatedLinkState, SimulatedNodeState
@@ -67,6 +68,7 @@ class VirtualTime:
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
         real_parameters: size of the model for which the simulated one stands in, if there is one.
         work_factor: virtual seconds for each second of a core that a responder would take at that size.
+        graph: where the graph is the network, carries all messages and collectives, in place of links and lines.
 
     Attributes:
         now_s: the clock of each node, which the simulator sets.
@@ -86,6 +88,7 @@ class VirtualTime:
     lines: dict[int, tuple[SimulatedLine, SimulatedLine]] = field(default_factory=dict)
     real_parameters: int | None = None
     work_factor: float = 0.0
+    graph: GraphLinks | None = None
     now_s: list[float] = field(init=False)
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
@@ -205,6 +208,8 @@ class VirtualTime:
 
     def _carry(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> tuple[float, float]:
         """Return when the last byte of a message has left its sender, and when it has arrived."""
+        if self.graph is not None:
+            return self.graph.carry(*edge, nbytes, at_s)
         if not self.lines:
             sent_s = self._compute_departure_s(edge, link, nbytes, at_s)
             return sent_s, self._compute_arrival_s(edge, link, nbytes, sent_s)
@@ -294,6 +299,7 @@ class VirtualTime:
                 is_down=node in down,
                 logged=logged,
                 lines=deepcopy(self.lines.get(node)),
+                segments=deepcopy([*self.graph.lines.values()]) if self.graph is not None and node == 0 else None,
             )
             for node, gradients in enumerate(self._gradient_counts)
         }
@@ -314,6 +320,8 @@ class VirtualTime:
             self._down_s[node] = state.down_s
             if state.lines is not None:
                 self.lines[node] = deepcopy(state.lines)
+            if state.segments is not None and self.graph is not None:
+                self.graph.lines = dict(zip(self.graph.lines, deepcopy(state.segments), strict=True))
             for receiver, link in state.links.items():
                 edge = node, receiver
                 self._message_counts[edge] = link.sent
@@ -333,16 +341,32 @@ class VirtualTime:
 
     def all_reduce_s(self, members: Sequence[int], nbytes: int) -> float:
         """Return the seconds of an all-reduce that has the links to itself."""
+        if self.graph is not None:
+            return self.graph.plan_all_reduce(members, nbytes).seconds
         key = nbytes, *members
         if key not in self._all_reduces_s:
             compute_s = compute_fastest_s if self.fastest_all_reduce else compute_ring_s
             self._all_reduces_s[key] = compute_s(members, nbytes, self.compute_message_s)
         return self._all_reduces_s[key]
 
+    def run_all_reduce(self, members: Sequence[int], nbytes: int, at_s: float) -> float:
+        """Return the seconds of an all-reduce that begins at `at_s`. It shares a graph's edges with other traffic."""
+        if self.graph is None:
+            return self.all_reduce_s(members, nbytes)
+        return self.graph.reserve_sum(self.graph.plan_all_reduce(members, nbytes), at_s)
+
+    def all_gather_s(self, members: Sequence[int], nbytes: int) -> float:
+        """Return the seconds of an all-gather of `nbytes` from each member that has the links to itself."""
+        if self.graph is None:  # as long as the second half of an all-reduce, which spreads one part of each node
+            return self.all_reduce_s(members, len(members) * nbytes) / 2
+        return compute_multicast_s(self.graph.network, tuple(members), tuple(members), nbytes)
+
     def tree_sum_s(self, packing: Packing, nbytes: int) -> float:
         """Return the seconds of an all-reduce along packed trees that has the links to itself, hop by hop."""
         key = packing, nbytes
-        if key not in self._tree_sums_s:
+        if key not in self._tree_sums_s and self.graph is not None:
+            self._tree_sums_s[key] = time_tree_sum(self.graph.network, packing, nbytes).seconds
+        elif key not in self._tree_sums_s:
             table = self.tabulate_links()
             graph = nx.Graph({node: packing.list_neighbors(node) for node in range(len(self.gradient_s))})
             network = TreeNetwork.of_matrices(graph, table.rates, table.latencies)
@@ -351,6 +375,8 @@ class VirtualTime:
 
     def tabulate_links(self) -> LinkTable:
         """Return the bandwidths and latencies of all links, and the bandwidths of the nodes' uplinks."""
+        if self.graph is not None:
+            return LinkTable(self.graph.network.rates.tolist(), self.graph.network.latencies.tolist(), is_graph=True)
         nodes = range(len(self.gradient_s))
         links = [[self.link(sender, receiver) for receiver in nodes] for sender in nodes]
         rates = [[8 * link.bytes_s for link in row] for row in links]

@@ -12,6 +12,7 @@ here, a message that never arrives raises `DeadlockError`.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
@@ -37,6 +38,14 @@ from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
 
+@dataclass
+class _Collective:
+    """When each member so far has joined a collective, and its seconds once a member has computed them."""
+
+    joined: list[BucketTimes] = field(default_factory=list)
+    seconds: float | None = None
+
+
 class ExchangeSimulator(LockstepDriver):
     """Lockstep driver that also computes when, in virtual time, each computation, exchange and collective ends."""
 
@@ -46,8 +55,7 @@ class ExchangeSimulator(LockstepDriver):
         self.time_all_reduce = time.all_reduce_s
         self._arrivals_s: dict[tuple[int, int, ExchangeId], float] = {}  # by sender, receiver and exchange
         self._collective_counts: Counter[int] = Counter()  # collectives that each node has begun in this round
-        # By the members of a collective and its number in the round: when each member so far has joined it.
-        self._joined: dict[tuple[tuple[int, ...], int], list[BucketTimes]] = {}
+        self._collectives: dict[tuple[tuple[int, ...], int], _Collective] = {}  # by members and number in the round
         self._buckets: dict[int, BucketTimes] = {}  # of each node's last gradient in this round
 
     def read_clock(self) -> float:
@@ -55,7 +63,7 @@ class ExchangeSimulator(LockstepDriver):
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         self._collective_counts.clear()
-        self._joined.clear()
+        self._collectives.clear()
         self._buckets.clear()
         timed_steps = {node: self._time_step(step, node) for node, step in steps.items()}
         return super().advance(timed_steps, round)
@@ -91,39 +99,40 @@ class ExchangeSimulator(LockstepDriver):
                 self._wait_for_arrivals(node, posted.messages, posted.exchange_id)
             case AllReduce():
                 members = resolve_members(effect, node, len(self.hosted_nodes))
-                joined = self._join_collective(node, members, effect.of_gradient)
+                collective = self._join_collective(node, members, effect.of_gradient)
                 answer = await effect
-                whole_s = self._time.all_reduce_s(members, effect.x.nbytes)
+                if collective.seconds is None:
+                    began_s = max(times.first_s for times in collective.joined)
+                    collective.seconds = self._time.run_all_reduce(members, effect.x.nbytes, began_s)
                 bucket_s = self._time.all_reduce_s(members, effect.x.nbytes // BUCKETS)
-                self._buckets[node] = reduce_buckets(joined, whole_s, bucket_s)
+                self._buckets[node] = reduce_buckets(collective.joined, collective.seconds, bucket_s)
                 now_s[node] = self._buckets[node].last_s
             case TreeHops(packing=packing, sizes=sizes):
-                joined = self._join_collective(node, self.hosted_nodes, of_gradient=True)
+                joined = self._join_collective(node, self.hosted_nodes, of_gradient=True).joined
                 await effect
                 answer = None
                 whole_s = sum(self._time.tree_sum_s(packing, nbytes) for nbytes in sizes if nbytes)
                 bucket_s = sum(self._time.tree_sum_s(packing, nbytes // BUCKETS) for nbytes in sizes if nbytes)
                 now_s[node] = reduce_buckets(joined, whole_s, bucket_s).last_s
-            case Gather():  # takes as long as the second half of an all-reduce, which spreads one part of each node
-                members = self.hosted_nodes
-                joined = self._join_collective(node, members)
+            case Gather():
+                joined = self._join_collective(node, self.hosted_nodes).joined
                 answer = await effect
-                nbytes = len(members) * (HEADER_BYTES + payload_bytes(effect.payload))
-                now_s[node] = max(times.last_s for times in joined) + self._time.all_reduce_s(members, nbytes) / 2
+                gather_s = self._time.all_gather_s(self.hosted_nodes, HEADER_BYTES + payload_bytes(effect.payload))
+                now_s[node] = max(times.last_s for times in joined) + gather_s
             case Now():
                 answer = now_s[node]
             case _:
                 answer = await effect
         return answer
 
-    def _join_collective(self, node: int, members: tuple[int, ...], of_gradient: bool = False) -> list[BucketTimes]:
-        """Return the list of times at which members have joined a collective; it grows until the last one has."""
+    def _join_collective(self, node: int, members: tuple[int, ...], of_gradient: bool = False) -> _Collective:
+        """Add a node to its next collective, and return that collective."""
         now_s = self._time.now_s[node]
         first_s = self._buckets[node].first_s if of_gradient and node in self._buckets else now_s
-        joined = self._joined.setdefault((members, self._collective_counts[node]), [])
-        joined.append(BucketTimes(first_s, now_s))
+        collective = self._collectives.setdefault((members, self._collective_counts[node]), _Collective())
+        collective.joined.append(BucketTimes(first_s, now_s))
         self._collective_counts[node] += 1
-        return joined
+        return collective
 
     def _time_departures(self, node: int, messages: ExchangeMessages) -> ExchangeId:
         """Compute when the messages of the exchange that a node is about to post arrive; return the exchange's id."""

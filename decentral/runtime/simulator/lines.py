@@ -21,7 +21,7 @@ class SimulatedLine:
     bytes_s: float
     busy: list[tuple[float, float]] = field(default_factory=list)
 
-    def carry(self, nbytes: int, at_s: float) -> float:
+    def carry(self, nbytes: float, at_s: float) -> float:
         """Reserve free time for a message from `at_s` on, and return when its last byte has passed."""
         if self.bytes_s == inf or at_s == inf:
             return at_s

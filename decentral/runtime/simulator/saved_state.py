@@ -29,3 +29,4 @@ class SimulatedNodeState:
     is_down: bool
     logged: int  # bytes in the event log, the same at all nodes
     lines: tuple[SimulatedLine, SimulatedLine] | None = None  # outgoing and incoming; only with `clock.rates`
+    segments: list[SimulatedLine] | None = None  # at node 0, all edges and uplinks of a graph that is the network

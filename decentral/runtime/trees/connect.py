@@ -38,7 +38,8 @@ def connect_trees(
     """
     job = world.job
     device = parameters[0].device
-    packing = _agree_on_packing(world, f"trees/{epoch}", routes)
+    nbytes = sum(parameter.numel() for parameter in parameters) * bits / 8
+    packing = _agree_on_packing(world, f"trees/{epoch}", routes, nbytes)
     place = TreeRank(packing, job.rank, world.ranks.size, is_sharded)
     has_nccl = job.with_device(device).prepare_groups(epoch).choose_ddp_backend() == "nccl"
     if has_nccl and "nccl" in read_backend(dist.group.WORLD, device):
@@ -49,9 +50,9 @@ def connect_trees(
     return TreeAverage(place, bits, lanes, parameters)
 
 
-def _agree_on_packing(world: World, key: str, routes: Routes) -> Packing:
+def _agree_on_packing(world: World, key: str, routes: Routes, nbytes: float) -> Packing:
     if world.pacer is not None:
-        routes = routes.assume_links(world.pacer.table.rates, world.pacer.table.latencies)
+        routes = world.pacer.fit_routes(routes, nbytes)
     elif routes.needs_probes and not world.one_machine and world.ranks.is_first:
         links = probe_links(world, key, routes.graph)
         routes = routes if links is None else routes.with_probes(links.rates, links.latencies)

@@ -42,7 +42,7 @@ class Request:
         if graph is not None and graph.is_directed():
             raise ConfigError("found a directed graph for auto, whose streams need both directions; give a Graph")
         links = None
-        if network.model_dump(exclude_none=True):
+        if network.model_dump(exclude_defaults=True):
             links = convert_table(network.read(nodes, folder), network.preset or "the given rates")
         elif graph is not None and (of_edges := read_edge_links(graph)) is not None:
             links = Links(*of_edges, "the graph's edges")

@@ -37,12 +37,12 @@ def pack_trees(network: TreeNetwork) -> Packing:
     symmetric = _pack_symmetric(network)
     load = compute_loads(network, symmetric.parents, symmetric.weights).max() if symmetric else np.inf
     if symmetric and load <= TOLERANCE * bound_load(network):
-        return _add_pipelining(symmetric, network)
+        return add_pipelining(symmetric, network)
     packing = _search(network)
     # Balanced hops can make up for a higher load, as on a long ring with slightly unequal links.
     if symmetric and load < compute_bit_s(packing, network):
         packing = min(symmetric, packing, key=lambda candidate: compute_bit_s(candidate, network))
-    return _add_pipelining(packing, network)
+    return add_pipelining(packing, network)
 
 
 def _assume_limits(network: TreeNetwork) -> TreeNetwork:
@@ -105,7 +105,7 @@ def _normalize(network: TreeNetwork, max_trees: int) -> TreeNetwork:
     return scaled.select_edges(scaled.rates >= least_throughput / (8 * max_trees))
 
 
-def _add_pipelining(packing: Packing, network: TreeNetwork) -> Packing:
+def add_pipelining(packing: Packing, network: TreeNetwork) -> Packing:
     """Return the packing with the numbers from which it counts its slices."""
     trees, children = np.nonzero(packing.parents >= 0)
     latency_s = network.latencies[network.find_edges(children, packing.parents[trees, children])].max()

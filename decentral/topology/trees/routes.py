@@ -26,12 +26,14 @@ class Routes:
         network: the graph's links.
         has_bandwidths: whether the topology itself gives their bandwidths.
         is_auto: whether ranks are to measure bandwidths that are not known.
+        chosen: trees that were chosen for a graph that is the network, in place of those for `network`.
     """
 
     graph: nx.Graph
     network: TreeNetwork
     has_bandwidths: bool = False
     is_auto: bool = False
+    chosen: Packing | None = None
 
     @classmethod
     def of_graph(cls, graph: nx.Graph, *, is_auto: bool = False) -> Self:
@@ -55,9 +57,8 @@ class Routes:
 
     def assume_links(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
         """Return the routes with the links of a clock, an emulation or probes, unless the topology has its own."""
-        if self.has_bandwidths:
-            return self
-        return replace(self, network=TreeNetwork.of_matrices(self.graph, rates, latencies))
+        network = self.network if self.has_bandwidths else TreeNetwork.of_matrices(self.graph, rates, latencies)
+        return replace(self, network=network, chosen=None)
 
     def with_probes(self, rates: ArrayLike, latencies: ArrayLike) -> Self:
         """Return the routes with what pairs of nodes have measured, one pair at a time; NaN where they have not.
@@ -74,7 +75,7 @@ class Routes:
     @cached_property
     def packing(self) -> Packing:
         """The trees. Machines may differ in the last bits of a solver, so all ranks take those of the first."""
-        return pack_trees(self.network)
+        return self.chosen or pack_trees(self.network)
 
     def describe(self) -> str:
         """Return a few words that differ between routes with other edges or bandwidths."""

@@ -12,7 +12,6 @@ import numpy as np
 from decentral.experiment.results.comparison import COMPARISON_FILE, SeedResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import interpolate_seconds
-from decentral.experiment.setup.simulator_setup import read_link_matrices
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from launch.benchmarks.situations.cells import OURS, ROOT, SITUATIONS, load_situation, read_cells, select
 from launch.benchmarks.situations.runs import format_settings, share_limit
@@ -31,7 +30,7 @@ def confirm(name: str, launcher: str, runs: Path) -> str:
     The model is wider and the lines are faster by as much: fragments of the small one are shorter than TCP's headers.
     """
     experiment, lr, slowdown = load_situation(name), read_rate(name), SLOWDOWNS[name]
-    links = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
+    links = experiment.clock.read_matrices(experiment.nodes, experiment.folder) if experiment.clock else {}
     settings = {"compare": [], "baselines": [], "seeds": [1], "optimizer.lr": lr, "model.hidden": WIDE}
     rates = scale(links["rates"], count_parameters(WIDE) / count_parameters(SMALL))
 

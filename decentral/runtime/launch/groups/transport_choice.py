@@ -12,6 +12,7 @@ from decentral.runtime.launch.launchers.mpi_library import select_mpi_library
 from decentral.runtime.transport.media import nccl
 from decentral.runtime.transport.media.mpi_context import MPIContext, select_interfaces
 from decentral.runtime.transport.media.process_group_links import Backend
+from decentral.topology.network_graph import read_links
 
 
 def check_surviving_transport(transport: Transport) -> None:
@@ -90,7 +91,7 @@ def read_emulated_links(
     if not one_machine:
         raise ConfigError("found several hosts; emulated links need the clock of one machine: leave emulate out", at)
     check_emulated_device(transport, device)
-    return transport.emulate.read(nodes, folder)
+    return read_links(transport.emulate, nodes, folder)
 
 
 def check_emulated_device(transport: Transport, device: torch.device) -> None:

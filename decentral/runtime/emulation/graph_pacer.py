@@ -1,0 +1,74 @@
+"""Paces the ranks of an emulated network whose only links are the edges of a graph, by the simulator's own routing.
+
+A frame still crosses the machine directly. Its sender reserves all edges and uplinks of the path that it would take.
+"""
+
+from collections.abc import Sequence
+from time import monotonic
+
+from decentral.config.networks import LinkTable
+from decentral.runtime.emulation.paced_links import PACKET_BYTES, Pacer
+from decentral.runtime.emulation.shared_lines import SharedLines
+from decentral.runtime.simulator.graph_links import GraphLinks, compute_multicast_s, fit_routes
+from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
+from decentral.topology.routing import GraphNetwork
+from decentral.topology.trees.routes import Routes
+
+
+class GraphPacer(Pacer):
+    """The pacer of one node of a graph that is the network.
+
+    Args:
+        file: descriptor of a file that all ranks have opened, as in `SharedLines`.
+    """
+
+    def __init__(self, node: int, table: LinkTable, file: int) -> None:
+        super().__init__(node, table)
+        self._network = GraphNetwork.of_table(table)
+        self._lines = SharedLines(file, len(self._network.segments))
+        self.begin_run(has_server=False)
+
+    def begin_run(self, *, has_server: bool) -> None:
+        network = self._network.place_server() if has_server else self._network
+        self._links = GraphLinks(network, self._lines.assign(network.segments))
+
+    def fit_routes(self, routes: Routes, nbytes: float) -> Routes:
+        return fit_routes(self._network, routes, nbytes)
+
+    def reserve_sum(self, members: Sequence[int], nbytes: int, *, is_spread: bool = False) -> float:  # noqa: ARG002
+        if not self._is_on:
+            return 0.0
+        planned = self._links.plan_all_reduce(members, nbytes / PAYLOAD_SHARE)  # not within the lock: it may take long
+        with self._lines.lock():
+            return self._links.reserve_sum(planned, monotonic(), share=1 / len(members))
+
+    def compute_gather_s(self, members: Sequence[int], nbytes: int) -> float:
+        return self._compute_multicast_s(members, members, nbytes)
+
+    def compute_broadcast_s(self, members: Sequence[int], nbytes: int) -> float:
+        return self._compute_multicast_s(members[:1], members, nbytes)
+
+    def _compute_multicast_s(self, sources: Sequence[int], members: Sequence[int], nbytes: int) -> float:
+        if not self._is_on:
+            return 0.0
+        return compute_multicast_s(self._links.network, tuple(sources), tuple(members), nbytes / PAYLOAD_SHARE)
+
+    def reserve_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
+        """Reserve the whole path of a frame; return when its last byte leaves, and when that arrives."""
+        if not self._is_on:
+            return 0.0, 0.0
+        with self._lines.lock():
+            now_s = monotonic()
+            begin_s = max(now_s, self._free_s[receiver])
+            sent_s, arrival_s = self._links.carry(self.node, receiver, nbytes / PAYLOAD_SHARE, begin_s)
+            self._free_s[receiver] = sent_s
+        if nbytes > PACKET_BYTES:
+            return sent_s, arrival_s
+        network = self._links.network
+        latency_s, bytes_s = network.measure_path(network.find_path(self.node, receiver))
+        sent_s = now_s + nbytes / PAYLOAD_SHARE / bytes_s
+        return sent_s, sent_s + latency_s
+
+    def reserve_arrival(self, nbytes: int, due_s: float) -> float:  # noqa: ARG002
+        """Return `due_s`, the frame's arrival: its sender has reserved this node's uplink too."""
+        return due_s

@@ -1,0 +1,124 @@
+"""Finds out whether the links of `clock` or `transport.emulate` are the edges of a graph, and reads these links."""
+
+import warnings
+from pathlib import Path
+
+import networkx as nx
+from pydantic import ValidationError
+
+from decentral import config
+from decentral.config.networks import ALL_PAIRS, GRAPH, Link, LinkSettings, LinkTable
+from decentral.errors import ConfigError, locate_at
+from decentral.topology import gallery
+from decentral.topology.auto.request import AUTO
+from decentral.topology.edge_links import FAULT, read_edge_links
+from decentral.topology.link_keys import BANDWIDTH
+
+MAX_NODES = 2000
+"""Routing keeps a few numbers for each pair."""
+
+
+def read_links(section: LinkSettings, nodes: int, folder: Path = Path()) -> LinkTable:
+    """Return the links of a section: the edges of its graph, or else all pairs. Raises as `read_graph_links`."""
+    return read_graph_links(section, nodes, folder) or section.read(nodes, folder)
+
+
+def read_graph_links(section: LinkSettings, nodes: int, folder: Path = Path()) -> LinkTable | None:
+    """Return the links of a section whose network is a graph; None if all pairs are links.
+
+    Raises:
+        ConfigError: the graph or a value is invalid, or the topology has no fixed graph of the nodes.
+    """
+    graph = find_network_graph(section, nodes, folder)
+    return None if graph is None else section.read(nodes, folder, list_edge_links(section, graph))
+
+
+def find_network_graph(section: LinkSettings, nodes: int, folder: Path) -> nx.Graph | None:
+    """Return the graph that is a section's network; None if all pairs are links. Raises as `read_graph_links`."""
+    if section.network == ALL_PAIRS or nodes == 1 or (section.network is None and section.has_own_links):
+        return None
+    if section.network is None:
+        graph = load_rated_graph(section.topology, nodes, folder)
+        if graph is None or not _is_fully_rated(graph):
+            return None
+    else:
+        topology = _select_topology(section)
+        graph = _load_topology(topology, nodes, folder)
+        with locate_at(topology.path):
+            read_edge_links(graph)  # refuses invalid values, and edges that lack a bandwidth which others have
+    if nodes > MAX_NODES:
+        raise ConfigError(
+            f"found {nodes:,} nodes; a graph that is the network may have {MAX_NODES:,}: set it to {ALL_PAIRS}",
+            (*section.path, "network"),
+        )
+    return graph
+
+
+def name_network(section: LinkSettings) -> str:
+    """Return the name in tables of the graph that is a section's network."""
+    return _select_topology(section).short_name
+
+
+def load_rated_graph(topology: config.Topology | None, nodes: int, folder: Path) -> nx.Graph | None:
+    """Return a topology's graph if it is fixed, and any of its edges has a bandwidth; otherwise None.
+
+    Its errors and notices are left to the method that uses the graph.
+    """
+    if topology is None or (topology.name in gallery.list_names() and BANDWIDTH not in topology.options):
+        return None
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            graph = _load_topology(topology, nodes, folder)
+    except ConfigError:
+        return None
+    return graph if nx.get_edge_attributes(graph, "rate") else None
+
+
+def _is_fully_rated(graph: nx.Graph) -> bool:
+    """Whether all edges of a graph have a bandwidth, and no value is invalid."""
+    return FAULT not in graph.graph and all(rate for i, j, rate in graph.edges(data="rate") if i != j)
+
+
+def _select_topology(section: LinkSettings) -> config.Topology:
+    """Return the topology that a section's key `network` names; by default that is the experiment's own."""
+    at = (*section.path, "network")
+    given = section.network or GRAPH
+    if given == GRAPH:
+        if section.topology is None:
+            raise ConfigError("found graph, but links are made before a script names its graph; give its file", at)
+        return section.topology
+    try:
+        topology = config.Topology.model_validate({"name": given} if isinstance(given, str) else given)
+    except ValidationError as error:
+        raise ConfigError(f"found {given}; required: {GRAPH}, {ALL_PAIRS}, or a topology", at) from error
+    topology._path = at
+    return topology
+
+
+def _load_topology(topology: config.Topology, nodes: int, folder: Path) -> nx.Graph:
+    """Return all links of a topology, with their `rate` and `latency`."""
+    with locate_at(topology.path):
+        if topology.options.get("seed") == gallery.RUN_SEED:
+            raise ConfigError(
+                "found seed: run, but all runs must have the same network; give the graph a number as seed"
+            )
+        if topology.name == AUTO:
+            graph = gallery.read_request(topology, nodes, folder).graph
+            if graph is None:
+                raise ConfigError("found auto without a `graph`, which could be the network; give it one")
+        else:
+            graph = gallery.load(topology, nodes, folder, mixes=False).graph
+    return graph
+
+
+def list_edge_links(section: LinkSettings, graph: nx.Graph) -> dict[tuple[int, int], Link]:
+    """Return the links of a graph's edges in both directions. What an edge lacks is the section's common value."""
+    rate_bit_s, latency_s = section.common_link
+    is_rated = any(rate for *_, rate in graph.edges(data="rate"))
+    if is_rated and "latency_s" not in section.model_fields_set:
+        latency_s = 0.0  # so that virtual time and emulation agree, whose defaults differ
+    edges = {}
+    for i, j, data in graph.edges(data=True):
+        if i != j:
+            edges[i, j] = edges[j, i] = data.get("rate", rate_bit_s), data.get("latency", latency_s)
+    return edges
