@@ -119,8 +119,8 @@ def _prediction_cells(row: dict[str, float]) -> tuple[str, str]:
 
 
 def _print(document: Document, folder: Path) -> None:
+    from decentral.experiment.report.network_texts import describe_hosts
     from decentral.experiment.report.quantities import format_value, in_bytes
-    from decentral.experiment.report.tables import describe_network
     from decentral.experiment.report.transport_note import summarize_transports
     from decentral.experiment.results.comparison import Network
 
@@ -147,7 +147,7 @@ def _print(document: Document, folder: Path) -> None:
     )
     if document["network"] is not None:
         carried = f"with all hosts sending at once, {8e-6 * float(document['carried_bytes_s']):.0f} Mbit/s each"
-        stdout().print(f"network lab: {describe_network(Network.model_validate(document['network']))}; {carried}")
+        stdout().print(f"network lab: {describe_hosts(Network.model_validate(document['network']))}; {carried}")
     print_table(titles, rows)
     stdout().print(summarize_transports(document["transports"]), style="dim")
     stdout().print(f"recorded in {folder}")

@@ -65,7 +65,7 @@ def cluster(
 
 
 def _print(document: Document, _: Path) -> None:
-    from decentral.experiment.report.tables import describe_network
+    from decentral.experiment.report.network_texts import describe_hosts
     from decentral.experiment.results.comparison import Network
 
     jitter = f" with a jitter of {document['step_jitter']:.0%}" if document["step_jitter"] else ""
@@ -75,7 +75,7 @@ def _print(document: Document, _: Path) -> None:
         f"medians of {document['repetitions']} interleaved repeats of {document['steps']} steps"
     )
     if document["network"] is not None:
-        stdout().print(f"network lab: {describe_network(Network.model_validate(document['network']))}")
+        stdout().print(f"network lab: {describe_hosts(Network.model_validate(document['network']))}")
     rows = [
         (
             row["name"],

@@ -48,9 +48,11 @@ def print_joint_report(joint: "JointReport", page: Path, json: bool, **more: Any
     from decentral.experiment.report.terminal_table import build_joint_tables
 
     if json:
-        results = {"rows": joint.table.to_records(), "missing": dict(joint.missing)}
+        results = {"rows": joint.table.to_records(), "missing": dict(joint.missing), "networks": joint.list_networks()}
         print_json(more | results | joint.verdict.to_document() | {"report": str(page)})
         return
+    for line in joint.describe_networks():
+        stdout().print(line)
     for table in build_joint_tables(joint):
         print_captioned(table)
         stdout().print()

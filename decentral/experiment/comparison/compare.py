@@ -18,11 +18,11 @@ from decentral.data.dataset import Data
 from decentral.errors import DivergedError
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
+from decentral.experiment.comparison.networks import describe_compared_network
 from decentral.experiment.comparison.recipes import read_recipe
 from decentral.experiment.comparison.run_worlds import check_real_nodes, run_in_own_world
 from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_untuned_methods, tune
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, ClockKind, Comparison, ScoreName
-from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
 from decentral.experiment.results.method_result import MethodResult, SeedResult
@@ -47,6 +47,7 @@ from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.scoring.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.gradient_times import complete_clock
+from decentral.experiment.setup.graph_baselines import stands_for_ddp
 from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, prepare_all
 from decentral.experiment.setup.simulator_setup import clock_kind
 from decentral.experiment.setup.sites import load_own_site
@@ -312,10 +313,14 @@ def write_comparison(
     clock = recording.clock
     metric = describe_metric(experiment.metric)
     tunings = chosen.results if chosen else {}
+    network = describe_compared_network(prepared, clock)
 
     def list_baseline_runs(algorithm: str) -> list[SeedResult]:
         baselines = [run.method for run in prepared if run.method.baseline and run.method.nodes != 1]
-        labels = [method.label for method in baselines if method.algorithm.name == algorithm]
+        names = {
+            method.label: "ddp" if stands_for_ddp(method.algorithm) else method.algorithm.name for method in baselines
+        }
+        labels = [label for label, name in names.items() if name == algorithm]
         return [result for label in labels for result in results[label]]
 
     def summarize(method_run: PreparedRun) -> MethodResult:
@@ -328,6 +333,8 @@ def write_comparison(
             method_run.method,
             runs,
             metric,
+            stands_for_ddp=stands_for_ddp(method_run.method.algorithm),
+            pairs=network.pairs.get(method_run.label),
             nodes=method_run.method.nodes,
             recipe=read_recipe(method_run),
             consensus_step=method_run.consensus_step,
@@ -362,7 +369,8 @@ def write_comparison(
         parameters=task.parameter_count,
         models=len(task.initial_models),
         versions={**collect_versions(), **task.data.versions},
-        network=_find_network(experiment) if clock == "wall" else None,
+        network=network.network,
+        links=network.links,
         tuned=chosen.setup if chosen else None,
         unequal=has_unequal_speeds(experiment, clock),
         topologies={key: summarize_topology(topology) for key, topology in graphs.items()},
@@ -371,11 +379,3 @@ def write_comparison(
     if recording.writes:
         write_json(recording.folder / COMPARISON_FILE, document.model_dump(mode="json"))
     return document
-
-
-def _find_network(experiment: Experiment) -> Network | None:
-    """Return the links that the experiment emulates, or else those of the network lab; None if there are neither."""
-    emulate = experiment.transport.emulate
-    if emulate is None:
-        return read_network()
-    return Network.of_emulated(emulate.read(experiment.nodes, experiment.folder))

@@ -4,15 +4,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from decentral.config import Experiment
+from decentral.config.networks import GRAPH
 from decentral.config.options import method_section
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.comparison.tuning import Progress
-from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Network
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.setup.graph_baselines import choose_baselines
 
 PREDICTION_FOLDER = "predicted"  # subfolder of a measured comparison that holds the simulated comparison
 
@@ -38,7 +40,7 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
     """
     check_predictable(experiment)
     measured = read_comparison(folder / COMPARISON_FILE)
-    experiment = _apply_network(experiment, measured.network)
+    experiment = _apply_network(choose_baselines(experiment, simulated=False), measured)
     prediction_folder = folder / PREDICTION_FOLDER
     prediction_folder.mkdir(exist_ok=True)
     write_consensus_steps(load_consensus_steps(folder), prediction_folder)
@@ -49,11 +51,18 @@ def predict_comparison(experiment: Experiment, folder: Path, command: str, progr
     return document
 
 
-def _apply_network(experiment: Experiment, network: Network | None) -> Experiment:
-    """Return the experiment with the network lab's links in its clock; values that the clock gives itself stay."""
+def _apply_network(experiment: Experiment, measured: Comparison) -> Experiment:
+    """Return the experiment with the lab's or the emulated links in its clock; what the clock gives itself stays."""
+    network = measured.network
     if network is None or experiment.clock is None:
         return experiment
-    links = {"latency_s": network.latency_s or 0.0, "node_rate_bit_s": network.rate_bit_s, **network.matrices}
+    links: dict[str, object] = {
+        "latency_s": network.latency_s or 0.0,
+        "node_rate_bit_s": network.rate_bit_s,
+        **network.matrices,
+    }
+    if (emulate := experiment.transport.emulate) and measured.links and measured.links.network == GRAPH:
+        links["network"] = emulate.network or GRAPH
     given = experiment.clock.model_fields_set
     clock = experiment.clock.model_copy(update={key: link for key, link in links.items() if key not in given})
     return experiment.model_copy(update={"clock": clock})

@@ -20,6 +20,7 @@ from decentral.experiment.report.estimates import (
 from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
+from decentral.experiment.report.network_texts import describe_links, describe_sides, list_network_lines
 from decentral.experiment.report.page import draw_main_curves, write_page
 from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.quantities import format_name
@@ -77,6 +78,27 @@ class JointReport:
         words = {"wall": "wall time", "virtual": "virtual time", "none": "not measured"}
         return f"Times are {' or '.join({words[point.comparison.clock]: None for point in self.points})}."
 
+    def describe_networks(self) -> list[str]:
+        """Return the lines on the comparisons' networks; of several different ones, only their kinds are named."""
+        comparisons = [point.comparison for point in self.points]
+        links = dict.fromkeys(filter(None, map(describe_links, comparisons)))
+        lines = [": ".join(each) for each in links]
+        if len(links) > 1:
+            kinds = " or ".join({kind: None for kind, _ in links})
+            lines = [f"{kinds}: they differ between the comparisons; the report has those of each."]
+        sides = {each.links.network: line for each in comparisons if each.links and (line := describe_sides(each))}
+        return [*lines, *sides.values()]
+
+    def list_networks(self) -> dict[str, dict[str, object]]:
+        """Return for `--json` each comparison's `links`, and the `pairs` that each of its methods used."""
+        return {
+            point.title: {
+                "links": point.comparison.model_dump(mode="json", include={"links"})["links"],
+                "pairs": {method.name: method.pairs for method in point.comparison.methods},
+            }
+            for point in self.points
+        }
+
     def describe_reference(self) -> str:
         """Return a sentence on what scaling is measured against; empty if the nodes do not differ."""
         if "nodes" not in self.table.keys:
@@ -119,9 +141,10 @@ class JointReport:
 
 
 def _describe_point(point: Point) -> list[str]:
-    """Return the verdict of one comparison, its caveats, and how its methods were tuned."""
+    """Return the verdict of one comparison, its caveats, its network, and how its methods were tuned."""
     verdict = build_verdict(point.comparison)
-    return [verdict.answer, *(caveat.text for caveat in verdict.caveats), *describe_tuning(point.comparison)]
+    caveats = [caveat.text for caveat in verdict.caveats]
+    return [verdict.answer, *caveats, *list_network_lines(point.comparison), *describe_tuning(point.comparison)]
 
 
 def read_joint_report(folders: Sequence[Path]) -> JointReport:

@@ -28,6 +28,8 @@ from decentral.experiment.report.figures import (
     topology_svg,
 )
 from decentral.experiment.report.headline import build_verdict, describe_target
+from decentral.experiment.report.network_figure import draw_network
+from decentral.experiment.report.network_texts import describe_links, describe_pairs, describe_sides
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import format_name, format_value, in_seconds, to_printable
 from decentral.experiment.report.scopes import shows_worst_node
@@ -88,7 +90,12 @@ def write_report(folder: Path) -> Path:
         target=describe_target(comparison),
         judged=tables.describe_judged_model(comparison),
         shows_worst=shows_worst_node(comparison),
-        link=None if comparison.network is None else tables.describe_network(comparison.network),
+        links=describe_links(comparison),
+        sides=describe_sides(comparison),
+        pairs={
+            format_name(method.name): describe_pairs(method.pairs, comparison.links) for method in comparison.methods
+        },
+        network=_draw_network(comparison),
     )
 
 
@@ -196,6 +203,12 @@ def _between(series: list[Series]) -> list[dict[str, str]]:
             drawing = render_svg(draw_curves(series, "round", key, small=True), f"{key}-rounds", label)
             figures.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
     return figures
+
+
+def _draw_network(comparison: Comparison) -> str:
+    """Return the SVG of the graph with its edges' bandwidths; empty if there is none to draw."""
+    picture = None if comparison.links is None else draw_network(comparison.links, comparison.nodes)
+    return "" if picture is None else Markup(render_svg(picture, "network", "The graph, with its edges' bandwidths"))
 
 
 def _graphs(comparison: Comparison) -> list[dict[str, Any]]:

@@ -6,7 +6,6 @@
 import math
 from dataclasses import dataclass
 
-from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
 from decentral.experiment.report.best_values import find_best
 from decentral.experiment.report.columns import Column, read_value, select_columns, select_scores
 from decentral.experiment.report.fairness import describe_early_rivals
@@ -24,7 +23,6 @@ from decentral.experiment.report.quantities import (
 from decentral.experiment.report.script_texts import describe_script_runs
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.tuning import Candidate, TuningResult
 
@@ -142,24 +140,6 @@ def build_plain_rows(comparison: Comparison) -> list[dict[str, str | float | Non
             row["lr"] = method.tuning.lr
         rows.append(row | {key: getattr(method, key) for key in keys})
     return rows
-
-
-def describe_network(network: Network) -> str:
-    """Describe a network lab, such as `4 hosts, 100 Mbit/s each way, 10 ms one way`."""
-    parts = [f"{network.hosts} hosts"]
-    if network.rate_bit_s is not None:
-        parts.append(f"{network.rate_bit_s / 1e6:g} Mbit/s each way")
-    if network.latency_s is not None:
-        parts.append(f"{1e3 * network.latency_s:g} ms one way")
-    if network.rates is not None:
-        parts.append(describe_matrix(network.rates, RATES))
-    if network.latencies is not None:
-        parts.append(describe_matrix(network.latencies, LATENCIES))
-    if network.jitter_s is not None:
-        parts.append(f"jitter {1e3 * network.jitter_s:g} ms")
-    if network.loss is not None:
-        parts.append(f"{100 * network.loss:g}% of packets lost")
-    return ", ".join(parts)
 
 
 def describe_judged_model(comparison: Comparison) -> str:

@@ -10,18 +10,12 @@ from decentral.experiment.report.console import TerminalTable, fits_table
 from decentral.experiment.report.grids import DASHES, MISSING, Grid, build_grids
 from decentral.experiment.report.joint_report import JointReport
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
+from decentral.experiment.report.network_texts import list_network_lines
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.site_table import build_site_table
-from decentral.experiment.report.tables import (
-    Cell,
-    Row,
-    build_caption,
-    build_notes,
-    build_rows,
-    describe_network,
-)
+from decentral.experiment.report.tables import Cell, Row, build_caption, build_notes, build_rows
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import Comparison
@@ -45,8 +39,7 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
         notes.append("The report has further columns.")
     caption = Text(" ".join(notes), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
-    network = comparison.network
-    heading = f"{network.kind}: {describe_network(network)}" if network else ""
+    heading = "\n".join(list_network_lines(comparison))
     return TerminalTable(heading, _list_titles(columns), [_format_row(row) for row in rows], caption)
 
 

@@ -18,6 +18,7 @@ from decentral.experiment.results.evaluation import (
     SiteResult,
     TokenLocation,
 )
+from decentral.experiment.results.links import Links
 from decentral.experiment.results.method_result import (
     MethodResult,
     RepulsionSettings,
@@ -102,6 +103,8 @@ class Comparison(Document):
     versions: dict[str, str]
     network: Network | None = None
     """Null without a network lab or emulated links: links are then as fast as the machine's."""
+    links: Links | None = None
+    """Which pairs of nodes were links, and how fast; null without a clock, and in older documents."""
     tuned: TuningSetup | None = None
     """How the trials were made; null if the learning rates are those of the experiment file."""
     unequal: bool = False

@@ -50,7 +50,7 @@ class Network(Document):
     @classmethod
     def of_emulated(cls, table: LinkTable) -> "Network":
         """Describe the emulated links of a table; a matrix that limits no link is left out."""
-        rates = [[None if rate == inf else rate for rate in row] for row in table.rates]
+        rates = [[rate if 0 < rate < inf else None for rate in row] for row in table.rates]
         latencies = [[latency or None for latency in row] for row in table.latencies]
         return cls(
             hosts=len(rates),

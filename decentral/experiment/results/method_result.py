@@ -11,6 +11,7 @@ from typing import Literal
 
 from decentral.experiment.results.document import Document
 from decentral.experiment.results.evaluation import SiteResult
+from decentral.experiment.results.links import Pairs
 from decentral.experiment.results.paired_ratio import Finding
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.recipe import Recipe
@@ -147,6 +148,10 @@ class MethodResult(Document):
     topology: str | None
     """Key into `Comparison.topologies`; null for a centralized baseline."""
     baseline: bool
+    stands_for_ddp: bool = False
+    """Whether it is `tree-allreduce` in 16 bits, which has DDP's result on any graph."""
+    pairs: Pairs | None = None
+    """Between which nodes it sends, relative to the graph of `Comparison.links`; null if that is null."""
     nodes: int | None = None
     """Number of nodes that have trained, if the method has fewer than the comparison."""
     recipe: Recipe | None = None
@@ -188,8 +193,8 @@ class MethodResult(Document):
     speedup: Speedup | None = None
     """Speed-up over the best baseline; null without a baseline, or without times to compare, as `Speedup` lists."""
     over_ddp: Speedup | None = None
-    """Speed-up over the first baseline that is `ddp`; without one, as in simulations, over the first `allreduce`.
-    Baselines of one node count as neither."""
+    """Speed-up over the first baseline that is `ddp`, or else `stands_for_ddp`, or else is `allreduce`. Baselines of
+    one node count as none of these."""
     over_one_node: Speedup | None = None
     """Speed-up over the first baseline of one node."""
     over_limit: Speedup | None = None

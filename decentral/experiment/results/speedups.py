@@ -5,6 +5,7 @@ all-reduce over a network that costs nothing, and a method's "efficiency" is its
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from math import inf
 from statistics import median
 from typing import Literal
@@ -58,12 +59,14 @@ def find_one_node(methods: Sequence[MethodResult]) -> MethodResult | None:
 
 
 def find_ddp(methods: Sequence[MethodResult]) -> MethodResult | None:
-    """Return the first baseline that is DDP. Without one, as in simulations, return the first all-reduce, if any."""
-    for algorithm in ("ddp", "allreduce"):
-        for method in methods:
-            if method.baseline and method.algorithm == algorithm and method.nodes != 1:
-                return method
-    return None
+    """Return the first baseline that is DDP; without one, the trees that stand for it, or else the first all-reduce."""
+    baselines = [method for method in methods if method.baseline and method.nodes != 1]
+    candidates = chain(
+        (method for method in baselines if method.algorithm == "ddp"),
+        (method for method in baselines if method.stands_for_ddp),
+        (method for method in baselines if method.algorithm == "allreduce"),
+    )
+    return next(candidates, None)
 
 
 def add_efficiencies(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:

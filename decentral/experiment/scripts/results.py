@@ -6,11 +6,15 @@ made: `comparing.py` stores the result of `compute_ratios` in it, and `tuning.py
 
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
+from decentral.config.networks import ALL_PAIRS
+from decentral.config.strict_yaml import parse_yaml
 from decentral.experiment.comparison.search import select_best
 from decentral.experiment.results.comparison import Comparison, MetricDescription
 from decentral.experiment.results.conditions import ScriptSetup
+from decentral.experiment.results.links import Links
 from decentral.experiment.results.method_result import MethodResult, SeedResult
 from decentral.experiment.results.paired_ratio import compare_runs, to_finite
 from decentral.experiment.results.speedups import compare_with_best_baseline
@@ -63,10 +67,20 @@ def build_comparison(record: ScriptComparison) -> Comparison:
         metric=metric,
         parameters=0,
         versions=record.versions,
+        links=_describe_links(record.network),
         topologies={},
         methods=compare_with_best_baseline(methods),
         script=setup,
     )
+
+
+def _describe_links(emulated: str | None) -> Links:
+    """Return which pairs of ranks were links, from the value of `--emulate`."""
+    value = emulated and parse_yaml(emulated)[0]
+    graph = value.get("network", ALL_PAIRS) if isinstance(value, dict) else ALL_PAIRS
+    if graph in (None, ALL_PAIRS):
+        return Links(kind="emulated" if emulated else "real", network="all-pairs")
+    return Links(kind="emulated", network="graph", graph=Path(graph).stem if isinstance(graph, str) else None)
 
 
 def compute_ratios(

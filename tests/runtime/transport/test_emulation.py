@@ -17,12 +17,14 @@ from decentral.config.loading import validate_sections
 from decentral.config.networks import PRESETS, LinkTable
 from decentral.errors import ConfigError
 from decentral.experiment.training.asynchronous_evaluation import AsynchronousEvaluation
-from decentral.runtime.emulation import paced_links
+from decentral.runtime.emulation import graph_pacer, paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
 from decentral.runtime.launch.groups import process_groups
 from decentral.runtime.launch.groups.transport_choice import read_emulated_links
+from decentral.runtime.launch.rendezvous import pacers
 from decentral.runtime.transport.media.shared_memory import memory_domain
 from tests.support.combinations import for_each, for_each_row
+from tests.support.mpirun import mpirun
 
 
 def read(network: Any, nodes: int = 3, folder: Path = Path(), one_machine: bool = True, **more: Any) -> LinkTable:
@@ -63,10 +65,10 @@ def test_what_cannot_be_emulated_is_refused(network: str, options: dict[str, Any
 def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paced_links, "monotonic", lambda: 0.0)
     table, second = read({"rates": "8mbit", "latencies": "0.5s"}), round(1e6 * PAYLOAD_SHARE)
-    pacers = [Pacer(node, table) for node in range(3)]
+    ranks = [Pacer(node, table) for node in range(3)]
 
     def send(sender: int, receiver: int, nbytes: int) -> float:
-        return pacers[receiver].reserve_arrival(nbytes, pacers[sender].reserve_departure(receiver, nbytes)[1])
+        return ranks[receiver].reserve_arrival(nbytes, ranks[sender].reserve_departure(receiver, nbytes)[1])
 
     arrivals = [send(0, 1, second), send(0, 2, second), send(2, 1, second), send(0, 1, 64)]
     assert arrivals == pytest.approx([1.5, 2.5, 2.5, 0.5], abs=1e-3)
@@ -126,3 +128,47 @@ def test_methods_and_ddp_get_the_same_models_and_tables_say_that_links_are_emula
     assert paced == pytest.approx(free, rel=1e-5)
     assert "emulated links: 3 hosts, lines of 20 to 50 Mbit/s, links of 15 ms one way" in table
     assert "Emulated links" in (tmp_path / "paced" / "report.html").read_text()
+
+
+def test_ranks_share_the_edges_of_a_graph_and_leave_no_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(graph_pacer, "monotonic", lambda: 1.0)
+    monkeypatch.setattr(pacers, "gettempdir", lambda: str(tmp_path))
+    bridge = {"between": [1, 2], "rate_bit_s": "8mbit", "latency_s": "0.5s"}
+    table, second = read({"network": "path", "links": [bridge]}, 4), round(1e6 * PAYLOAD_SHARE)
+    store = torch.distributed.HashStore()
+    ranks = [pacers.build_pacer(rank, table, store, 4) for rank in range(4)]
+    assert not [*tmp_path.iterdir()]
+
+    def send(sender: int, receiver: int, nbytes: int) -> float:
+        return ranks[receiver].reserve_arrival(nbytes, ranks[sender].reserve_departure(receiver, nbytes)[1]) - 1
+
+    arrivals = [send(0, 3, second), send(1, 2, second), send(3, 0, second), send(0, 2, 64), send(0, 1, second)]
+    assert arrivals == pytest.approx([1.5, 2.5, 1.5, 0.5, 0], abs=1e-3)
+    assert max(rank.reserve_sum(range(4), second) for rank in ranks) == pytest.approx(3, rel=0.01), "behind two frames"
+    assert ranks[0].compute_gather_s(range(4), second) == pytest.approx(2.5)
+    assert ranks[0].compute_broadcast_s(range(4), second) == pytest.approx(1.5)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_under_mpirun_no_method_is_faster_than_the_graphs_only_bridge_allows(tmp_path: Path) -> None:
+    """DDP took 12 steps in 0.45 s, though 12 models need 3.7 s over the only link between the halves."""
+    links = [{"between": [0, 2], "rate_bit_s": "0.25mbit"}]
+    rivals = ["ddp", {"name": "ddp", "compression": "low-rank"}, "allreduce", "ef21", "scaffold"]
+    experiment = {
+        **{"nodes": 4, "rounds": 3, "diagnostics": [], "data": "digits", "model": {"name": "mlp", "hidden": [32]}},
+        **{"algorithm": "dsgd", "topology": {"name": "edges", "edges": [[1, 0], [0, 2], [2, 3]]}},
+        "baselines": [{"algorithm": rival} for rival in rivals],
+        "transport": {"emulate": {"network": "graph", "links": links}},
+    }
+    (tmp_path / "bridge.yaml").write_text(json.dumps(experiment))
+    done = mpirun(4, tmp_path, "-m", "decentral", "speedup", "bridge.yaml", "--json")
+    assert done.returncode == 0, done.stderr
+    compared = json.loads(done.stdout)
+    assert (compared["links"]["kind"], compared["links"]["network"]) == ("emulated", "graph")
+    model_s = 2410 * 32 / 0.25e6
+    # Models that must cross the bridge in three steps: PowerSGD compresses from its third step on, and EF21 all.
+    crossings = {"dsgd": 3, "tree-allreduce": 1.5, "ddp": 2, "allreduce": 3, "ef21": 0.03, "scaffold": 2}
+    assert [method["algorithm"] for method in compared["methods"]] == [*crossings]
+    for method in compared["methods"]:
+        assert method["seconds"] > crossings[method["algorithm"]] * model_s, method["name"]
