@@ -17,6 +17,7 @@ import numpy as np
 from scipy.sparse import coo_array, csc_array, csr_array
 
 from decentral.errors import ConfigError, suggest_name
+from decentral.topology.rounded_weights import correct_rounding
 from decentral.topology.stochastic_matrices import TOLERANCE, Floats, Integers, MatrixKind, classify_matrix, row_sums
 
 FLOAT32_TOLERANCE = 1e-6
@@ -160,6 +161,7 @@ def given_matrix(graph: nx.Graph) -> MixingMatrix:
     """Return w_ij = the `weight` of the edge j -> i; w_jj is the self-loop's, else the remainder of j's edges to 1.
 
     A self-loop's weight that differs from the remainder by no more than float32 rounding is replaced by the remainder.
+    Weights whose sums miss 1 only since they have few digits are corrected; see `correct_rounding`.
 
     Raises:
         ConfigError: an edge has no weight or weight 0, or the weights of a node's edges exceed 1 or do not sum to 1
@@ -172,6 +174,8 @@ def given_matrix(graph: nx.Graph) -> MixingMatrix:
     for node, _, weight in nx.selfloop_edges(graph, data="weight"):
         if weight is not None and not TOLERANCE < abs(weight - own[node]) <= FLOAT32_TOLERANCE:
             own[node] = weight
+    if own.min() < 0 or np.abs(own + _sum_sent_weights(arcs, weights, len(graph)) - 1).max() > TOLERANCE:
+        weights, own = correct_rounding(arcs, weights, own, is_symmetric=not graph.is_directed())
     node = int(own.argmin())
     if own[node] < 0:
         raise ConfigError(

@@ -7,7 +7,7 @@ import numpy as np
 
 from decentral import config
 from decentral.errors import ConfigError, Notice
-from decentral.topology.mixing import given_matrix, metropolis_matrix
+from decentral.topology.mixing import FLOAT32_TOLERANCE, MixingMatrix, given_matrix, metropolis_matrix
 from decentral.topology.stochastic_matrices import TOLERANCE
 
 ROUNDING = 1e-4
@@ -70,6 +70,13 @@ def _describe_negligible_weights(graph: nx.Graph) -> str | None:
     )
 
 
+def _measure_correction(graph: nx.Graph, matrix: MixingMatrix) -> float:
+    """Return the largest difference between a weight in a graph and in its matrix."""
+    edges = [edge for edge in graph.edges(data="weight") if edge[2] is not None]
+    senders, receivers, weights = (np.array(values) for values in zip(*edges, strict=True))
+    return float(np.abs(matrix.sparse[receivers, senders] - weights).max())
+
+
 def _explain_given_weights(weighted: Sequence[nx.Graph], source: str) -> Iterator[str]:
     """Yield how the given weights make another matrix than the one that the user may have in mind."""
     matrices = [(graph, given_matrix(graph)) for graph in weighted]
@@ -78,6 +85,8 @@ def _explain_given_weights(weighted: Sequence[nx.Graph], source: str) -> Iterato
             "an edge's weight is what its second node applies to what the first one sends; a matrix whose row i has "
             "the weights that node i applies must be transposed"
         )
+    if (change := max((_measure_correction(*pair) for pair in matrices), default=0.0)) > FLOAT32_TOLERANCE:
+        yield f"its rounded weights were corrected by up to {change:.1g}, so that those of each node sum to 1"
     for graph, matrix in matrices:
         own = {node for node, _, weight in nx.selfloop_edges(graph, data="weight") if weight is not None}
         kept = matrix.sparse.diagonal()
