@@ -93,8 +93,10 @@ def _check_nodes(graph: nx.Graph, nodes: int, source: str) -> None:
     else:
         requirement = "it must hold"
     if len(graph) != nodes:
+        remedy = f", or set `nodes={len(graph)}` (`-s nodes={len(graph)}`; in a script, the number of ranks)"
         raise ConfigError(
             f"{source} {_verb(source)} {len(graph)} nodes for nodes={nodes}; {requirement} exactly {nodes}"
+            f"{remedy if len(graph) and not source.endswith('.py') else ''}"
         )
     for label in graph:
         if not isinstance(label, Integral) or isinstance(label, bool) or int(label) not in range(nodes):
