@@ -72,11 +72,13 @@ class _Parser:
         self._directed = self._expect("graph", "digraph").kind == "digraph"
         self._nodes: nx.Graph = nx.Graph()
         self._edges: list[ListedEdge] = []
+        self._declared: set[Label] = set()
         self._listed: set[tuple[Label, Label]] = set()
         self._accept(_NAME)
         self._parse_body(_Scope({}))
         self._accept(";")
-        return replace(build_graph(self._edges, self._directed, self._nodes), direction_note="")
+        found = build_graph(self._edges, self._directed, self._nodes, lists_nodes=self._declared == set(self._nodes))
+        return replace(found, direction_note="")
 
     def _parse_body(self, scope: _Scope) -> None:
         self._expect("{")
@@ -98,6 +100,7 @@ class _Parser:
         while self._accept("--", "->"):
             ends.append(self._parse_end(scope))
         attributes = self._parse_attributes()
+        self._declared.update(ends[0] if len(ends) == 1 else ())
         if len(ends) == 1 and name is not None and "pos" in attributes:
             nx.set_node_attributes(self._nodes, dict.fromkeys(ends[0], attributes["pos"].rstrip("!").split(",")), "pos")
         for sources, targets in pairwise(ends):

@@ -1,27 +1,36 @@
 """Parser of edges in text: lists, tables with a header, and adjacency matrices. Only literals are evaluated."""
 
 import re
-from ast import literal_eval
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
-from typing import Any
 
 import networkx as nx
 
 from decentral.config.text_encoding import decode
 from decentral.config.text_files import Row, read_rows
 from decentral.config.text_spellings import parse_decimal
+from decentral.topology.files.adjacency_lists import parse_adjacency_list
 from decentral.topology.files.file_graph import (
     USED_ATTRIBUTES,
     FileGraph,
-    Label,
     ListedEdge,
     build_graph,
     format_names,
+    has_odd_labels,
+    parse_end,
     parse_label,
     resolve_directed,
+)
+from decentral.topology.files.networkx_lists import (
+    REMEDY,
+    has_adjacency_header,
+    has_mappings,
+    is_bracketed,
+    list_lines,
+    parse_mapping,
+    split_edges,
 )
 from decentral.topology.files.pasted_edges import replace_arrows, unwrap_tuples
 from decentral.topology.files.text_matrices import parse_matrix
@@ -36,7 +45,7 @@ COLUMN_NAMES = {
 MAX_TITLES = 10
 """Rows among which the header is searched for."""
 
-_NAME = re.compile(r"[^\W_].*|_.*\w.*|[-+]?[.\d].*")
+_IF_NAMES = f"; if that is part of a name, {REMEDY}"
 
 
 def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
@@ -44,11 +53,57 @@ def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
 
     A header may name the columns. A column `type` may contain `directed` or `undirected`, the same in all rows.
     Titles may stand above the table, and the numbers of nodes and edges may come first.
+
+    Names may contain signs that separate columns elsewhere, as in `Paris,+France Lyon,+France 4`. So a text that is no
+    table of edges is split at each other separator too, and read so if that gives a connected graph.
     """
-    text, has_arrows = replace_arrows(unwrap_tuples(decode(content)))
+    text = decode(content)
+    lines = list_lines(text)
+    if has_adjacency_header(text) and not has_mappings(lines):
+        return parse_adjacency_list(content, directed)
+    has_empty_corner = text.startswith("\t")  # as a matrix with names has
+    if not has_empty_corner and (edges := _split_as_saved(lines)) is not None:
+        return build_graph(edges, directed)
+    other_readings = (build_graph(edges, directed) for edges in split_edges(lines) if _has_signs_in_names(edges))
+    try:
+        table = _parse_table(text, directed)
+    except ValueError:
+        if (other := next(filter(_is_usable, other_readings), None)) is None:
+            raise
+        return other
+    is_doubtful = has_odd_labels(table) or (table.unused and not _is_usable(table))  # a title may be an edge
+    return next(filter(_is_usable, other_readings), table) if is_doubtful else table
+
+
+def _split_as_saved(lines: list[tuple[str, str]]) -> list[ListedEdge] | None:
+    """Return the edges of lines that show that NetworkX has saved them: by their mappings, or by their labels."""
+    if not any(sign in line for _, line in lines for sign in "({#"):
+        return None
+    is_pasted = len(lines) == 1 and "), (" in lines[0][1]  # two edges, `(0, 1), (1, 2)`
+    for edges in () if is_pasted else split_edges(lines):
+        has_header = {_resolve_name(str(end)) for end in edges[0][:2]} == {"source", "target"}
+        # In `(0, 1) 0.5`, the tuple is an edge; in `0 1#x`, a comment begins.
+        has_tuples = any(is_bracketed(j) or (is_bracketed(i) and not _is_numeric(str(j))) for i, j, *_ in edges)
+        has_hashes = any(re.match(r"\S*[^\d\s]#|[^\W\d]\S*#", str(end)) for edge in edges for end in edge[:2])
+        if has_mappings(lines) or ((has_tuples or has_hashes) and not has_header):
+            return edges
+    return None
+
+
+def _has_signs_in_names(edges: Sequence[ListedEdge]) -> bool:
+    return any(re.search(r"[,;|]", str(end)) for edge in edges for end in edge[:2])
+
+
+def _is_usable(found: FileGraph) -> bool:
+    graph = found.graph
+    return len(graph) > 0 and not has_odd_labels(found) and nx.is_connected(graph.to_undirected(as_view=True))
+
+
+def _parse_table(text: str, directed: bool | None) -> FileGraph:
+    text, has_arrows = replace_arrows(unwrap_tuples(text))
     titles, rows = _split_off_titles(read_rows(text))
     counts, rows = _split_off_counts(rows)
-    file_graph = None if rows and _is_header(rows[0]) else parse_matrix(rows)
+    file_graph = None if rows and _is_header(rows[0], rows) else parse_matrix(rows)
     if file_graph is None:
         file_graph = _parse_rows(rows, directed, has_arrows)
     _check_counts(counts, file_graph.graph, len(rows))
@@ -58,7 +113,7 @@ def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
 def _split_off_titles(rows: list[Row]) -> tuple[list[str], list[Row]]:
     """Return the texts above a table, and its rows. A title stands above the header, or is one cell with words."""
     texts = [[field for field in row.fields if field] for row in rows[:MAX_TITLES]]
-    above_header = next((index for index, row in enumerate(rows[:MAX_TITLES]) if _is_header(row)), 0)
+    above_header = next((index for index, row in enumerate(rows[:MAX_TITLES]) if _is_header(row, rows)), 0)
 
     def is_title(index: int) -> bool:
         text = " ".join(texts[index])
@@ -133,7 +188,7 @@ def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...
     if not rows:
         return plain, rows, ()
     first, rest = rows[0], rows[1:]
-    if _is_header(first):
+    if _is_header(first, rows):
         header = [_resolve_name(field) for field in first.fields]
         if repeated := [name for name, number in Counter(header).items() if name in COLUMN_NAMES and number > 1]:
             raise ValueError(f"its header has two columns for the {repeated[0]}: {','.join(first.fields)[:60]!r}")
@@ -145,12 +200,31 @@ def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...
             return plain, rest, (f"header {' '.join(first.fields)[:40]}",)
         is_like_an_edge = set(ends) <= numbers and ends[0] != ends[-1] and len(rest[0].fields) == 2
         if len(first.fields) == 2 and ends == [len(numbers), len(rest)] and not is_like_an_edge:
+            if ends[0] != ends[1] and ends[1] in numbers and len(rest[0].fields) == 2:
+                raise ValueError(
+                    f"{first.where} may be the edge {ends[0]}-{ends[1]}, or count {ends[0]} nodes and {ends[1]} edges; "
+                    "move an edge to the end, or put `#` before counts"
+                )
             return plain, rest, (f"line of {ends[0]} nodes and {ends[1]} edges",)
     return plain, rows, ()
 
 
-def _is_header(row: Row) -> bool:
-    return {"source", "target"} <= set(map(_resolve_name, row.fields))
+def _is_header(row: Row, rows: Sequence[Row]) -> bool:
+    """Return whether a row names the columns. `u v` is an edge if it is alone, or if `u` or `v` recurs."""
+    names = {_resolve_name(field): column for column, field in enumerate(row.fields)}
+    if not {"source", "target"} <= names.keys():
+        return False
+    if len(rows) > 2 and set(row.fields[1:]) == {other.fields[0] for other in rows[1:]}:  # the names of a matrix
+        return False
+    columns = (names["source"], names["target"])
+    words = {row.fields[column] for column in columns}
+    others = (other.fields for other in rows if other.fields != row.fields and len(other.fields) > max(columns))
+    is_reused = len(rows) == 1 or any(fields[column] in words for fields in others for column in columns)
+    return not (is_reused and _is_like_edge(row))
+
+
+def _is_like_edge(row: Row) -> bool:
+    return all(_is_numeric(field) for field in row.fields[2:]) and row.fields[:2] != ["source", "target"]
 
 
 def _resolve_name(field: str) -> str:
@@ -175,46 +249,22 @@ def _parse_edge(row: Row, columns: Sequence[str]) -> ListedEdge:
     named = dict(zip(columns, fields, strict=False))
     if len(fields) < 2 or "source" not in named or "target" not in named:
         raise ValueError(f"{where} has only {shown!r}")
-    if len(fields) > len(columns) and any(fields[len(columns) :]):
-        raise ValueError(f"{where} has {' '.join(fields[2:])[:40]!r} after the edge")
+    has_more = any(fields[len(columns) :]) or (row.rest == "{}" and len(fields) > 2)
+    if has_more:
+        raise ValueError(f"{where} has {' '.join(fields[2:])[:40]!r} after the edge{_IF_NAMES}")
     for end in ("source", "target"):
         if not named[end]:
             raise ValueError(f"{where} has no {end}: its cell is empty")
     weight = named.get("weight", "")
-    data = _parse_data(row.rest, where) if row.rest else {}
+    data = parse_mapping(row.rest, where) if row.rest else {}
     data |= {name: cell for name, cell in named.items() if cell and _is_attribute(name)}
     if weight:
         data["weight"] = _parse_weight(weight, where)
-    return _parse_end(named["source"], where), _parse_end(named["target"], where), data, where
-
-
-def _parse_end(text: str, where: str) -> Label:
-    if not _NAME.fullmatch(text) or "->" in text:
-        raise ValueError(f"{where}: {text[:40]!r} is neither a number nor a name of a node")
-    return parse_label(text)
-
-
-def _parse_data(text: str, where: str) -> dict[str, Any]:
-    try:
-        data = literal_eval(text)
-    except Exception as error:
-        raise ValueError(f"{where} has {text[:40]!r} after the edge") from error
-    if not (isinstance(data, dict) and all(isinstance(key, str) for key in data)):
-        raise ValueError(f"{where} has {text[:40]!r} after the edge, not a mapping by names")
-    return data
+    return parse_end(named["source"], where), parse_end(named["target"], where), data, where
 
 
 def _parse_weight(text: str, where: str) -> float:
     try:
         return parse_decimal(text)
     except ValueError as error:
-        raise ValueError(f"{where} has {text[:40]!r} after the edge") from error
-
-
-def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGraph:
-    """Parse lines of a node and its neighbors, `i j k ...`."""
-    edges: list[ListedEdge] = []
-    for row in read_rows(decode(content)):
-        node, *neighbors = (_parse_end(field, row.where) for field in row.fields)
-        edges += [(node, neighbor, {}, row.where) for neighbor in neighbors]
-    return build_graph(edges, directed)
+        raise ValueError(f"{where} has {text[:40]!r} after the edge{_IF_NAMES}") from error

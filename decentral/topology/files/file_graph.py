@@ -4,6 +4,7 @@ Edge lists and some tables do not specify whether they are directed. Unless the 
 with a notice.
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from numbers import Integral
@@ -29,6 +30,8 @@ PARALLEL, REVERSE = "parallel edges", "reverse edges"
 
 MAX_NAMES = 6
 
+_NAME = re.compile(r"[^\W_].*|_.*\w.*|[-+]?[.\d].*|\(.*\)")
+
 
 @dataclass(frozen=True)
 class FileGraph:
@@ -41,6 +44,7 @@ class FileGraph:
     is_ambiguous: bool = False  # True if `direction_note` may well be wrong
     repeated: tuple[str, ...] = ()  # the note on edges that are listed again
     columns: tuple[str, ...] = ()  # of a table, beside the ends and the weight; they are attributes of its edges
+    lists_nodes: bool = False  # True if the file declares each node, so that an odd label is no slip
 
     def to_warning(self, source: str, used: Collection[str] = (), *, names_attributes: bool = True) -> Warning | None:
         """Return one line on how the file `source` was read; None if nothing was assumed and all of it is used.
@@ -82,18 +86,24 @@ def list_attributes(graph: nx.Graph) -> list[str]:
 def number_nodes(found: FileGraph) -> FileGraph:
     """Number the nodes 0..n-1: other numbers in their order, names in that of the file. Names stay as an attribute.
 
-    A file with both is returned as it is.
+    A list of edges with both numbers and words is returned as it is.
     """
     graph = found.graph
     names = {node: _find_name(node, data) for node, data in graph.nodes(data=True)}
     nx.set_node_attributes(graph, {node: name for node, name in names.items() if name is not None}, "name")
     if set(graph) == set(range(len(graph))):
         return found
-    if len({type(node) for node in graph}) > 1:  # perhaps a slip, which the check of the nodes names
+    if has_odd_labels(found):  # perhaps a slip, which the check of the nodes names
         return found
     ordered, note = order_nodes(list(graph), "the order of the file")
     numbered = relabel_nodes(graph, {node: number for number, node in enumerate(ordered)})
     return replace(found, graph=numbered, numbering=f"; {note}")
+
+
+def has_odd_labels(found: FileGraph) -> bool:
+    """Return whether a file that does not declare its nodes has both numbers and other labels than tuples."""
+    kinds = {type(node) for node in found.graph if not str(node).endswith(")")}
+    return len(kinds) > 1 and not found.lists_nodes
 
 
 def is_number(label: object) -> TypeGuard[int]:
@@ -127,13 +137,16 @@ def _find_name(node: object, data: Mapping[str, Any]) -> str | None:
     return None if given is None or isinstance(parse_label(given), int) else given
 
 
-def build_graph(edges: Iterable[ListedEdge], directed: bool | None, nodes: nx.Graph | None = None) -> FileGraph:
+def build_graph(
+    edges: Iterable[ListedEdge], directed: bool | None, nodes: nx.Graph | None = None, *, lists_nodes: bool = False
+) -> FileGraph:
     """Build the graph of the edges that a file lists.
 
     Args:
         edges: in the file's order. Parallel edges count once, with the data of the first; see `PARALLEL`.
         directed: None if neither the file nor the user specifies it.
         nodes: the nodes with their attributes, if the file lists them too.
+        lists_nodes: whether the file must declare each node.
 
     Raises:
         ValueError: `directed` is None, and an edge is listed in both directions with different weights.
@@ -163,13 +176,15 @@ def build_graph(edges: Iterable[ListedEdge], directed: bool | None, nodes: nx.Gr
     direction, doubtful = _describe_direction(listed, directed)
     weights = f" ({other_weights:,} with another weight than the first, which counts)" if other_weights else ""
     note = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
-    return FileGraph(graph, direction, repeated=note, is_ambiguous=doubtful or other_weights > 0)
+    return FileGraph(
+        graph, direction, repeated=note, is_ambiguous=doubtful or other_weights > 0, lists_nodes=lists_nodes
+    )
 
 
 def merge_parallel_edges(graph: nx.Graph) -> FileGraph:
     """Return the simple graph of a graph or multigraph."""
     edges = ((i, j, data, "") for i, j, data in graph.edges(data=True))
-    return replace(build_graph(edges, graph.is_directed(), graph), direction_note="")
+    return replace(build_graph(edges, graph.is_directed(), graph, lists_nodes=True), direction_note="")
 
 
 def resolve_directed(declared: bool, requested: bool | None) -> bool:
@@ -192,8 +207,15 @@ def parse_label(text: str) -> Label:
     """
     if text.endswith(".0"):  # as pandas saves whole numbers beside missing ones
         return number if isinstance(number := parse_label(text[:-2]), int) else text
-    plain = text.isascii() and text.isdigit() and len(text) < 10 and str(int(text)) == text
+    plain = text.isascii() and text.removeprefix("-").isdigit() and len(text) < 10 and str(int(text)) == text
     return int(text) if plain else normalize("NFC", text)
+
+
+def parse_end(text: str, where: str) -> Label:
+    """Return the label of a node in a list; raise ValueError if the text is neither a number nor a name."""
+    if not _NAME.fullmatch(text) or "->" in text:
+        raise ValueError(f"{where}: {text[:40]!r} is neither a number nor a name of a node")
+    return parse_label(text)
 
 
 def format_names(noun: str, names: list[str]) -> tuple[str, ...]:

@@ -6,7 +6,6 @@ i -> j lets i send to j. Text labels that denote a number become that number.
 """
 
 import gzip
-import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,28 +24,29 @@ from numpy.lib import format as npy
 from scipy.io import loadmat, mmread
 from scipy.sparse import issparse, load_npz
 
-from decentral.config.text_encoding import LEGACY, QUOTES, SPACES, decode, find_encoding
+from decentral.config.text_encoding import LEGACY, decode, find_encoding
 from decentral.errors import ConfigError
+from decentral.topology.files.adjacency_lists import parse_adjacency_list
 from decentral.topology.files.dot_files import parse_dot
-from decentral.topology.files.edge_lists import parse_adjacency_list, parse_edges
+from decentral.topology.files.edge_lists import parse_edges
 from decentral.topology.files.file_graph import (
     FileGraph,
-    ListedEdge,
-    build_graph,
     format_count,
     format_names,
     merge_parallel_edges,
     number_nodes,
     parse_label,
-    resolve_directed,
 )
 from decentral.topology.files.formats import FORMATS_WITH_DIRECTED, find_format
 from decentral.topology.files.matrix_graph import build_matrix_graph
+from decentral.topology.files.node_link_files import parse_node_link
+from decentral.topology.files.pajek_files import parse_pajek
 
 MAX_BYTES = 64 * 2**20
 MAT_HEADER_BYTES, MAT_COMPRESSED = 128, 15
+SUITESPARSE_MATRIX = "Problem.A"
 GRAPHML = "{http://graphml.graphdrawing.org/xmlns}"
-_GML_GRAPH = re.compile(r'"[^"]*"|#.*|(?P<start>\bgraph\s*\[)')
+_GML_GRAPH = re.compile(r'"[^"]*"|#.*|(?P<start>\bgraph\s*\[)|NP\.FLOAT64\((?P<number>[^()]*)\)')
 _AS_ARRAYS = {"spmatrix": False} if "spmatrix" in signature(mmread).parameters else {}
 """SciPy 1.14 lacks this option of its readers, and the newest releases warn without it."""
 
@@ -65,8 +65,7 @@ def parse_graphml(content: bytes) -> FileGraph:
 
 def parse_gml(content: bytes) -> FileGraph:
     """Parse a GML document; nodes are named by their labels if these are distinct numbers, else by their ids."""
-    # networkx refuses parallel edges unless the file declares a multigraph, which few do.
-    text = _GML_GRAPH.sub(lambda match: match[0] + (" multigraph 1 " if match["start"] else ""), decode(content))
+    text = _GML_GRAPH.sub(_repair_gml, decode(content))
     graph = nx.parse_gml(text.splitlines(), label="id")
     labels = {node: parse_label(str(label)) for node, label in graph.nodes(data="label")}
     if all(isinstance(label, int) for label in labels.values()) and len(set(labels.values())) == len(labels):
@@ -76,18 +75,15 @@ def parse_gml(content: bytes) -> FileGraph:
     return _simplify(graph)
 
 
+def _repair_gml(match: re.Match[str]) -> str:
+    """Declare a multigraph, without which NetworkX refuses parallel edges; unwrap what it writes of NumPy's floats."""
+    return f"{match[0]} multigraph 1 " if match["start"] else match["number"] or match[0]
+
+
 def parse_gexf(content: bytes) -> FileGraph:
     """Parse a GEXF document."""
     fromstring(content, forbid_dtd=True, forbid_entities=True, forbid_external=True)
     return _simplify(nx.read_gexf(BytesIO(content), node_type=parse_label))
-
-
-def parse_pajek(content: bytes) -> FileGraph:
-    """Parse a network of Pajek."""
-    found = nx.parse_pajek(decode(content).splitlines())
-    for _, data in found.nodes(data=True):
-        data.clear()  # its number, and where and how it is drawn
-    return _simplify(nx.relabel_nodes(found, {node: parse_label(str(node)) for node in found}))
 
 
 def _simplify(graph: nx.Graph, unused: tuple[str, ...] = ()) -> FileGraph:
@@ -128,17 +124,27 @@ def parse_matrix_market(content: bytes) -> FileGraph:
 
 
 def parse_mat(content: bytes) -> FileGraph:
-    """Parse a MATLAB file, which has one square matrix; others in it are not used if they are not square."""
+    """Parse a MATLAB file, which has one square matrix, or SuiteSparse's `Problem.A`; the rest is not used."""
     _check_size(_measure_mat(content))
     variables = loadmat(BytesIO(content), **_AS_ARRAYS)
     found = {name: value for name, value in variables.items() if not name.startswith("__")}
+    if not any(map(_is_square_matrix, found.values())):
+        found = dict(field for name, value in found.items() for field in _list_fields(name, value))
     square = {name: value for name, value in found.items() if _is_square_matrix(value)}
+    if SUITESPARSE_MATRIX in square:
+        square = {SUITESPARSE_MATRIX: square[SUITESPARSE_MATRIX]}
     if len(square) != 1:
         shapes = ", ".join(f"{name} {getattr(value, 'shape', type(value).__name__)}" for name, value in found.items())
         raise ValueError(f"it has {len(square)} square matrices of numbers among {shapes[:120] or 'nothing'}")
     (name, matrix), *_ = square.items()
     graph = build_matrix_graph(matrix)
     return replace(graph, unused=format_names("variable", [other for other in found if other != name]))
+
+
+def _list_fields(name: str, value: Any) -> list[tuple[str, Any]]:
+    """Return the fields of a MATLAB structure, such as `Problem.A`; any other variable is its own field."""
+    fields = value.dtype.names if isinstance(value, np.ndarray) and value.size == 1 else None
+    return [(f"{name}.{field}", value[field].item()) for field in fields] if fields else [(name, value)]
 
 
 def _measure_mat(content: bytes) -> int:
@@ -158,24 +164,6 @@ def _is_square_matrix(value: Any) -> bool:
     return is_matrix and (value.shape[0] > 1 or issparse(value))
 
 
-def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
-    """Parse a JSON document in the format of networkx.node_link_data, with its edges under `edges` or `links`."""
-    document = _parse_json(decode(content))
-    if not isinstance(document, dict) or "nodes" not in document or not {"edges", "links"} & document.keys():
-        raise ValueError("it is no mapping with `nodes` and `edges` or `links`")
-    if (declared := document.get("directed")) not in (None, True, False):
-        raise ValueError(f"its `directed` is {str(declared)[:40]!r}, neither true nor false")
-    nodes = nx.Graph()
-    nodes.graph.update(document["graph"] if isinstance(document.get("graph"), dict) else {})
-    nodes.add_nodes_from((_json_label(node["id"]), node) for node in document["nodes"])
-    edges_key = "edges" if "edges" in document else "links"
-    edges = (_json_edge(edge, nodes, f"edge {number}") for number, edge in enumerate(document[edges_key]))
-    found = build_graph(edges, directed if declared is None else resolve_directed(bool(declared), directed), nodes)
-    unused_keys = document.keys() - {"nodes", edges_key, "directed", "multigraph", "graph"}
-    unused = format_names("key", sorted(unused_keys))
-    return replace(found, direction_note=found.direction_note if declared is None else "", unused=unused)
-
-
 PARSERS: dict[str, Callable[..., FileGraph]] = {
     "graphml": parse_graphml,
     "gml": parse_gml,
@@ -192,7 +180,7 @@ PARSERS: dict[str, Callable[..., FileGraph]] = {
 }
 
 
-_FORMATS_WITHOUT_ENCODING = (*FORMATS_WITH_DIRECTED, "dot", "gml")
+_FORMATS_WITHOUT_ENCODING = (*FORMATS_WITH_DIRECTED, "dot", "gml", "pajek")
 """Formats of text that do not specify their encoding."""
 
 _EXPECTED: dict[Callable[..., FileGraph], str] = {
@@ -206,7 +194,7 @@ _EXPECTED: dict[Callable[..., FileGraph], str] = {
     parse_matrix_market: "a square matrix in the Matrix Market format",
     parse_mat: "a MATLAB file up to version 7 with one square matrix; `save -v7` writes it",
     parse_gexf: "GEXF without DTD or entities",
-    parse_pajek: "a network of Pajek, with *vertices and *edges or *arcs",
+    parse_pajek: "a network of Pajek, with *Vertices and then *Edges, *Arcs, their lists, or *Matrix",
     parse_dot: "a Graphviz file with `i -- j` or `i -> j`",
     parse_npy: "a square array of finite numbers as numpy.save writes it, no pickle",
     parse_node_link: "node-link JSON: nodes with an id, edges or links with source, target and perhaps weight",
@@ -252,30 +240,6 @@ def _read_content(path: Path) -> bytes:
 def _check_size(nbytes: int) -> None:
     if nbytes > MAX_BYTES:
         raise ValueError(f"it is larger than {MAX_BYTES // 2**20} MB")
-
-
-def _parse_json(text: str) -> Any:
-    try:
-        return json.loads(text)
-    except json.JSONDecodeError:
-        plain = text.translate(SPACES | QUOTES)  # as copied from a page
-        if plain == text:
-            raise
-        return json.loads(plain)
-
-
-def _json_edge(edge: dict[str, Any], nodes: nx.Graph, where: str) -> ListedEdge:
-    i, j = _json_label(edge["source"]), _json_label(edge["target"])
-    for end in (i, j):
-        if end not in nodes:
-            raise ValueError(f"{where} names the node {str(end)[:40]!r}, which is not among the nodes")
-    return i, j, {key: value for key, value in edge.items() if key not in ("source", "target", "key", "id")}, where
-
-
-def _json_label(label: Any) -> Any:
-    if isinstance(label, list | dict) or label is None:
-        raise ValueError(f"a node's id is {str(label)[:40]}")
-    return parse_label(label) if isinstance(label, str) else label
 
 
 def _reason(error: Exception) -> str:

@@ -3,16 +3,27 @@
 import re
 
 _GROUP = re.compile(r"[(\[]([^()\[\]]+)[)\]]")
+_NUMBER = re.compile(r"(?<![\w.])\d[\d.]*")
+_DATA = re.compile(r"\{['\"]|#")
 _HEAD = re.compile(r"\s*(?:\w+\s*=\s*)?(?:[\w.]+|\{)?[(\[]")
 _ARROW = re.compile(r"(?P<one_way>-+>|=+>|→)|<[-=]+>|↔|--+|\s[—–]\s")
 _TARGET = re.compile(r"(?P<target>\S+?)[\s,;:]+(?P<weight>[-+]?[\d.]+(?:[eE][-+]?\d+)?)")
 
 
 def unwrap_tuples(text: str) -> str:
-    """Return the content of each pair of brackets as a line; the text itself if it does not begin with a bracket."""
+    """Return the content of each pair of brackets as a line; the text itself if it does not begin with a bracket.
+
+    Raises:
+        ValueError: the brackets hold the labels of nodes, and no edges.
+    """
     lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith(("#", "%"))]
     if not lines or not _HEAD.match(lines[0]):
         return text
+    if any(len(_NUMBER.findall(_GROUP.sub("", line))) > 1 for line in lines if not _DATA.search(line)):
+        return text  # the rows of a matrix, whose names are tuples
+    pairs = [groups for line in lines if (groups := _GROUP.findall(line.partition("{")[0]))]
+    if all(len(groups) == 2 for groups in pairs) and len({group for pair in pairs for group in pair}) < 2 * len(pairs):
+        raise ValueError("its tuples recur, so they are nodes, but not every line is just two of them and their data")
     return "\n".join("\n".join(map(_unquote, _GROUP.findall(line))) for line in text.splitlines())
 
 

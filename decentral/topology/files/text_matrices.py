@@ -10,6 +10,7 @@ from decentral.config.text_files import Row
 from decentral.config.text_spellings import parse_decimal
 from decentral.topology.files.file_graph import FileGraph, parse_label
 from decentral.topology.files.matrix_graph import build_matrix_graph
+from decentral.topology.stochastic_matrices import Floats
 
 _NO_ENTRY = ("", "-", "na", "n/a", "nan", "inf")
 """Cells, in lower case, by which a matrix with names says that two nodes have no link."""
@@ -21,9 +22,9 @@ def parse_matrix(rows: Sequence[Row]) -> FileGraph | None:
     Raises:
         ValueError: the table has the same names above and beside it, but an entry is no number.
     """
-    if len(rows) < 3 or any(row.rest for row in rows):
+    if any(row.rest for row in rows):
         return None
-    if (graph := _parse_numbers(rows)) is not None:
+    if (graph := _parse_numbers(rows)) is not None or len(rows) < 3:
         return graph
     size, header = len(rows) - 1, [_unquote(name) for name in rows[0].fields]
     row_names, names = [_unquote(row.fields[0]) for row in rows[1:]], header[-size:]
@@ -42,15 +43,34 @@ def parse_matrix(rows: Sequence[Row]) -> FileGraph | None:
 
 
 def _parse_numbers(rows: Sequence[Row]) -> FileGraph | None:
-    """Three rows of three numbers may be edges with weights, so they are a matrix only if they are symmetric."""
+    """Parse a square of numbers; return None for anything else, and for two or three rows that are edges."""
     size = len(rows)
-    if size < 3 or any(len(row.fields) != size for row in rows):
+    if size < 2 or any(len(row.fields) != size for row in rows):
         return None
     try:
         entries = np.array([[parse_decimal(field) for field in row.fields] for row in rows])
     except ValueError:
         return None
-    return build_matrix_graph(entries) if size > 3 or (entries == entries.T).all() else None
+    return build_matrix_graph(entries) if size > 3 or _is_small_matrix(rows, entries) else None
+
+
+def _is_small_matrix(rows: Sequence[Row], entries: Floats) -> bool:
+    """Tell a matrix of two or three rows from as many edges, whose ends are whole numbers.
+
+    Raises:
+        ValueError: the rows are a matrix, and also three different edges with weights.
+    """
+    is_symmetric = np.array_equal(entries, entries.T)
+    if any(isinstance(parse_label(field), str) for row in rows for field in row.fields[:2]):
+        return is_symmetric or not entries.diagonal().any() or np.allclose(entries.sum(axis=0), 1, atol=0.01)
+    if len(rows) == 2:
+        return False
+    pairs = {frozenset(ends) for ends in entries[:, :2].tolist() if ends[0] != ends[1]}
+    is_adjacency = bool(np.isin(entries, (0, 1)).all() and not entries[:, 2].all())
+    is_matrix = is_symmetric or is_adjacency or not entries.diagonal().any()
+    if is_matrix and len(pairs) == 3 and nx.is_connected(nx.Graph(list(map(tuple, pairs)))):
+        raise ValueError("its three rows may be a matrix, or edges with weights; add a header that names the columns")
+    return is_matrix
 
 
 def _parse_named_rows(rows: Sequence[Row]) -> FileGraph:
@@ -73,7 +93,7 @@ def _parse_named_rows(rows: Sequence[Row]) -> FileGraph:
 
 def _name_nodes(file_graph: FileGraph, names: Sequence[str]) -> FileGraph:
     labels = dict(enumerate(map(parse_label, names)))
-    return replace(file_graph, graph=nx.relabel_nodes(file_graph.graph, labels))
+    return replace(file_graph, graph=nx.relabel_nodes(file_graph.graph, labels), lists_nodes=True)
 
 
 def _unquote(name: str) -> str:
