@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, PrivateAttr
 
@@ -126,6 +126,12 @@ class LinkSettings(Section):
     def topology(self) -> Topology | None:
         """The experiment's own topology, which may be the network; None in a script."""
         return self._topology
+
+    def without_topology(self) -> Self:
+        """Return the section as one that does not know the experiment's topology, so that all pairs are links."""
+        copy = self.model_copy()
+        copy._topology = None
+        return copy
 
     @property
     def has_own_links(self) -> bool:

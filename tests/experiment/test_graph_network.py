@@ -17,6 +17,7 @@ from decentral.experiment.comparison.search import list_options
 from decentral.experiment.report.network_figure import group_bandwidths
 from decentral.experiment.report.network_texts import format_bandwidths, list_network_lines
 from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.recorded_experiment import keep_earlier_rules
 from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.simulator_setup import build_virtual_time
 from decentral.experiment.setup.unused_settings import warn_unused_settings
@@ -243,3 +244,17 @@ def test_a_run_resumes_to_the_same_times_and_refuses_changed_bandwidths(tmp_path
     nx.write_gml(build_barbell(rate=2e6), tmp_path / "graph.gml")
     with pytest.raises(ConfigError, match="the graph's links have changed"):
         decentral.simulate(experiment, rounds=30, resume=tmp_path / "halves")
+
+
+def test_a_run_of_an_earlier_release_resumes_on_all_pairs(tmp_path: Path) -> None:
+    experiment = load()
+    for recorded, is_graph in (({"gradient_s": 0.01}, False), ({"network": None}, True)):
+        (tmp_path / "config.json").write_text(json.dumps({"clock": recorded}))
+        assert read_links(keep_earlier_rules(experiment, tmp_path).clock, 6).is_graph == is_graph
+
+
+def test_one_node_runs_beside_a_clock_with_unlimited_links(tmp_path: Path) -> None:
+    """Its clock had an infinite number, which `config.json` cannot hold."""
+    baselines = [{"algorithm": "allreduce", "nodes": 1}]
+    comparison, *_ = compare(SMALL | {"topology": "ring", "clock": {"rates": "inf"}, "baselines": baselines}, tmp_path)
+    assert [method.pairs for method in comparison.methods] == ["edges", "none"]

@@ -59,7 +59,7 @@ def is_file_of_another_graph(graph: nx.Graph, name: str) -> bool:
     """Return whether a file is also the usual list of another graph, as `0,3` and `2,0` are two edges."""
     if name.endswith(".txt") and graph.size() == 1 and any("," in node for node in graph if isinstance(node, str)):
         return True
-    return (name == "matrix.csv" and len(graph) == 2) or (name == "multiline.adjlist" and not graph.size())
+    return name == "matrix.csv" and len(graph) == 2
 
 
 def list_arcs(graph: nx.Graph, names: dict[Any, Any], has_weights: bool) -> dict[tuple[Any, Any], float]:

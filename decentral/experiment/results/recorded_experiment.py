@@ -22,16 +22,17 @@ def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
 
 
 def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
-    """Return the experiment, set to read its table and to route its tokens as the run that it resumes does.
+    """Return the experiment, with the table, the tokens' routes and the network of the run that it resumes.
 
     Earlier releases read tables differently, and a resumed run must go on with the same samples. Their tokens had
-    letters by default, whose times and bytes are others.
+    letters by default, whose times and bytes are others. Their clocks linked all pairs, whatever the edges carried.
 
     Args:
         run: folder of the run to resume; None for a new run.
     """
     has_auto_route = getattr(experiment.algorithm, "route", None) == "auto"
-    if run is None or not (has_auto_route or isinstance(experiment.data, Columns)):
+    clock = experiment.clock
+    if run is None or not (has_auto_route or clock or isinstance(experiment.data, Columns)):
         return experiment
     settings = _read_settings(run)
     if settings is None:
@@ -39,6 +40,8 @@ def keep_earlier_rules(experiment: Experiment, run: Path | None) -> Experiment:
     if has_auto_route and settings["algorithm"].get("route", "letters") == "letters":
         letters = experiment.algorithm.model_copy(update={"route": "letters"})
         experiment = experiment.model_copy(update={"algorithm": letters})
+    if clock is not None and clock.network is None and settings.get("clock") and "network" not in settings["clock"]:
+        experiment = experiment.model_copy(update={"clock": clock.without_topology()})
     return _follow_record(experiment, settings)
 
 

@@ -1,5 +1,6 @@
 """Shrinks an experiment to its first nodes, for a compared method whose `nodes:` leaves the last nodes out."""
 
+from math import inf
 from typing import Any
 
 from decentral.config import Experiment, Quadratics, TableFile
@@ -44,7 +45,7 @@ def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
         clock_changes["crashes"] = [crash for crash in clock.crashes if crash.node < count]
         clock_changes["links"] = [link for link in clock.links if max(link.between) < count]
         for key, matrix in clock.read_matrices(experiment.nodes, experiment.folder).items():
-            clock_changes[key] = [list(row[:count]) for row in matrix[:count]]
+            clock_changes[key] = [["inf" if cell == inf else cell for cell in row[:count]] for row in matrix[:count]]
         changes["clock"] = clock.model_copy(update=clock_changes)
     smaller = experiment.model_copy(update=changes)
     smaller._plans = {}  # the plans of `topology: auto` were made for all nodes

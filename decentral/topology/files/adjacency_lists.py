@@ -1,5 +1,7 @@
 """Parser of adjacency lists: in each line a node and its neighbors, `i j k ...`."""
 
+import re
+
 import networkx as nx
 
 from decentral.config.text_encoding import decode
@@ -14,6 +16,8 @@ from decentral.topology.files.networkx_lists import (
     split_neighbors,
 )
 
+_NO_NEIGHBORS = re.compile(r"^\S+[\t;|, ]0$")
+
 
 def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGraph:
     """Parse an adjacency list. A node that stands alone in its line needs no neighbor.
@@ -26,6 +30,9 @@ def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGr
     is_saved = has_adjacency_header(text)
     if is_saved and any(has_mappings([line]) for line in lines):
         raise ValueError("it is a multiline adjacency list; save it by `write_adjlist`")
+    # Without edges, such a list has only a count of 0 after each node, and reads as a star around node 0.
+    if is_saved and len(lines) > 1 and all(_NO_NEIGHBORS.search(line) for _, line in lines):
+        raise ValueError("it may be a multiline adjacency list without edges; save it as GraphML")
     split = split_neighbors(lines)
     is_complete = split is not None and (is_saved or any(is_bracketed(row[0]) for row in split))
     if split is not None and is_complete:

@@ -10,7 +10,7 @@ from decentral import config
 from decentral.errors import ConfigError, Notice, find_stack_level, locate_at
 from decentral.topology import gallery
 from decentral.topology.auto.request import AUTO
-from decentral.topology.builder import check_no_options
+from decentral.topology.builder import take_given_graphs
 from decentral.topology.trees.graphs import read_graphs
 from decentral.topology.trees.routes import Routes
 
@@ -42,9 +42,9 @@ def read_routes(section: config.Topology, nodes: int, folder: Path, graph: nx.Gr
 
 def read_given_routes(turns: Sequence[nx.Graph], section: config.Topology, nodes: int) -> Routes:
     """Return the routes of a graph that the user passes beside a section's other keys; raises as `read_routes`."""
-    check_no_options(section)
+    raw = take_given_graphs(turns, section)
     _check_section(section)
-    return read_graphs(turns, nodes)
+    return read_graphs(raw, nodes)
 
 
 def _check_section(section: config.Topology) -> None:
