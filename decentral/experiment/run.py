@@ -54,7 +54,7 @@ from decentral.experiment.training.ddp import HostedDDP, ddp_group
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.hosted_share import host_share
 from decentral.experiment.training.hosted_stack import HostedStack
-from decentral.experiment.training.loop import EvaluateFunction, train
+from decentral.experiment.training.loop import EvaluateFunction, align_clocks_before, train
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
 from decentral.experiment.training.segments import read_progress
@@ -335,7 +335,7 @@ def _train_and_evaluate(
         evaluate = NodeEvaluator(
             prepared.task, driver, objectives, observe, prepared.diagnostics, evaluator.sites, share
         )
-    evaluate = meter.gather_before(notices.gather_before(evaluate))
+    evaluate = align_clocks_before(meter.gather_before(notices.gather_before(evaluate)), hosted)
     if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
         idle = objectives if world and not algorithm.reads_gradient else {}
         evaluate = _free_memory_for(evaluate, idle)

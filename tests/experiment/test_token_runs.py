@@ -22,6 +22,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.algorithms.contract.small_experiments import DIGITS, prepared
+from tests.experiment.checkpoint.runs import Place
 from tests.experiment.notices import STARVING_DECAY, ignore
 
 WALK: dict[str, Any] = {
@@ -135,6 +136,17 @@ def test_a_run_of_the_earlier_default_resumes_with_the_present_one(tmp_path: Pat
     decentral.simulate(settings, algorithm={"name": "sa-srrw", "route": "letters"}, out=tmp_path / "run")
     resumed = decentral.simulate(settings, rounds=20, resume=tmp_path / "run")
     assert resumed.curves["test_loss"][-1] == decentral.simulate(settings, rounds=20).curves["test_loss"][-1]
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+def test_the_wall_time_of_a_token_has_all_its_steps(tmp_path: Path) -> None:
+    """Each rank counted its own steps, and its wait at an evaluation as no training. So 18 s of steps took 15 s."""
+    settings = {"algorithm": {"name": "mcgd", "visits": 1}, "optimizer": {"lr": 0.1}, "checkpoint": {}}
+    place = Place(tmp_path, **settings, rounds=8, evaluate_every=1, least_gradient_s=0.03, diagnostics=[])
+    last = (place.on_ranks("run", wire="shared-memory") / "metrics.jsonl").read_text().splitlines()[-1]
+    assert Evaluation.model_validate_json(last).seconds >= 8 * 0.03, (
+        "the steps sleep for that long, one after the other"
+    )
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
@@ -149,6 +149,23 @@ def train(
             evaluate(losses)
     save(schedule.rounds)
     return hosted.read_models(nodes)
+
+
+def align_clocks_before(measure: EvaluateFunction, hosted: HostedNodes) -> EvaluateFunction:
+    """Wrap `measure` so that it first sets each node's training time to that of the latest node, if tokens walk.
+
+    A node that no token visits reaches an evaluation early, and waits there while the token's holder still trains. That
+    wait is training time. Without it, no node's clock would have all of a token's steps.
+    """
+
+    def align(round: int, seconds: float, *args: Any, **kwargs: Any) -> None:
+        rows = hosted.driver.gather({number: [seconds] for number in hosted.nodes})
+        latest_s = max(own_s for (own_s,) in rows if not math.isnan(own_s))
+        for node in hosted.nodes.values():
+            cast(_TrainingClock, node.shared["clock"]).seconds = latest_s
+        measure(round, latest_s, *args, **kwargs)
+
+    return align if hosted.algorithm.passes_tokens and not hosted.algorithm.is_asynchronous else measure
 
 
 def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
