@@ -143,10 +143,9 @@ def test_the_wall_time_of_a_token_has_all_its_steps(tmp_path: Path) -> None:
     """Each rank counted its own steps, and its wait at an evaluation as no training. So 18 s of steps took 15 s."""
     settings = {"algorithm": {"name": "mcgd", "visits": 1}, "optimizer": {"lr": 0.1}, "checkpoint": {}}
     place = Place(tmp_path, **settings, rounds=8, evaluate_every=1, least_gradient_s=0.03, diagnostics=[])
-    last = (place.on_ranks("run", wire="shared-memory") / "metrics.jsonl").read_text().splitlines()[-1]
-    assert Evaluation.model_validate_json(last).seconds >= 8 * 0.03, (
-        "the steps sleep for that long, one after the other"
-    )
+    lines = (place.on_ranks("run", wire="shared-memory") / "metrics.jsonl").read_text().splitlines()
+    seconds = [Evaluation.model_validate_json(line).seconds for line in lines]
+    assert np.diff(seconds).min() >= 0.03, "each step sleeps for that long"
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {
