@@ -5,7 +5,6 @@ Every method gets the same maximum number of trials. The caller supplies the fun
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import cycle, islice
 from math import inf, isclose
 from typing import Any, Literal, NamedTuple
 
@@ -24,6 +23,8 @@ SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server
 """The settings that a search changes, in the order in which it tries them."""
 FACTOR = 1.5
 """Factor by which one move changes a setting."""
+FAR_MOVES = (2, 3, 4)
+"""Numbers of moves at once by which the learning rate is changed after no single move has helped."""
 BITS = (1, 2, 4, 8, 16)
 _KINDS = {"torch.optim.SGD": "SGD", "torch.optim.Muon": "Muon", "decentral.optim.Muon": "Muon"}
 """Whose default is the first `outer_momentum` of a search, by optimizer; others have Adam's. A script's optimizer is
@@ -66,27 +67,38 @@ def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
     """Search from the settings `start`, until `trials` trials are made or no move helps.
 
     The settings take turns. Each is moved in the direction that helped last, at first upward, and in the opposite
-    direction if that brings no improvement. A turn ends at its first improvement. Only the keys of `start` are changed.
-    Settings that were tried before are skipped, so once no move helps, the remaining turns pass without a trial.
+    direction if that brings no improvement. A turn ends at its first improvement. Only the keys of `start` are changed,
+    and settings that were tried before are skipped.
+
+    Trials are noisy, so near settings may all be worse by chance. If no single move helps, the remaining trials
+    therefore go to learning rates that are two and more moves away.
     """
     best_settings = start
     best = trial(start, None)
     candidates = [best]
     tried = [start]
     directions = dict.fromkeys(start, 1)
-    for key in islice(cycle(start), trials * len(start)):
+
+    def take_turn(key: str, moves: int = 1) -> bool:
+        """Try a setting in both directions, and return whether that has helped."""
+        nonlocal best, best_settings
         for direction in (directions[key], -directions[key]):
-            moved = {**best_settings, key: move(key, best_settings[key], direction)}
+            moved = {**best_settings, key: move(key, best_settings[key], direction * moves)}
             if len(tried) >= trials or any(_is_repeated(moved, earlier) for earlier in tried):
                 continue
-            candidate = trial(moved, best)
-            candidates.append(candidate)
+            candidates.append(trial(moved, best))
             tried.append(moved)
-            if rank(candidate) < rank(best):
-                best = candidate
+            if rank(candidates[-1]) < rank(best):
+                best = candidates[-1]
                 best_settings = moved
                 directions[key] = direction
-                break
+                return True
+        return False
+
+    has_helped = True
+    while has_helped:
+        turns = [take_turn(key) for key in start]  # a list, so that `any` skips no setting
+        has_helped = any(turns) or ("lr" in start and any(take_turn("lr", moves) for moves in FAR_MOVES))
     return select_best(candidates)
 
 
@@ -99,7 +111,7 @@ def _is_repeated(settings: Settings, earlier: Settings) -> bool:
 
 
 def move(key: str, value: Any, direction: int) -> Any:
-    """Return the next larger (`direction` 1) or next smaller (-1) value of the setting `key`."""
+    """Return the next larger (`direction` 1) or smaller (-1) value of a setting; a rate may take several moves."""
     if key == "bits":
         width = value if isinstance(value, int) else 4  # "auto" counts as 4
         widths_beyond = [bits for bits in BITS if (bits - width) * direction > 0]

@@ -25,13 +25,24 @@ def test_the_search_keeps_its_budget_and_goes_downhill() -> None:
 
 
 def test_the_search_ends_when_no_move_helps() -> None:
-    found = search(try_bowl, {"lr": 0.225}, 8)
-    assert ([each.lr for each in found.candidates], found.edge) == ([0.225, 0.338, 0.15], None)
+    found = search(try_bowl, {"lr": 0.225}, 20)
+    assert [each.lr for each in found.candidates] == [0.225, 0.338, 0.15, 0.506, 0.1, 0.759, 0.0667, 1.14, 0.0444]
+    assert (found.lr, found.edge) == (0.225, None)
+
+
+def test_the_search_leaves_a_rate_whose_neighbors_are_worse_by_chance() -> None:
+    """A baseline stayed at its first rate after 3 of its 12 trials, and so lost to gossip, which it can beat."""
+
+    def try_dented_bowl(settings: Settings, best: Candidate | None) -> Candidate:
+        candidate = try_bowl(settings, best)
+        return candidate.model_copy(update={"loss": 0.5}) if settings["lr"] == 0.0444 else candidate
+
+    assert search(try_dented_bowl, {"lr": 0.0444}, 12).lr == pytest.approx(0.225, rel=0.01)
 
 
 def test_no_trial_is_spent_on_a_rate_that_differs_only_by_rounding() -> None:
     """From 0.221 the way down leads to 0.147, which is the first rate again."""
-    assert [each.lr for each in search(try_bowl, {"lr": 0.1475}, 8).candidates] == [0.1475, 0.221, 0.332]
+    assert [each.lr for each in search(try_bowl, {"lr": 0.1475}, 4).candidates] == [0.1475, 0.221, 0.332, 0.497]
 
 
 @pytest.mark.parametrize(
