@@ -79,8 +79,8 @@ Emulate = Annotated[
     typer.Option(
         "--emulate",
         metavar="NETWORK",
-        help="Pace messages, without root: home-lines, two-sites, cloud-regions, a rate, a CSV file of rates, or "
-        "'{rates: 100mbit, latencies: 10ms}'.",
+        help="Pace messages, without root: home-lines, two-sites, cloud-regions, a rate, a CSV file of rates, "
+        "'{rates: 100mbit, latencies: 10ms}', or only a graph's edges: graph, or a file such as net.gml.",
     ),
 ]
 Rate = Annotated[

@@ -128,7 +128,7 @@ class _SchemaEntry:
             return (
                 f"{'a name, or ' if NameShorthand in self.constraints else ''}a mapping with {', '.join(self.fields)}"
             )
-        return _TYPE_NAMES.get(self.annotation, "a list")
+        return _TYPE_NAMES.get(self.annotation, "a mapping" if get_origin(self.annotation) is dict else "a list")
 
     def _describe_constraint(self, constraint: Any) -> str:
         unit = " entries" if get_origin(self.annotation) is list else " characters"

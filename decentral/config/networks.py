@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 GRAPH = "graph"
 """Value of `network` that makes the experiment's `topology` the network."""
 ALL_PAIRS = "all-pairs"
+GRAPH_SUFFIXES = (".py", ".gml", ".graphml", ".gexf", ".dot", ".gv", ".net")
+"""Of files that hold a graph, and never a matrix of bandwidths."""
 LINK_KEYS = frozenset({"preset", "rates", "latencies", "rate_bit_s", "latency_s", "node_rate_bit_s", "links"})
 """The keys that give bandwidths and latencies."""
 
@@ -225,7 +227,7 @@ class LinkSettings(Section):
 
 
 class Network(LinkSettings):
-    """An emulated network, with the keys of `clock`. A plain text is a preset, or `graph` for `network`, or `rates`."""
+    """An emulated network, with the keys of `clock`. A plain text is a preset, a `network`, or `rates`."""
 
     preset: Preset | None = None
     """A network that ships; `rates` and `latencies` replace its own."""
@@ -274,7 +276,7 @@ def _read_matrix(source: MatrixSource | None, key: str, nodes: int, folder: Path
 
 
 def _expand(raw: Any) -> Any:
-    if raw == GRAPH:
+    if raw == GRAPH or (isinstance(raw, str) and raw.lower().endswith(GRAPH_SUFFIXES)):
         return {"network": raw}
     return {"preset" if raw in [*PRESETS] else "rates": raw} if isinstance(raw, str | list) else raw
 

@@ -87,7 +87,8 @@ def compare_experiment(
         experiment = choose_baselines(experiment, simulated=True)
         for key in ("budget_s", "limit"):
             if getattr(experiment, key) and experiment.clock is None:
-                raise ConfigError("found no `clock:`, without which simulated runs have no time; give one", (key,))
+                problem = "found no `clock:`, without which simulated runs have no time"
+                raise ConfigError(f"{problem}; give one, such as `-s clock.gradient_s=0.02`", (key,))
         if tuning:
             check_tuning(experiment)  # before the run folder exists
         consensus_steps = load_consensus_steps(None, log=log_consensus_step)

@@ -7,7 +7,7 @@ from typing import Any
 import networkx as nx
 
 from decentral import config
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.seeding import build_turn_generator
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
@@ -68,7 +68,7 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
     chosen = not mixes or section.weights is not None or raw.weights is not None
     remarks = [*raw.warnings, *_collect_position_warnings(raw, topology.graph)]
     for remark in (*remarks, *collect_weight_warnings(turns, raw.source, section, chosen)):
-        warnings.warn(remark, stacklevel=2)
+        warnings.warn(remark, stacklevel=find_stack_level())
     return topology
 
 

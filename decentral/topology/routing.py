@@ -16,7 +16,7 @@ import numpy as np
 from scipy.sparse import csgraph, csr_array
 
 from decentral.config.networks import LinkTable
-from decentral.errors import Notice
+from decentral.errors import Notice, find_stack_level
 from decentral.topology.canonical_order import order_nodes
 from decentral.topology.trees.network import Floats, Integers, TreeNetwork
 from decentral.topology.trees.packing import Packing
@@ -154,7 +154,7 @@ class GraphNetwork:
         """Return the network in which node 0, a method's parameter server, has changed places with `server`."""
         if self.server != 0:
             text = f"node 0 is a method's server, so it changes places with node {self.server}, the best connected one"
-            warnings.warn(text, Notice, stacklevel=2)
+            warnings.warn(text, Notice, stacklevel=find_stack_level())
         nodes = [*range(self.nodes)]
         nodes[0], nodes[self.server] = self.server, 0
         return self.select(nodes)

@@ -143,7 +143,9 @@ def test_a_network_that_cannot_be_is_refused(settings: dict[str, Any], message: 
         decentral.speedup(SMALL | {"topology": build_barbell(), "clock": {}} | settings, simulated=True, out=tmp_path)
 
 
-def test_a_script_must_name_the_graph_of_its_emulated_network() -> None:
+def test_a_script_must_name_the_graph_of_its_emulated_network(tmp_path: Path) -> None:
+    nx.write_graphml(nx.path_graph(3), tmp_path / "net.graphml")
+    assert read_links(validate_sections(transport={"emulate": "net.graphml"}).transport.emulate, 3, tmp_path).is_graph
     with pytest.raises(ConfigError, match="give its file"):
         read_links(validate_sections(transport={"emulate": "graph"}).transport.emulate, 4)
     assert (

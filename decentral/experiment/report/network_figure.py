@@ -66,5 +66,5 @@ def _draw_nodes(axes: Axes, points: Floats, names: dict[int, str]) -> None:
     for node, (x, y) in enumerate(points if is_labeled else ()):
         axes.text(x, y, str(node), ha="center", va="center_baseline", size=7.5, color="white", weight="bold", zorder=4)
         if node in names:
-            name = to_printable(names[node])[:18]
+            name = to_printable(names[node])[:24]
             axes.text(x, y + 0.065, name, ha="center", va="top", size=7, color=INK, zorder=4, parse_math=False)

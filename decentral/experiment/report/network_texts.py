@@ -44,7 +44,7 @@ def describe_sides(comparison: Comparison) -> str:
         routed = _join_names([method.name for method in comparison.methods if method.pairs == "routed"])
         return f"All methods ran on these edges{f'; the traffic of {routed} is routed over them' if routed else ''}."
     if comparison.script:
-        return "DDP uses all pairs, whatever the graphs; `--emulate '{network: FILE}'` routes all over a graph's edges."
+        return "DDP uses all pairs, whatever the graphs; `--emulate FILE.gml` routes all over a graph's edges."
     baselines = [method.name for method in comparison.methods if method.baseline and method.pairs == "other pairs"]
     if not baselines or links.graph is None:
         return ""

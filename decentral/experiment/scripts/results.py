@@ -6,9 +6,9 @@ made: `comparing.py` stores the result of `compute_ratios` in it, and `tuning.py
 
 import shlex
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
+from decentral.config.loading import validate_sections
 from decentral.config.networks import ALL_PAIRS
 from decentral.config.strict_yaml import parse_yaml
 from decentral.experiment.comparison.search import select_best
@@ -23,6 +23,7 @@ from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.arguments.overrides import parse_rate
+from decentral.topology.network_graph import name_network
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
 """None for each required field of `SeedResult`, most of which a script does not measure."""
@@ -76,11 +77,10 @@ def build_comparison(record: ScriptComparison) -> Comparison:
 
 def _describe_links(emulated: str | None) -> Links:
     """Return which pairs of ranks were links, from the value of `--emulate`."""
-    value = emulated and parse_yaml(emulated)[0]
-    graph = value.get("network", ALL_PAIRS) if isinstance(value, dict) else ALL_PAIRS
-    if graph in (None, ALL_PAIRS):
-        return Links(kind="emulated" if emulated else "real", network="all-pairs")
-    return Links(kind="emulated", network="graph", graph=Path(graph).stem if isinstance(graph, str) else None)
+    section = validate_sections(transport={"emulate": emulated and parse_yaml(emulated)[0]}).transport.emulate
+    if section is None or section.network in (None, ALL_PAIRS):
+        return Links(kind="real" if section is None else "emulated", network="all-pairs")
+    return Links(kind="emulated", network="graph", graph=name_network(section))
 
 
 def compute_ratios(

@@ -6,8 +6,9 @@ of the job, which are numbered by `epoch`; `driver_building.py` builds the links
 
 import os
 import socket
+import warnings
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from pathlib import Path
@@ -179,7 +180,8 @@ class World:
         launched, transport = apply_supervisor_settings(launched, transport, supervisor, max_nodes, ranks_per_node)
         size = launched.size
         compute_device = device or CPU
-        emulated_links = read_emulated_links(transport, size, folder, compute_device, launched.one_machine)
+        with warnings.catch_warnings(action="ignore") if launched.rank else nullcontext():  # rank 0 says how it is read
+            emulated_links = read_emulated_links(transport, size, folder, compute_device, launched.one_machine)
         if emulated_links is not None:
             transport = transport.model_copy(update={"name": "gloo"})
         backend = choose_backend(transport, device) if device is not None else None

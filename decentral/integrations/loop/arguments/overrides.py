@@ -23,6 +23,7 @@ from decentral.integrations.loop.arguments.settings import prefix_errors_with_ke
 from decentral.integrations.loop.measurement.step_log import Measurement
 from decentral.runtime.launch.world import World
 from decentral.topology import gallery
+from decentral.topology.network_graph import name_network
 
 ALGORITHM = "DECENTRAL_ALGORITHM"
 TOPOLOGY = "DECENTRAL_TOPOLOGY"
@@ -146,7 +147,9 @@ def read_emulation(variables: Mapping[str, str]) -> Any:
 
     def check(value: Any) -> None:
         network = validate_sections(transport={"emulate": value}).transport.emulate
-        if isinstance(value, str) and network is not None and not Path(value).is_file():
+        if network is not None and network.network is not None:
+            name_network(network)  # refuses `graph`, since a script has none yet
+        elif isinstance(value, str) and network is not None and not Path(value).is_file():
             network.read(2)  # any number of nodes will do: only a matrix in a file depends on it
 
     return _parse(variables, EMULATE, check)
