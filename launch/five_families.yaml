@@ -1,6 +1,7 @@
-# One method of each family beside DDP and Streaming DiLoCo, on a graph of your own and emulated lines of 4 Mbit/s.
+# One method of each family beside centralized ones, on a graph of your own and emulated uplinks of 4 Mbit/s.
 #   decentral speedup five_families -s topology=./wheel.py
-# Each method has the best of up to eight simulated trials at seed 7, on the README's wheel of five nodes.
+# All pairs are links here, and the baselines use them; in own_graph only the edges are.
+# Each method has the best of eight to ten simulated trials at seed 7, on a wheel of five nodes.
 # On another graph or network, other settings may be better.
 nodes: 5
 budget_s: 2                                   # for each method, at each seed
@@ -36,6 +37,10 @@ baselines:
   - label: DDP
     algorithm: {name: ddp, compression: bf16}
     optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: linear}
+  - label: tree-allreduce                     # on all pairs, as DDP
+    algorithm: {name: tree-allreduce, bits: 4, every: 2}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.0667, momentum: 0.9, schedule: linear}
   - label: Streaming DiLoCo
     algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.7, budget: 1}
     topology: complete

@@ -64,6 +64,11 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         "decentral: no paper has sa-srrw with compression=bf16 and every=12, so no proof covers it",
     ]
     costs["cluster_line"] = [line.replace("=24", "=8").replace("=12", "=27") for line in costs["five_families"]]
+    costs["own_graph"] = [
+        "decentral: the graph is the network, so tree-allreduce in 16 bits stands for the baseline ddp",
+        *(line.replace("=24", "=9").replace("=12", "=9") for line in costs["five_families"]),
+        "decentral: no paper has ad-psgd with compression=bf16 and every=2, so no proof covers it",
+    ]
     costs["scaling"] = costs["five_families"][:1]
     costs["paper_momentum_small"] = ["decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=True"]
     costs["resnet20"] = [

@@ -17,7 +17,7 @@ ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:H
 ALARM = re.compile(r"nothing like it|node \d+ (differs|is refused):")
 """Of a spike, or a changed script, which no page has."""
 SHORTER: dict[str, dict[str, str]] = {
-    "README.md": {"speedup five_families": "speedup five_families -s 'seeds=[0]'"},
+    "README.md": {"speedup own_graph": "speedup own_graph -s 'seeds=[0]' -s tune.trials=2"},
     "docs/concepts/asynchronous.md": {"rounds: 50": "rounds: 12", "duration_s: 4": "duration_s: 1"},
     "docs/concepts/compression.md": {"rounds: 300": "rounds: 30"},
     "docs/concepts/virtual-time.md": {"rounds: 100": "rounds: 30"},
@@ -31,6 +31,7 @@ SHORTER: dict[str, dict[str, str]] = {
     "docs/guides/fault-tolerance.md": {"steps(600)": "steps(250)"},
     "docs/guides/federated.md": {"rounds: 100": "rounds: 20"},
     "docs/guides/internet.md": {"train.py 200": "train.py 60"},
+    "docs/guides/own-graph.md": {"own_graph --predict": "own_graph --predict -s 'seeds=[0]' -s rounds=12"},
     "docs/guides/slow-networks.md": {"rounds: 100": "rounds: 30"},
     "docs/start/first-run.md": {
         "speedup quickstart": "speedup quickstart -s 'seeds=[0]' -s rounds=50",
