@@ -1,6 +1,7 @@
 """The keys by which `clock` and `transport.emulate` describe a network: values, matrices, links, or a preset's name."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -83,14 +84,11 @@ class LinkTable:
 
 
 def _parse_value(key: str, raw: Any) -> Any:
-    """Convert a text with a unit, such as 100mbit or 10ms, to a number, and `unlimited` to None."""
-    if not isinstance(raw, str):
-        return raw
-    try:
-        value = _read_value(raw, _find_quantity(key))
-    except ConfigError as error:
-        raise ValueError(str(error).replace(" in row 0", "")) from error
-    return None if value == inf else value
+    """Convert a text such as 100mbit or 10ms to a number, and `unlimited` to None; the field refuses other texts."""
+    with suppress(ConfigError):
+        if isinstance(raw, str) and (value := _read_value(raw, _find_quantity(key))) is not None:
+            return None if value == inf else value
+    return raw
 
 
 Bandwidth = Annotated[Annotated[float, Field(gt=0)] | None, BeforeValidator(partial(_parse_value, "rates"))]

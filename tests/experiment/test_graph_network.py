@@ -118,6 +118,12 @@ def test_clock_and_emulation_read_the_same_spellings_alike(spelling: Any) -> Non
     assert read_links(clock, 6) == read_links(experiment.transport.emulate, 6)
 
 
+@for_each(name=["one_peer_exponential", "directed_exponential", "epidemic"])
+def test_the_network_of_a_directed_or_changing_graph_has_all_its_links(name: str) -> None:
+    table = read_links(load(topology=name, clock="graph").clock, 6)
+    assert table.list_edges() == [*decentral.Graph(name, nodes=6).topology.edges]
+
+
 def test_the_clock_has_every_key_of_an_emulated_network() -> None:
     assert {*Network.model_fields} == {*LINK_KEYS, "network"} <= {*Clock.model_fields}
 
@@ -126,6 +132,7 @@ def test_the_clock_has_every_key_of_an_emulated_network() -> None:
     ("settings", "message"),
     [
         ({"clock": {"network": "graph", "links": [{"between": [2, 3]}]}}, "between 2 and 3, which the graph lacks"),
+        ({"clock": {"rate_bit_s": "x"}}, "found 'x'; required"),
         ({"clock": {"network": "grap"}}, "the gallery has no topology 'grap'"),
         ({"clock": {"rate_bit_s": "fast"}}, "found 'fast'; required: .* a bandwidth such as 100mbit"),
         ({"clock": {"network": "graph"}, "topology": "auto", "algorithm": "streaming"}, "auto without a `graph`"),

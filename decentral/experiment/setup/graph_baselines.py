@@ -1,7 +1,7 @@
 """The baselines of a comparison in which the graph is the network.
 
 DDP's ring needs links that a graph may lack. `tree-allreduce` in 16 bits has DDP's result on the graph's own edges, and
-so takes its place. In 4 bits it is the best centralized method there, and so is a default baseline too.
+so takes its place. In 4 bits it is faster where bandwidth is the limit, and so is a default baseline too.
 """
 
 import warnings
