@@ -63,6 +63,10 @@ baselines:                                    # with the settings from which the
   - label: two levels
     algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2], [3, 4], [5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
     topology: complete
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 1}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 3, compression: bf16}
     optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: {name: linear, warmup: 50}}

@@ -43,6 +43,10 @@ baselines:                                    # with the settings from which the
     algorithm: {name: fedbuff, every: 4, buffer: 4, compression: bf16}
     topology: star
     optimizer: {name: sgd, lr: 0.4, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 8, every: 1}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 2, compression: bf16}
     optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: {name: linear, warmup: 50}}

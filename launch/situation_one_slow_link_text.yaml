@@ -55,6 +55,10 @@ baselines:                                    # with the settings from which the
     algorithm: {name: streaming, bits: auto}
     topology: complete
     nodes: 7
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 4}
+    topology: complete
+    optimizer: {name: adamw, lr: 0.03, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 12, compression: bf16}
     optimizer: {name: adamw, lr: 0.03, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}

@@ -51,6 +51,10 @@ baselines:                                    # with the settings from which the
     optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: PowerSGD
     algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 1}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.09, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 4, compression: bf16}
     optimizer: {name: sgd, lr: 0.304, momentum: 0.9, schedule: {name: linear, warmup: 50}}

@@ -48,6 +48,10 @@ baselines:                                    # with the settings from which the
     optimizer: {name: adamw, lr: 0.006, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
   - label: PowerSGD
     algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 6}
+    topology: complete
+    optimizer: {name: adamw, lr: 0.03, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 12, compression: bf16}
     optimizer: {name: adamw, lr: 0.045, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}

@@ -59,6 +59,10 @@ baselines:                                    # with the settings from which the
     algorithm: {name: streaming, bits: auto}
     topology: complete
     nodes: 4
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 2}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 12, compression: bf16}
     optimizer: {name: sgd, lr: 0.507, momentum: 0.9, schedule: {name: linear, warmup: 50}}

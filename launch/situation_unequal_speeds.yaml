@@ -49,6 +49,10 @@ baselines:                                    # with the settings from which the
     algorithm: {name: streaming, bits: auto}
     topology: complete
     nodes: 6
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 4, every: 1}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.15, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: DDP, accumulating
     algorithm: {name: allreduce, every: 2, compression: bf16}
     optimizer: {name: sgd, lr: 0.225, momentum: 0.9, schedule: {name: linear, warmup: 50}}

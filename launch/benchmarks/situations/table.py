@@ -17,6 +17,7 @@ METHODS = {  # title, color and marker
     "local SGD": ("local SGD", "#7c8694", "X"),
     "FedBuff": ("FedBuff", "#a87a58", "*"),
     "PowerSGD": ("PowerSGD", "#7a7a2e", "x"),
+    "tree-allreduce": ("`tree-allreduce`", "#1b6b2f", ">"),
     "one node": ("one node", "#b0479a", "<"),
     "DDP, accumulating": ("DDP, accumulating", "#111111", "+"),
     "DDP": ("DDP", "#111111", "|"),
@@ -98,5 +99,5 @@ def draw(cells: list[Cell]) -> None:
     axes.set_yticks(range(len(situations)), [SITUATIONS[name] for name in situations])
     axes.set(xlim=(0, None), ylim=(len(situations) - 0.5, -0.5))
     axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside upper center", ncols=5, frameon=False, fontsize=9)
+    figure.legend(loc="outside upper center", ncols=5, frameon=False, fontsize=9, columnspacing=1.2)
     figure.savefig(ROOT / "docs" / "pictures" / "situations.png", dpi=110, facecolor="white")
