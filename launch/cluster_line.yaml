@@ -61,6 +61,10 @@ baselines:
   - label: PowerSGD
     algorithm: {name: ddp, compression: low-rank, rank: 3}
     first_seeds: 1
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 2}
+    topology: complete
+    first_seeds: 1
   - algorithm: allreduce                      # one node with all samples, which sends nothing
     nodes: 1
     optimizer: {name: sgd, lr: 0.01, momentum: 0.9, schedule: linear}

@@ -24,8 +24,8 @@ clock:
 
 algorithm: {name: streaming, outer_momentum: 0.8}
 topology: auto
-baselines:                                    # Streaming DiLoCo, with its default of 16 bits and with few
-  - label: 16 bits
+baselines:
+  - label: 16 bits                            # Streaming DiLoCo, with its default of 16 bits and with few
     algorithm: {name: streaming-diloco, outer_lr: 1, outer_momentum: 0.6}
     topology: complete
     optimizer: {name: sgd, lr: 0.12, momentum: 0, schedule: {name: linear, warmup: 50}}
@@ -33,6 +33,10 @@ baselines:                                    # Streaming DiLoCo, with its defau
     algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
     topology: complete
     optimizer: {name: sgd, lr: 0.12, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 4}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.2, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - algorithm: allreduce                      # one node with all samples, which sends nothing
     nodes: 1
     optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}

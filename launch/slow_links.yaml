@@ -17,5 +17,9 @@ baselines:
   - algorithm: {name: ddp, compression: low-rank, rank: 8}
   - algorithm: {name: fedavg, compression: bf16, every: 4}
     optimizer: {lr: 0.1, momentum: 0.9}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1}
+    topology: complete
+    optimizer: {lr: 0.1, momentum: 0.9}
   - {algorithm: allreduce, nodes: 1, optimizer: {lr: 0.0333, momentum: 0.9}}    # one node with all samples
 transport: {timeout_s: 120}

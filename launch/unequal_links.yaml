@@ -30,6 +30,10 @@ baselines:
     algorithm: {name: streaming-diloco, bits: 2, outer_lr: 1, outer_momentum: 0.55, budget: 1, fragment: 2100}
     topology: complete
     optimizer: {name: adam, lr: 0.024, betas: [0, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
+  - label: tree-allreduce
+    algorithm: {name: tree-allreduce, bits: 1, every: 3}
+    topology: complete
+    optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
   - algorithm: allreduce                      # one node with all samples, which sends nothing
     nodes: 1
     optimizer: {name: adam, lr: 0.03, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
