@@ -4,7 +4,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 PURPOSES = {
-    "First runs": "quickstart cluster_line five_families unequal_links",
+    "First runs": "quickstart cluster_line five_families own_graph unequal_links",
     "Tasks to build on": "characters gpt resnet20 quadratics streaming_images",
     "Gossip and graphs": "topologies relay hierarchical consensus_control sharpness",
     "Compression": "choco_topk compressors low_communication slow_links",

@@ -87,7 +87,7 @@ def test_whole_experiment_files_are_valid(page: Path, tmp_path: Path) -> None:
 
 
 def test_files_that_decentral_new_writes_are_shown_as_they_are() -> None:
-    shown = [text for name in ("own-code.md", "new-method.md") for text in blocks(DOCS / "guides" / name, "python")]
+    shown = [text for name in ("own-graph.md", "new-method.md") for text in blocks(DOCS / "guides" / name, "python")]
     for name in ("my_graph.py", "my_method.py"):
         assert (ROOT / "launch" / "examples" / name).read_text() in shown
 

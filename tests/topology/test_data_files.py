@@ -73,7 +73,7 @@ def test_an_edge_lets_its_source_send_to_its_target(tmp_path):
         ("a.csv", "0,1\n1,n2\n", "a node labeled 'n2'"),
         ("a.csv", "0,1,nan\n1,2,1\n", "edge 0-1 of a.csv has weight nan"),
         ("a.csv", "0,1,-1\n1,2,1\n", "edge 0-1 of a.csv has weight -1.0"),
-        ("a.csv", "0,1\n", "a.csv holds 2 nodes for nodes=3; the file must hold exactly 3, or set `nodes=2` (`-s nodes=2`"),
+        ("a.csv", "0,1\n", "a.csv holds 2 nodes for nodes=3; the file must hold exactly 3, or set `nodes=2`"),
         ("a.json", node_link((0, 1)), "a graph that is not connected"),
         ("a.json", node_link((0, 1, float("nan")), (1, 2)), "edge 0-1 of a.json has weight nan"),
         ("a.json", node_link((0, 1, "heavy"), (1, 2)), "has weight 'heavy'"),

@@ -63,7 +63,8 @@ def test_objective_and_distances_are_those_of_all_samples(experiment: dict[str, 
     assert last.suboptimality == pytest.approx(compute_objective(x) - compute_objective(optimum), abs=1e-10)
     assert last.distance_to_optimum == pytest.approx(np.linalg.norm(x - optimum), abs=1e-6)
     page = compared.write_report().read_text()
-    assert all(title in page for title in ("Suboptimality against rounds", "Distance to the optimum against rounds"))
+    for quantity in ("Suboptimality", "Distance to the optimum"):
+        assert f"{quantity} (averaged model) against rounds" in page
 
 
 @pytest.mark.long

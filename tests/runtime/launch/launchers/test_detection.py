@@ -122,7 +122,9 @@ def shell() -> Iterator[int]:
     """The process id of a task with a terminal, as `srun --pty bash` starts one."""
     pid, terminal = pty.fork()
     if pid == 0:
+        os.write(1, b".")
         os.execvp("sleep", ["sleep", "60"])
+    os.read(terminal, 1)  # the child has its terminal by now
     yield pid
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
