@@ -52,7 +52,7 @@ def describe_compared_network(runs: Sequence[PreparedRun], clock: ClockKind) -> 
         return ComparedNetwork(Links(kind="lab" if lab else "real", **fields), lab, pairs)
     if clock == "virtual" and experiment.clock and experiment.clock.replay:  # a log has times, and no bandwidths
         return ComparedNetwork(Links(kind="virtual", **fields), None, pairs)
-    fields |= _measure_links(section, nodes, folder, graph, is_network=is_graph)
+    fields |= measure_links(section, nodes, folder, graph, is_network=is_graph)
     if clock == "virtual":
         return ComparedNetwork(Links(kind="virtual", **fields), None, pairs)
     emulated = Network.of_emulated(read_links(section, nodes, folder))
@@ -80,7 +80,7 @@ def _find_pairs(run: PreparedRun, graph: nx.Graph | None, *, is_network: bool) -
     return "routed" if is_network else "other pairs"
 
 
-def _measure_links(
+def measure_links(
     section: LinkSettings, nodes: int, folder: Path, graph: nx.Graph | None, *, is_network: bool
 ) -> dict[str, Any]:
     """Return the fields of `Links` with bandwidths and latencies."""

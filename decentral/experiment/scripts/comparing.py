@@ -10,6 +10,8 @@ from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
+from decentral.config.loading import validate_sections
+from decentral.config.networks import ALL_PAIRS, GraphName
 from decentral.errors import ConfigError
 from decentral.experiment.report.tables import describe_settings
 from decentral.experiment.results.run_folder import collect_versions, method_folder_name, write_json
@@ -25,7 +27,7 @@ from decentral.experiment.scripts.results import compute_ratios, to_candidate
 from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.tuning import VariantTuner
-from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
+from decentral.experiment.scripts.variants import SCRIPT, TREES_FOR_DDP, Variant, choose_variants
 from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.measurement.step_log import Measurement
 
@@ -65,6 +67,12 @@ class Plan:
     def is_tuned(self) -> bool:
         """Whether trials come before the repetitions."""
         return bool(self.rates or self.trials)
+
+    @property
+    def graph(self) -> GraphName:
+        """The topology whose edges are the only emulated links; None if all pairs are links."""
+        section = validate_sections(transport={"emulate": read_emulation(self.variables)}).transport.emulate
+        return None if section is None or section.network == ALL_PAIRS else section.network
 
     @property
     def variables(self) -> dict[str, str]:
@@ -112,7 +120,7 @@ class ScriptComparer:
             else:
                 self._repeat(script, 0)
                 already_run = script
-            self._variants += _build_records(choose_variants(script.method))
+            self._variants += _build_records(choose_variants(script.method, self._plan.graph))
         for variant in self._variants:
             if self._plan.is_tuned and not variant.trials:
                 self._tune(variant)
@@ -208,7 +216,7 @@ class ScriptComparer:
         has_target = self._plan.target is not None
         variants = self._variants
         measured = [variant for variant in variants if variant.runs]
-        baseline = _choose_baseline(measured)
+        baseline = _choose_baseline(measured, is_on_graph=self._plan.graph is not None)
         ranks, hosts, cores = self._job
         return ScriptComparison(
             command=list(self._plan.command),
@@ -233,11 +241,12 @@ class ScriptComparer:
         return document
 
 
-def _choose_baseline(variants: Sequence[ScriptVariant]) -> ScriptVariant | None:
-    """Return the first variant that trains by DDP, or else the first of all; None if there are no variants."""
-    for variant in variants:
-        if variant.method.startswith("DDP("):
-            return variant
+def _choose_baseline(variants: Sequence[ScriptVariant], *, is_on_graph: bool) -> ScriptVariant | None:
+    """Return the first variant that trains by DDP or stands for it, or else the first of all; None without variants."""
+    for prefix in (TREES_FOR_DDP, "DDP(") if is_on_graph else ("DDP(",):
+        for variant in variants:
+            if variant.method.startswith(prefix):
+                return variant
     return variants[0] if variants else None
 
 

@@ -5,12 +5,17 @@ made: `comparing.py` stores the result of `compute_ratios` in it, and `tuning.py
 """
 
 import shlex
+import warnings
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from decentral.config.loading import validate_sections
 from decentral.config.networks import ALL_PAIRS
 from decentral.config.strict_yaml import parse_yaml
+from decentral.errors import ConfigError
+from decentral.experiment.comparison.networks import measure_links
 from decentral.experiment.comparison.search import select_best
 from decentral.experiment.results.comparison import Comparison, MetricDescription
 from decentral.experiment.results.conditions import ScriptSetup
@@ -23,7 +28,7 @@ from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
 from decentral.integrations.loop.arguments.overrides import parse_rate
-from decentral.topology.network_graph import name_network
+from decentral.topology.network_graph import find_network_graph, name_network
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
 """None for each required field of `SeedResult`, most of which a script does not measure."""
@@ -68,19 +73,23 @@ def build_comparison(record: ScriptComparison) -> Comparison:
         metric=metric,
         parameters=0,
         versions=record.versions,
-        links=_describe_links(record.network),
+        links=_describe_links(record.network, record.ranks),
         topologies={},
         methods=compare_with_best_baseline(methods),
         script=setup,
     )
 
 
-def _describe_links(emulated: str | None) -> Links:
+def _describe_links(emulated: str | None, ranks: int) -> Links:
     """Return which pairs of ranks were links, from the value of `--emulate`."""
     section = validate_sections(transport={"emulate": emulated and parse_yaml(emulated)[0]}).transport.emulate
     if section is None or section.network in (None, ALL_PAIRS):
         return Links(kind="real" if section is None else "emulated", network="all-pairs")
-    return Links(kind="emulated", network="graph", graph=name_network(section))
+    links = Links(kind="emulated", network="graph", graph=name_network(section))
+    with suppress(ConfigError), warnings.catch_warnings(action="ignore"):  # the ranks have said how the file is read
+        graph = find_network_graph(section, ranks, Path())
+        links = links.model_copy(update=measure_links(section, ranks, Path(), graph, is_network=True))
+    return links
 
 
 def compute_ratios(

@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from decentral.config.networks import GraphName
 from decentral.config.strict_yaml import parse_yaml
 from decentral.config.values import RefusedError, one_line
 from decentral.errors import ConfigError, suggest_name
+from decentral.experiment.setup.graph_baselines import DDP_BITS, TREES
 from decentral.integrations.loop.arguments.overrides import (
     ALGORITHM,
     RATE,
@@ -21,6 +23,8 @@ from decentral.integrations.loop.arguments.overrides import (
 
 SCRIPT = "script"
 """Name of the variant that changes nothing."""
+TREES_FOR_DDP = f"TreeAllReduce(bits={DDP_BITS}"
+"""How the description of the method begins that stands for DDP where the graph is the network."""
 KEYS = {"algorithm": ALGORITHM, "topology": TOPOLOGY, "lr": RATE}
 """The environment variable for each key of a variant's mapping."""
 _CHECKS: dict[str, Callable[[Any], object]] = {
@@ -97,14 +101,25 @@ def parse_variants(texts: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def choose_variants(method: str) -> list[Variant]:
+def choose_variants(method: str, graph: GraphName = None) -> list[Variant]:
     """Return the default variants to compare with a script: DDP and D-SGD, except the one that it uses itself.
 
     Args:
         method: the script's own method as `decentral.wrap` describes it; empty if it is not known.
+        graph: the topology whose edges are the only links, if there is one. `tree-allreduce` then takes DDP's place.
     """
-    defaults = [("ddp", "DDP("), ("dsgd", "DSGD(")]
-    return [Variant(name, {ALGORITHM: name}) for name, prefix in defaults if not method.startswith(prefix)]
+    variants = {"DDP(": Variant("ddp", {ALGORITHM: "ddp"})}
+    if graph is not None:
+        variants = {
+            TREES_FOR_DDP: _build_trees(f"{TREES} bits={DDP_BITS}", graph, bits=DDP_BITS),
+            "TreeAllReduce()": _build_trees(TREES, graph),
+        }
+    variants["DSGD("] = Variant("dsgd", {ALGORITHM: "dsgd"})
+    return [variant for prefix, variant in variants.items() if not method.startswith(prefix)]
+
+
+def _build_trees(name: str, graph: GraphName, **options: int) -> Variant:
+    return Variant(name, {ALGORITHM: _format({"name": TREES, **options}), TOPOLOGY: json.dumps(graph)})
 
 
 def parse_rates(text: str | None) -> list[str]:
