@@ -27,7 +27,9 @@ def describe_network(experiment: "Experiment", parameters: int) -> dict[str, Any
     model_s = [time.compute_message_s(i, j, 2 * parameters) for i, j in permutations(nodes, 2)]
     return {
         "rates_bit_s": [[None if rate == inf else rate for rate in row] for row in table.rates],
-        "latencies_s": [[None if i == j else table.latencies[i][j] for j in nodes] for i in nodes],
+        "latencies_s": [
+            [None if i == j or not table.rates[i][j] else table.latencies[i][j] for j in nodes] for i in nodes
+        ],
         "model_of_16_bits_s": {"least": min(model_s), "most": max(model_s)},
     }
 

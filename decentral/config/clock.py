@@ -147,7 +147,8 @@ class Clock(LinkSettings):
     real_size: RealSize | None = None
     """A larger model that this one stands in for. Free-running streams get its processor time and its limits."""
     loss: float = Field(0.0, ge=0, le=0.9)
-    """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged."""
+    """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged.
+    All-reduces lose nothing."""
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)

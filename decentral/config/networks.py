@@ -102,9 +102,9 @@ class LinkValues(Section):
     between: tuple[int, int]
     """The two nodes."""
     latency_s: Latency = 0.0
-    """Seconds that a message takes one way, or a time such as 10ms."""
+    """Seconds that a message takes one way, or a time such as 10ms. An edge of a `network` keeps its own by default."""
     rate_bit_s: Bandwidth = None
-    """Bits per second, or a bandwidth such as 100mbit; unlimited by default."""
+    """Bits per second, or a bandwidth such as 100mbit. By default unlimited, or as the edge of a `network` has it."""
 
 
 class LinkSettings(Section):
@@ -178,7 +178,7 @@ class LinkSettings(Section):
         """Return a function that finds the link from a sender to a receiver, or the uplink of a node to itself.
 
         An entry of `links` comes first, then a cell of the matrices, then the value that an edge has, and last the
-        section's common value.
+        section's common value. On a graph, that holds for each value; else an entry has its own defaults.
 
         Args:
             matrices: from `read_matrices`.
@@ -186,14 +186,23 @@ class LinkSettings(Section):
         """
         listed = self.map_links(nodes)
 
-        def find_link(sender: int, receiver: int) -> Link:
-            if (link := listed.get((sender, receiver))) is not None:
-                return link.rate_bit_s or inf, link.latency_s
+        def find_unlisted(sender: int, receiver: int) -> Link:
             common = (self.node_rate_bit_s or inf, 0.0) if sender == receiver else self.common_link
             rate, latency_s = (edges or {}).get((sender, receiver), common)
             given_rate = matrices["rates"][sender][receiver] if "rates" in matrices else None
             given_s = matrices["latencies"][sender][receiver] if "latencies" in matrices else None
             return given_rate or rate, latency_s if given_s is None else given_s
+
+        def find_link(sender: int, receiver: int) -> Link:
+            rate, latency_s = find_unlisted(sender, receiver)
+            link = listed.get((sender, receiver))
+            if link is None:
+                return rate, latency_s
+            if edges is None or "rate_bit_s" in link.model_fields_set:
+                rate = link.rate_bit_s or inf
+            if edges is None or "latency_s" in link.model_fields_set:
+                latency_s = link.latency_s
+            return rate, latency_s
 
         return find_link
 

@@ -9,6 +9,7 @@ import networkx as nx
 from decentral import config
 from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.seeding import build_turn_generator
+from decentral.topology.canonical_order import order_nodes
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.graph_validation import validate_graph, validate_turn
@@ -200,7 +201,20 @@ def _build_matchings_schedule(graph: nx.Graph, weigh: WeightFunction, section: A
             f"schedule: matchings takes {busiest:,} turns or more, one for each neighbor of the busiest node, of "
             f"{len(graph):,} nodes each; at most {MAX_ROWS:,} rows are kept: use schedule: random-matchings"
         )
-    return CyclicSchedule(tuple(weigh(_select_edges(graph, edges)) for edges in split_into_matchings(graph) or [()]))
+    return CyclicSchedule(tuple(weigh(_select_edges(graph, edges)) for edges in _list_matchings(graph) or [()]))
+
+
+def _list_matchings(graph: nx.Graph) -> list[tuple[tuple[int, int], ...]]:
+    """Split a graph into matchings. If its edges have bandwidths, the matchings do not depend on the nodes' numbers."""
+    if not nx.get_edge_attributes(graph, "rate"):
+        return split_into_matchings(graph)
+    links = [
+        {j: (edge.get("rate", 0.0), edge.get("latency", 0.0)) for j, edge in graph[i].items()}
+        for i in range(len(graph))
+    ]
+    order = order_nodes(links, [0.0] * len(graph))
+    ordered = nx.relabel_nodes(graph, {node: place for place, node in enumerate(order)})
+    return [tuple((order[i], order[j]) for i, j in edges) for edges in split_into_matchings(ordered)]
 
 
 def _build_random_matchings_schedule(

@@ -1,6 +1,7 @@
 """Finds out whether the links of `clock` or `transport.emulate` are the edges of a graph, and reads these links."""
 
 import warnings
+from difflib import get_close_matches
 from pathlib import Path
 
 import networkx as nx
@@ -90,6 +91,8 @@ def _select_topology(section: LinkSettings) -> config.Topology:
         if section.topology is None:
             raise ConfigError("found graph, but links are made before a script names its graph; give its file", at)
         return section.topology
+    if isinstance(given, str) and (near := get_close_matches(given.lower(), (GRAPH, ALL_PAIRS), 1, cutoff=0.85)):
+        raise ConfigError(f"found {given!r}; did you mean {near[0]!r}?", at)
     try:
         topology = config.Topology.model_validate({"name": given} if isinstance(given, str) else given)
     except ValidationError as error:

@@ -18,12 +18,15 @@ from decentral.experiment.report.network_figure import group_bandwidths
 from decentral.experiment.report.network_texts import format_bandwidths, list_network_lines
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.recorded_experiment import keep_earlier_rules
+from decentral.experiment.scripts.comparing import Plan
+from decentral.experiment.scripts.variants import Variant, choose_variants
 from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.simulator_setup import build_virtual_time
 from decentral.experiment.setup.unused_settings import warn_unused_settings
+from decentral.topology.builder import _list_matchings
 from decentral.topology.network_graph import read_links
 from tests.support.combinations import for_each, for_each_row
-from tests.topology.graph_networks import build_barbell
+from tests.topology.graph_networks import build_backbone, build_barbell, shuffle_nodes
 
 SMALL = {"nodes": 6, "rounds": 4, "data": "digits", "model": {"name": "mlp", "hidden": [32]}, "algorithm": "dsgd"}
 SMALL |= {"diagnostics": [], "batch_size": 8}
@@ -46,7 +49,7 @@ def load(**settings: Any) -> Any:
 
 @pytest.mark.filterwarnings("ignore:topology. edges changes nothing")
 def test_one_key_binds_the_all_reduce_to_the_bridge_and_a_file_without_it_keeps_its_network(tmp_path: Path) -> None:
-    """A step took 0.030 s if the bridge joined nodes 1 and 4, less than a model needs on it, and 0.136 s for 2 and 3."""
+    """On all pairs, the ring misses a bridge between nodes 1 and 4, and crosses one between 2 and 3."""
 
     def time_step(bridge: list[int], **clock: Any) -> float:
         out = tmp_path / f"{bridge[0]}-{len(clock)}"
@@ -68,7 +71,9 @@ def test_one_key_binds_the_all_reduce_to_the_bridge_and_a_file_without_it_keeps_
         ({"rate_bit_s": 1e7}, False, (1e7, 0.001)),
         ({"rate_bit_s": 1e7, "network": "graph"}, True, (1e6, 0.02)),
         ({"latencies": "7ms", "network": "graph"}, True, (1e6, 0.007)),
-        ({"links": [{"between": [4, 1], "rate_bit_s": 5}], "network": "graph"}, True, (5, 0)),
+        ({"links": [{"between": [4, 1], "rate_bit_s": 5}], "network": "graph"}, True, (5, 0.02)),
+        ({"links": [{"between": [4, 1], "latency_s": 1}], "network": "graph"}, True, (1e6, 1)),
+        ({"links": [{"between": [4, 1], "rate_bit_s": 5}]}, False, (5, 0)),
         ({"network": "complete", "latency_s": "3ms"}, True, (1e9, 0.003)),
     ],
 )
@@ -133,7 +138,7 @@ def test_the_clock_has_every_key_of_an_emulated_network() -> None:
     [
         ({"clock": {"network": "graph", "links": [{"between": [2, 3]}]}}, "between 2 and 3, which the graph lacks"),
         ({"clock": {"rate_bit_s": "x"}}, "found 'x'; required"),
-        ({"clock": {"network": "grap"}}, "the gallery has no topology 'grap'"),
+        ({"clock": {"network": "grap"}}, "found 'grap'; did you mean 'graph'"),
         ({"clock": {"rate_bit_s": "fast"}}, "found 'fast'; required: .* a bandwidth such as 100mbit"),
         ({"clock": {"network": "graph"}, "topology": "auto", "algorithm": "streaming"}, "auto without a `graph`"),
         ({"clock": "graph", "topology": {"name": "random_regular", "seed": "run"}}, "must have the same network"),
@@ -216,7 +221,7 @@ def test_a_comparison_names_the_baselines_that_leave_the_graph_and_the_key(tmp_p
 def test_a_comparison_on_the_graph_says_so_and_gives_speedups_over_the_trees(tmp_path: Path) -> None:
     comparison, document, page = compare(list_bridge([1, 4], network="graph"), tmp_path)
     assert list_network_lines(comparison) == [
-        "virtual links: only the 7 edges of barbell, 1 to 100 Mbit/s, 0 to 1 ms one way",
+        "virtual links: only the 7 edges of barbell, 1 to 100 Mbit/s, 1 ms one way",
         "All methods ran on these edges; the traffic of allreduce is routed over them.",
     ]
     assert [method["pairs"] for method in document["methods"]] == ["edges", "routed", "edges", "edges"]
@@ -267,3 +272,38 @@ def test_one_node_runs_beside_a_clock_with_unlimited_links(tmp_path: Path) -> No
     baselines = [{"algorithm": "allreduce", "nodes": 1}]
     comparison, *_ = compare(SMALL | {"topology": "ring", "clock": {"rates": "inf"}, "baselines": baselines}, tmp_path)
     assert [method.pairs for method in comparison.methods] == ["edges", "none"]
+
+
+@pytest.mark.filterwarnings("ignore:node 0 is a method's server")
+def test_a_loss_stays_on_its_edge_when_the_server_changes_places() -> None:
+    star = {"name": "edges", "edges": [[0, 3], [1, 3], [2, 3]]}
+    clock = load(nodes=4, topology=star, clock={"network": "graph", "links": [{"between": [1, 3], "loss": 0.5}]}).clock
+    time = build_virtual_time(clock, 4, has_server=True)
+    assert [time.link(0, client).loss for client in (1, 2, 3)] == [0.5, 0, 0]
+
+
+def test_matchings_of_a_graph_with_bandwidths_do_not_depend_on_its_numbers() -> None:
+    def list_turns(graph: nx.Graph) -> list[list[float]]:
+        return [sorted(graph.edges[edge]["rate"] for edge in edges) for edges in _list_matchings(graph)]
+
+    for graph in (build_barbell(), build_backbone(19)):
+        assert all(list_turns(shuffle_nodes(graph, seed)) == list_turns(graph) for seed in range(5))
+
+
+def test_a_simulated_comparison_says_what_it_leaves_unused() -> None:
+    rated = {"name": "ring", "bandwidth": "1mbit"}
+    with pytest.warns(Notice, match="bandwidths of ring.* set no times, since all methods have one network"):
+        warn_unused_settings(load(topology="complete", compare=[{"topology": rated}]), simulated=True, compared=True)
+    baselines = [{"algorithm": {"name": "ddp", "compression": "low-rank"}}]
+    with pytest.warns(Notice, match="is left out.*add `powersgd`"):
+        warn_unused_settings(load(baselines=baselines), simulated=True, compared=True)
+
+
+def test_trees_stand_for_ddp_in_the_comparison_of_a_script_on_a_graph() -> None:
+    def list_defaults(network: str) -> list[Variant]:
+        return choose_variants("DSGD(", Plan(["train.py"], network=network).graph)
+
+    assert [variant.name for variant in list_defaults("10mbit")] == ["ddp"]
+    trees = list_defaults("{network: {name: ring, bandwidth: 1mbit}}")
+    assert [variant.name for variant in trees] == ["tree-allreduce bits=16", "tree-allreduce"]
+    assert all("ring" in variant.variables["DECENTRAL_TOPOLOGY"] for variant in trees)

@@ -63,7 +63,9 @@ def build_virtual_time(
         outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
     matrices = section.read_matrices(nodes, folder)
     network = read_graph_network(section, nodes, folder)
+    server = 0  # the place in the network of the run's node 0
     if network is not None and has_server:
+        server = network.server
         network = network.place_server()
     line_bit_s = section.node_rate_bit_s or inf
     # A line is a node's own connection to the network, which all its links share. The diagonal of `rates` has the rates
@@ -75,7 +77,7 @@ def build_virtual_time(
     real = section.real_size
     return VirtualTime(
         gradient_s,
-        _build_links(section, nodes, matrices, network),
+        _build_links(section, nodes, matrices, network, server),
         graph=None if network is None else GraphLinks(network),
         factors=build_time_factors(section, nodes, seed, folder),
         slowdowns=slowdowns,
@@ -113,11 +115,17 @@ def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
 
 
 def _build_links(
-    section: config.Clock, nodes: int, matrices: dict[str, Matrix], network: GraphNetwork | None
+    section: config.Clock, nodes: int, matrices: dict[str, Matrix], network: GraphNetwork | None, server: int
 ) -> Callable[[int, int], SimulatedLink]:
-    """Return the function that gives the link from a sender to a receiver; a path of several edges counts as one."""
+    """Return the function that gives the link from a sender to a receiver; a path of several edges counts as one.
+
+    Args:
+        server: the node with which node 0 has changed places in `network`.
+    """
     find_link = section.build_link_finder(nodes, matrices)
-    losses = {pair: link.loss for pair, link in section.map_links(nodes).items() if link.loss is not None}
+    numbers = {0: server, server: 0}
+    listed = section.map_links(nodes).items()
+    losses = {(numbers.get(i, i), numbers.get(j, j)): link.loss for (i, j), link in listed if link.loss is not None}
 
     @cache
     def build_link(sender: int, receiver: int) -> SimulatedLink:

@@ -33,6 +33,8 @@ def warn_unused_settings(
     lines = [*_unused_checkpoints(experiment, compared), *_unused_elsewhere(experiment, simulated)]
     lines += _unused_topologies(experiment, compared, simulated)
     lines += _unused_bandwidths(experiment, simulated)
+    if compared and simulated:
+        lines += _unused_in_simulated_comparison(experiment)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
     if compared and not simulated and experiment.transport.survive and experiment.transport.restarts:
@@ -159,6 +161,23 @@ def _unused_bandwidths(experiment: Experiment, simulated: bool) -> Iterator[str]
             read_edge_links(graph)
         except ConfigError as error:
             yield f"{unused}: {error}"
+
+
+def _unused_in_simulated_comparison(experiment: Experiment) -> Iterator[str]:
+    """Yield notices of compared graphs whose bandwidths set no times, and of a baseline that nothing stands for."""
+    clock = experiment.clock
+    is_all_pairs = clock is not None and find_network_graph(clock, experiment.nodes, experiment.folder) is None
+    for topology in filter(None, (entry.topology for entry in experiment.compare)):
+        is_other = topology.name != experiment.topology.name
+        if is_all_pairs and is_other and load_rated_graph(topology, experiment.nodes, experiment.folder) is not None:
+            yield (
+                f"the bandwidths of {topology.short_name} set no times, since all methods have one network; "
+                f"`clock.network: {topology.name}` makes it that graph"
+            )
+    algorithms = [method.algorithm for method in resolve_methods(experiment)]
+    has_low_rank_ddp = any(each.name == "ddp" and each.compression == "low-rank" for each in algorithms)
+    if has_low_rank_ddp and not any(each.name == "powersgd" for each in algorithms):
+        yield "ddp with `compression: low-rank` is left out, since it needs real processes; add `powersgd` for it"
 
 
 def _other_runs(experiment: Experiment) -> Iterator[str]:
