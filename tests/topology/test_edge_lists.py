@@ -3,6 +3,7 @@
 import json
 import warnings
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
+from decentral.topology.files.graph_files import read_file
 from decentral.topology.topology import Topology
 from tests.support.combinations import for_each_row
 
@@ -145,3 +147,41 @@ def test_one_line_says_what_is_not_used(tmp_path: Path, name: str, content: str,
     with pytest.warns(Notice, match=f"^{name}: 2 edges, undirected; not used: {unused}$") as caught:
         assert load(written(tmp_path, name, content)).edges == ((0, 1), (1, 2))
     assert len(caught) == 1
+
+
+def list_named_edges(path: Path) -> set[frozenset[str]]:
+    graph = read_file(path).graph
+    return {frozenset(graph.nodes[node]["name"] for node in edge) for edge in graph.edges}
+
+
+def test_the_separator_is_the_one_that_leaves_names_whole(tmp_path: Path) -> None:
+    """`a,1 a,2` was split at its commas, which made a weighted tree of five nodes out of a cycle of four."""
+    cycle = nx.cycle_graph(["a,1", "a,2", "b,1", "b,2"])
+    for write in (partial(nx.write_edgelist, data=False), nx.write_weighted_edgelist):
+        write(cycle, tmp_path / "a.txt")
+        assert list_named_edges(tmp_path / "a.txt") == set(map(frozenset, cycle.edges))
+    star = written(tmp_path, "a.csv", "host 0,host 1\nhost 0,host 2\n")
+    assert list_named_edges(star) == {frozenset({"host 0", f"host {i}"}) for i in (1, 2)}
+    with pytest.raises(ConfigError, match="line 1 may join 'c a' and 'x', or 'c' and 'a,x'; add a header, or save"):
+        read_file(written(tmp_path, "b.txt", "c a,x\nc a,y\nc b,x\n"))
+
+
+@for_each_row(("text",), [("source target\nsource a\na target\n",), ("a source\nsource target\na target\n",)])
+def test_an_edge_between_source_and_target_is_not_dropped(tmp_path: Path, text: str) -> None:
+    """It was taken for a header, and the edges above it for titles."""
+    with pytest.raises(ConfigError, match=r"may be a header or an edge.*the header `from to`"):
+        read_file(written(tmp_path, "a.txt", text))
+    for clear in (f"from to\n{text}", text.replace("\n", " 0.5\n")):
+        assert len(list_named_edges(written(tmp_path, "a.txt", clear))) == 3
+
+
+def test_a_saved_adjacency_list_shows_that_it_is_directed(tmp_path: Path) -> None:
+    """It was read as undirected, although NetworkX lists no undirected edge in the later of its nodes' lines."""
+    path = tmp_path / "a.adjlist"
+    nx.write_adjlist(nx.cycle_graph(3, nx.DiGraph), path)
+    with pytest.warns(Notice, match="3 edges, directed, as NetworkX has saved it.*`directed: false`"):
+        assert load(path, weights="uniform").row(0).to == (1,)
+    nx.write_adjlist(nx.gn_graph(3, seed=0), path)
+    with pytest.raises(ConfigError, match=r"not every node reaches every other; use `directed: false`"):
+        load(path)
+    assert len(load(path, directed=False).edges) == 2

@@ -1,12 +1,13 @@
 """Parser of adjacency lists: in each line a node and its neighbors, `i j k ...`."""
 
 import re
+from dataclasses import replace
 
 import networkx as nx
 
 from decentral.config.text_encoding import decode
 from decentral.config.text_files import Row, read_rows
-from decentral.topology.files.file_graph import FileGraph, ListedEdge, build_graph, parse_end, parse_label
+from decentral.topology.files.file_graph import FileGraph, Label, ListedEdge, build_graph, parse_end, parse_label
 from decentral.topology.files.networkx_lists import (
     REMEDY,
     has_adjacency_header,
@@ -23,7 +24,8 @@ def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGr
     """Parse an adjacency list. A node that stands alone in its line needs no neighbor.
 
     Raises:
-        ValueError: a line has no labels, or NetworkX has saved names that contain the separator.
+        ValueError: a line has no labels; or NetworkX has saved names that contain the separator, or a directed graph
+            that is not strongly connected.
     """
     text = decode(content)
     lines = list_lines(text)
@@ -43,7 +45,27 @@ def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGr
         labels = [(row.where, [parse_end(field, row.where) for field in row.fields if field]) for row in rows]
     nodes = nx.empty_graph(label for _, row in labels for label in row)
     edges: list[ListedEdge] = [(row[0], neighbor, {}, where) for where, row in labels for neighbor in row[1:]]
+    if directed is None and is_saved and is_complete and _is_directed(edges, [row[0] for _, row in labels]):
+        return _build_directed(edges, nodes)
     return build_graph(edges, directed, nodes, lists_nodes=is_complete)
+
+
+def _is_directed(edges: list[ListedEdge], order: list[Label]) -> bool:
+    """Return whether a list that NetworkX has saved has one-way edges; `order` has the node of each line.
+
+    Of an undirected graph, NetworkX lists each edge once, in the first of its two nodes' lines.
+    """
+    lines = {node: number for number, node in enumerate(order)}
+    pairs = {(i, j) for i, j, *_ in edges}
+    return any(lines[j] < lines[i] for i, j in pairs) and any((j, i) not in pairs for i, j in pairs)
+
+
+def _build_directed(edges: list[ListedEdge], nodes: nx.Graph) -> FileGraph:
+    found = build_graph(edges, True, nodes, lists_nodes=True)
+    option = "use `directed: false` for both directions"
+    if not nx.is_strongly_connected(found.graph):
+        raise ValueError(f"NetworkX has saved a directed graph, in which not every node reaches every other; {option}")
+    return replace(found, direction_note=f", as NetworkX has saved it: a node sends to those in its line; {option}")
 
 
 def _check_names(rows: list[Row], is_saved: bool) -> None:

@@ -55,7 +55,8 @@ def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
     Titles may stand above the table, and the numbers of nodes and edges may come first.
 
     Names may contain signs that separate columns elsewhere, as in `Paris,+France Lyon,+France 4`. So a text that is no
-    table of edges is split at each other separator too, and read so if that gives a connected graph.
+    table of edges is split at each other separator too, and read so if that gives a connected graph. For a text that
+    is both, see `_choose_reading`.
     """
     text = decode(content)
     lines = list_lines(text)
@@ -72,7 +73,41 @@ def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
             raise
         return other
     is_doubtful = has_odd_labels(table) or (table.unused and not _is_usable(table))  # a title may be an edge
-    return next(filter(_is_usable, other_readings), table) if is_doubtful else table
+    if is_doubtful:
+        return next(filter(_is_usable, other_readings), table)
+    has_separators = any(re.search(r"[\s,;|]", str(node)) for node in table.graph)
+    return _choose_reading(table, text, directed) if has_separators and not has_empty_corner else table
+
+
+def _choose_reading(table: FileGraph, text: str, directed: bool | None) -> FileGraph:
+    """Return a table's graph, or that of another separator: `a,1 a,2` joins `a` and `1 a`, or `a,1` and `a,2`.
+
+    The wrong separator cuts names apart, so that no name occurs as both a source and a target.
+
+    Raises:
+        ValueError: two separators give different connected graphs, and nothing speaks for either.
+    """
+    for edges in filter(_has_signs_in_names, split_edges(list_lines(text))):
+        other = build_graph(edges, True)
+        if not _is_usable(other):
+            continue
+        arcs = _parse_table(text, True).graph
+        if _has_relay(other.graph) and not _has_relay(arcs):
+            return build_graph(edges, directed)
+        is_worse = other.repeated or (_has_relay(arcs) and not _has_relay(other.graph))
+        if _is_usable(table) and not is_worse and _number_edges(other.graph) != _number_edges(arcs):
+            first, second = (" and ".join(map(repr, list(graph)[:2])) for graph in (arcs, other.graph))
+            raise ValueError(f"{edges[0][3]} may join {first[:40]}, or {second[:40]}; add a header, or {REMEDY}")
+    return table
+
+
+def _has_relay(arcs: nx.Graph) -> bool:
+    """Return whether a node is the source of one edge and the target of another."""
+    return not {i for i, _ in arcs.edges}.isdisjoint(j for _, j in arcs.edges)
+
+
+def _number_edges(graph: nx.Graph) -> set[tuple[int, int]]:
+    return set(nx.convert_node_labels_to_integers(graph).edges)
 
 
 def _split_as_saved(lines: list[tuple[str, str]]) -> list[ListedEdge] | None:
@@ -210,7 +245,11 @@ def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...
 
 
 def _is_header(row: Row, rows: Sequence[Row]) -> bool:
-    """Return whether a row names the columns. `u v` is an edge if it is alone, or if `u` or `v` recurs."""
+    """Return whether a row names the columns. `u v` is an edge if it is alone, or if `u` or `v` recurs.
+
+    Raises:
+        ValueError: the row is `source target`, the usual header, and one of these words is also a node.
+    """
     names = {_resolve_name(field): column for column, field in enumerate(row.fields)}
     if not {"source", "target"} <= names.keys():
         return False
@@ -219,12 +258,14 @@ def _is_header(row: Row, rows: Sequence[Row]) -> bool:
     columns = (names["source"], names["target"])
     words = {row.fields[column] for column in columns}
     others = (other.fields for other in rows if other.fields != row.fields and len(other.fields) > max(columns))
-    is_reused = len(rows) == 1 or any(fields[column] in words for fields in others for column in columns)
-    return not (is_reused and _is_like_edge(row))
-
-
-def _is_like_edge(row: Row) -> bool:
-    return all(_is_numeric(field) for field in row.fields[2:]) and row.fields[:2] != ["source", "target"]
+    is_reused = any(fields[column] in words for fields in others for column in columns)
+    is_usual = row.fields == ["source", "target"]
+    if is_usual and is_reused:
+        raise ValueError(
+            f"{row.where} may be a header or an edge, since `source` or `target` is also a node; begin the file with "
+            "the header `from to`, and delete that line unless it is an edge"
+        )
+    return is_usual or not ((is_reused or len(rows) == 1) and all(map(_is_numeric, row.fields[2:])))
 
 
 def _resolve_name(field: str) -> str:
