@@ -118,6 +118,7 @@ class _Reader:
                 is_unrelated = source.quantity is LENGTHS and self._key.attribute is None
                 if is_unrelated or (self._key.default is not None and data[source.attribute] in (0, "0")):
                     continue
+                self.used.add(source.attribute)  # no notice may call unused what a run is then refused for
                 self._keep_fault(edge, source, data[source.attribute], isinstance(error, MissingUnitError))
                 return None
             if value is not None:

@@ -154,3 +154,11 @@ def test_a_build_function_keeps_its_option_of_that_name(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(f"import networkx as nx\ndef build(nodes, *, latency):\n    {body}\n")
     links, _ = load(tmp_path / "own.py", nodes=2, latency=[1, 2])
     assert links.edges[0, 1] == {"latency": 3}
+
+
+def test_a_column_that_is_refused_is_not_called_unused(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("source,target,bandwidth\n0,1,1000000\n1,2,1000000\n")
+    links, notices = load(tmp_path / "a.csv")
+    assert "bandwidth" not in notices
+    with pytest.raises(ConfigError, match="as `bandwidth` at the edge 0-1, without a known unit"):
+        require_edge_links(links)
