@@ -54,6 +54,7 @@ class EstimateRow:
     baseline: bool
     seeds: int
     estimates: Mapping[str, Estimate]
+    is_limit: bool = False  # True for all-reduce on a free network, which is a reference and no method
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,15 @@ class EstimateTable:
     def list_other_keys(self, key: str) -> list[str]:
         """Return the keys whose values can change while that of `key` stays."""
         return _list_other_keys(key, [row.values for row in self.rows])
+
+    def list_varying_keys(self) -> list[str]:
+        """Return the keys that have more than one value."""
+        return [key for key in self.keys if any(row.values[key] != self.rows[0].values[key] for row in self.rows)]
+
+    def list_tied_keys(self, key: str) -> list[str]:
+        """Return the keys whose values change only with that of `key`, so that their effects look like its effect."""
+        others = self.list_other_keys(key)
+        return [each for each in self.list_varying_keys() if each != key and each not in others]
 
 
 def name_ends(key: str, estimate: Estimate) -> dict[str, float | None]:
@@ -113,7 +123,8 @@ def build_estimates(points: Sequence[Point], names: Sequence[Mapping[str, str]])
             if "nodes" in keys:
                 estimates |= _compute_scaling(point, method, find_reference(point, points))
             name = renamed.get(method.name, method.name)
-            rows.append(EstimateRow(point.values, name, method.baseline, len(method.per_seed), estimates))
+            is_limit = method is comparison.limit
+            rows.append(EstimateRow(point.values, name, method.baseline, len(method.per_seed), estimates, is_limit))
     known = {key for row in rows for key, estimate in row.estimates.items() if estimate.median is not None}
     offered = [*columns.values(), THROUGHPUT, *SCALING_COLUMNS]
     comparisons = [point.comparison for point in points]

@@ -6,6 +6,7 @@ from typing import Any
 
 from decentral.experiment.report.columns import Column
 from decentral.experiment.report.estimates import RATIOS, Estimate, EstimateRow, EstimateTable
+from decentral.experiment.report.network_texts import NETWORK_KEYS, join_names
 from decentral.experiment.report.quantities import format_ends, format_name, format_value, to_printable
 from decentral.experiment.report.tables import Cell
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
@@ -49,8 +50,22 @@ def build_grids(table: EstimateTable) -> list[Grid]:
     return [Grid("results", "Results", caption, ["Method"], [column.heading for column in table.columns], rows)]
 
 
+def describe_tied_keys(table: EstimateTable, key: str) -> str:
+    """Return the end of a title that names the keys which change together with `key`; empty if there are none."""
+    tied = table.list_tied_keys(key)
+    return f"; {join_names(tied)} {'differs' if len(tied) == 1 else 'differ'} too" if tied else ""
+
+
+def _choose_column_key(table: EstimateTable) -> str:
+    """Return `nodes`, or else the first key; of keys that change together, the network matters most."""
+    if "nodes" in table.keys:
+        return "nodes"
+    first = table.keys[0]
+    return next((key for key in table.list_tied_keys(first) if key in NETWORK_KEYS.values()), first)
+
+
 def _build_grid(table: EstimateTable, column: Column) -> Grid:
-    across = "nodes" if "nodes" in table.keys else table.keys[0]
+    across = _choose_column_key(table)
     others = table.list_other_keys(across)
     cells: dict[tuple[str, ...], dict[str, Cell]] = {}
     titles: dict[str, None] = {}
@@ -64,7 +79,7 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
     caption = INTERVALS if column.key in RATIOS else RANGES
     if any(cell.text == MISSING for _, row_cells in rows for cell in row_cells):
         caption += f" {DASHES}"
-    heading = f"{column.heading}, by {to_printable(across)}"
+    heading = f"{column.heading}, by {to_printable(across)}{describe_tied_keys(table, across)}"
     return Grid(column.key, heading, caption, [*map(to_printable, others), "Method"], [*titles], rows)
 
 

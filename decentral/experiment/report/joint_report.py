@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from markupsafe import Markup
 
@@ -19,8 +20,9 @@ from decentral.experiment.report.estimates import (
 )
 from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.headline import build_verdict
+from decentral.experiment.report.joint_networks import list_joint_network_lines
 from decentral.experiment.report.joint_table import JointComparison, build_captions, read_joint_comparison
-from decentral.experiment.report.network_texts import describe_links, describe_sides, list_network_lines
+from decentral.experiment.report.network_texts import NETWORK_KEYS, list_network_lines
 from decentral.experiment.report.page import draw_main_curves, write_page
 from decentral.experiment.report.paper_files import write_paper_files
 from decentral.experiment.report.quantities import format_name
@@ -30,7 +32,7 @@ from decentral.experiment.report.swept_figures import choose_panels, draw_panel
 from decentral.experiment.report.swept_names import unify_names
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.report.verdict import Verdict
-from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.pooling import Point, find_differences, pool_seeds, read_settings
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.sweep.cells import SEED, format_setting
@@ -71,7 +73,7 @@ class JointReport:
     @cached_property
     def verdict(self) -> Verdict:
         """The answer of all comparisons together, with the caveats of each."""
-        return build_sweep_verdict(self.points, self.table, self.missing)
+        return build_sweep_verdict(self.points, self.table, self.missing, is_sweep=bool(self.sweep))
 
     def describe_clock(self) -> str:
         """Return a sentence on what kind of time the comparisons have."""
@@ -79,15 +81,8 @@ class JointReport:
         return f"Times are {' or '.join({words[point.comparison.clock]: None for point in self.points})}."
 
     def describe_networks(self) -> list[str]:
-        """Return the lines on the comparisons' networks; of several different ones, only their kinds are named."""
-        comparisons = [point.comparison for point in self.points]
-        links = dict.fromkeys(filter(None, map(describe_links, comparisons)))
-        lines = [": ".join(each) for each in links]
-        if len(links) > 1:
-            kinds = " or ".join({kind: None for kind, _ in links})
-            lines = [f"{kinds}: they differ between the comparisons; the report has those of each."]
-        sides = {each.links.network: line for each in comparisons if each.links and (line := describe_sides(each))}
-        return [*lines, *sides.values()]
+        """Return the lines on the comparisons' networks."""
+        return list_joint_network_lines(self.points, is_sweep=bool(self.sweep))
 
     def list_networks(self) -> dict[str, dict[str, object]]:
         """Return for `--json` each comparison's `links`, and the `pairs` that each of its methods used."""
@@ -160,12 +155,20 @@ def read_joint_report(folders: Sequence[Path]) -> JointReport:
     joint = read_joint_comparison(folders)
     settings = [read_settings(joint.folder / title, comparison) for title, comparison in joint.comparisons.items()]
     found = zip(joint.comparisons.items(), find_differences(settings), settings, strict=True)
-    points = [Point(title, values, comparison, own) for (title, comparison), values, own in found]
+    points = [Point(title, _fill_network(values, each), each, own) for (title, each), values, own in found]
     commands = {title: comparison.command for title, comparison in joint.comparisons.items()}
     pooled = pool_seeds(points)
     if "nodes" in pooled[0].values:
         pooled.sort(key=lambda point: point.comparison.nodes)
     return JointReport(joint.folder, pooled, commands)
+
+
+def _fill_network(values: Mapping[str, Any], comparison: Comparison) -> dict[str, Any]:
+    """Give the key `network` of a comparison's links the value that it had by default, if it is among `values`."""
+    links = comparison.links
+    if links is None or (key := NETWORK_KEYS.get(links.kind, "")) not in values:
+        return dict(values)
+    return {**values, key: values[key] or links.network}
 
 
 def is_sweep(folder: Path) -> bool:

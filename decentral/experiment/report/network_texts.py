@@ -1,5 +1,6 @@
 """Sentences on the network of a comparison: what its links were, and which of them each side used."""
 
+import re
 from collections.abc import Sequence
 
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
@@ -9,9 +10,10 @@ from decentral.experiment.results.conditions import Network
 from decentral.experiment.results.links import Links, Pairs, Range
 
 KINDS = {"virtual": "virtual links", "emulated": "emulated links", "lab": "network lab", "real": "real links"}
-_KEYS = {"virtual": "`clock.network: graph`", "emulated": "`transport.emulate.network: graph`"}
+NETWORK_KEYS = {"virtual": "clock.network", "emulated": "transport.emulate.network"}
 _BANDWIDTH_UNITS = ((1e12, "Tbit/s"), (1e9, "Gbit/s"), (1e6, "Mbit/s"), (1e3, "kbit/s"), (1.0, "bit/s"))
 _MAX_NAMES = 3
+_EDGE_COUNT = re.compile(r"(?<=^graph [0-9a-f]{4}) of \d+ edges$")
 
 
 def describe_links(comparison: Comparison) -> tuple[str, str] | None:
@@ -24,7 +26,7 @@ def describe_links(comparison: Comparison) -> tuple[str, str] | None:
     pairs = "all pairs"
     if links.network == "graph":
         count = f" {len(links.edges):,}" if links.edges else ""
-        pairs = f"only the{count} edges of {to_printable(links.graph or 'a graph')}"
+        pairs = f"only the{count} edges of {_name_graph(links)}"
     parts = [pairs]
     if links.rate_bit_s:
         parts.append(format_bandwidths(links.rate_bit_s))
@@ -35,21 +37,31 @@ def describe_links(comparison: Comparison) -> tuple[str, str] | None:
     return KINDS[links.kind], ", ".join(parts)
 
 
-def describe_sides(comparison: Comparison) -> str:
-    """Return one line on the links that the baselines used, beside the other methods; empty if all had all pairs."""
+def _name_graph(links: Links) -> str:
+    """Return the graph's name for a phrase on its edges: `graph 3fa2` for the unnamed `graph 3fa2 of 24 edges`."""
+    return to_printable(_EDGE_COUNT.sub("", links.graph or "a graph"))
+
+
+def describe_sides(comparison: Comparison, *, names_graph: bool = False) -> str:
+    """Return one line on the links that the baselines used, beside the other methods; empty if all had all pairs.
+
+    Args:
+        names_graph: True if the line does not follow that of `describe_links`, to which it refers otherwise.
+    """
     links = comparison.links
     if links is None:
         return ""
     if links.network == "graph":
-        routed = _join_names([method.name for method in comparison.methods if method.pairs == "routed"])
-        return f"All methods ran on these edges{f'; the traffic of {routed} is routed over them' if routed else ''}."
+        routed = join_names([method.name for method in comparison.methods if method.pairs == "routed"])
+        edges = f"the edges of {_name_graph(links)}" if names_graph else "these edges"
+        return f"All methods ran on {edges}{f'; the traffic of {routed} is routed over them' if routed else ''}."
     if comparison.script:
         return "DDP uses all pairs, whatever the graphs; `--emulate FILE.gml` routes all over a graph's edges."
     baselines = [method.name for method in comparison.methods if method.baseline and method.pairs == "other pairs"]
     if not baselines or links.graph is None:
         return ""
-    key = _KEYS.get(links.kind, "`transport.emulate: graph`")
-    users = f"{_join_names(baselines)} {'uses' if len(baselines) == 1 else 'use'}"
+    key = f"`{NETWORK_KEYS.get(links.kind, 'transport.emulate')}: graph`"
+    users = f"{join_names(baselines)} {'uses' if len(baselines) == 1 else 'use'}"
     return f"{users} pairs that {to_printable(links.graph)} lacks; {key} routes all over its edges."
 
 
@@ -62,7 +74,7 @@ def describe_pairs(pairs: Pairs | None, links: Links | None) -> str:
     """Return a few words on the links that one method used; empty if they are not recorded."""
     if pairs is None or links is None:
         return ""
-    graph = to_printable(links.graph or "")
+    graph = _name_graph(links) if links.graph else ""
     return {
         "edges": f"on the edges of {graph}",
         "routed": f"routed over the edges of {graph}",
@@ -83,7 +95,8 @@ def _format_range(ends: Range, unit: float) -> str:
     return " to ".join(dict.fromkeys(f"{float(f'{end / unit:.3g}'):g}" for end in ends))
 
 
-def _join_names(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
+    """Join names as `a, b and c`, or as `a, b and 5 others`."""
     shown = [format_name(name) for name in names]
     if len(shown) > _MAX_NAMES:
         shown[_MAX_NAMES - 1 :] = [f"{len(shown) - _MAX_NAMES + 1} others"]

@@ -17,7 +17,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report.columns import Column
 from decentral.experiment.report.estimates import SCALING_COLUMNS, Estimate, EstimateRow, EstimateTable
 from decentral.experiment.report.figures import COLORS, style_axes
-from decentral.experiment.report.grids import format_values
+from decentral.experiment.report.grids import describe_tied_keys, format_values
 from decentral.experiment.report.quantities import format_name, format_tick, in_bytes, in_percent, to_printable
 from decentral.experiment.report.series import BASELINE_COLORS, MARKERS
 from decentral.experiment.sweep.cells import SCALING
@@ -44,7 +44,7 @@ class Panel:
         """Return the title, such as `Strong scaling: speed-up to the target (topology = ring)`."""
         keys = [key for key in self.where if not (self.is_scaling and key == SCALING)]
         settings = ", ".join(map(" = ".join, zip(keys, format_values(self.where, keys), strict=True)))
-        title = f"{self.y.title} against {self.x}"
+        title = f"{self.y.title} against {self.x}{describe_tied_keys(table, self.x)}"
         if self.is_scaling:
             values = _select_rows(table, self.where)[0].values
             kind = values.get(SCALING, "" if "batch_size" in values else "weak")

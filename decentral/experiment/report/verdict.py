@@ -29,11 +29,13 @@ class Verdict:
 
     Attributes:
         names: the texts of any length in the sentences, such as labels of methods, which a terminal may abbreviate.
+        optional: the sentences that a terminal leaves out before it abbreviates names.
     """
 
     sentences: Sequence[str]
     caveats: Sequence[Caveat] = ()
     names: Sequence[str] = ()
+    optional: Sequence[str] = ()
 
     @property
     def answer(self) -> str:
@@ -53,18 +55,18 @@ class Verdict:
         return [*self._fit_answer(MOST_LINES - 1), *last]
 
     def _fit_answer(self, line_count: int) -> list[str]:
-        """Begin a line with each sentence if there is room; else run them together, and then abbreviate names."""
+        """Begin a line with each sentence if there is room; else run them together, omit some, abbreviate names."""
         lines = [line for sentence in self.sentences for line in _wrap(sentence)]
         if len(lines) <= line_count:
             return lines
-        for text in (self.answer, *map(self._abbreviate_names, _NAME_WIDTHS)):
+        short = " ".join(sentence for sentence in self.sentences if sentence not in self.optional)
+        for text in (self.answer, short, *(self._abbreviate_names(short, width) for width in _NAME_WIDTHS)):
             if len(lines := _wrap(text)) <= line_count:
                 return lines
         return wrap(text, PIPE_WIDTH, max_lines=line_count, placeholder=" …")
 
-    def _abbreviate_names(self, width: int) -> str:
-        """Return the answer with the middle of long names left out: their ends tell similar methods apart."""
-        text = self.answer
+    def _abbreviate_names(self, text: str, width: int) -> str:
+        """Return a text with the middle of long names left out: their ends tell similar methods apart."""
         for name in sorted(self.names, key=len, reverse=True):
             if len(name) > width:
                 text = text.replace(name, f"{name[: width // 2 - 1]}…{name[-(width // 2) :]}")

@@ -1,12 +1,14 @@
 """A method has one row in a sweep of its options, and the sweep a short verdict."""
 
 import csv
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import decentral as api
+from decentral.experiment.report.grids import build_grids
 from decentral.experiment.report.joint_report import read_joint_report
 from decentral.experiment.sweep.cells import list_cells
 from decentral.experiment.sweep.folder import SweepFolder
@@ -76,3 +78,35 @@ def test_the_verdict_of_a_sweep_takes_four_lines(tmp_path: Path) -> None:
     assert f"best baseline: {max(speedups):.2f}x, by a {LONG} at" in first
     assert f"Its worst is {min(speedups):.2f}x" in second
     assert assert_fits(report.verdict)[-1] == "Caveats in the report: few seeds."
+
+
+TIMED = {"clock": {"gradient_s": 1}, "target": 0.12, "evaluate_every": 1, "optimizer": {"lr": 1.0}}
+TIMED |= {"baselines": [{"algorithm": "allreduce"}]}
+
+
+def test_a_single_node_is_left_out_of_the_verdict_on_speedups(tmp_path: Path) -> None:
+    """The highest speed-up was 1.00x, in the cell without communication."""
+    report = read_joint_report([run_sweep(tmp_path / "run", **TIMED, sweep={"nodes": [1, 3]})])
+    assert report.verdict.answer.startswith("Highest speed-up")
+    assert "nodes=1" not in report.verdict.answer
+    assert [line.partition(": ")[0] for line in report.describe_networks()][:2] == ["nodes=1", "nodes=3"]
+
+
+def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> None:
+    """Its lines named no run, its tables were headed by `limit`, and the free network was the fastest method."""
+    settings = BASE | TIMED | {"nodes": 4, "topology": {"name": "edges", "edges": [[0, 1], [1, 2], [2, 3]]}}
+    on_graph = {"clock": {"gradient_s": 1, "network": "graph"}, "limit": True, "budget_s": 4}
+    api.speedup(settings, simulated=True, out=tmp_path / "a")
+    api.speedup(settings | on_graph, simulated=True, out=tmp_path / "b")
+    report = read_joint_report([tmp_path / "a", tmp_path / "b"])
+    lines = report.describe_networks()
+    assert [line[:3] for line in lines] == ["a: ", "b: ", "a: ", "b: "]
+    assert re.search(r"only the 3 edges of graph \w{4},", lines[1])
+    assert "All methods ran on the edges of graph " in lines[3]
+    grid = build_grids(report.table)[0]
+    assert grid.title.endswith("by clock.network; limit and budget_s differ too")
+    assert grid.titles == ["all-pairs", "graph"]
+    verdict = " ".join(assert_fits(report.verdict))
+    assert re.search(r"[Ff]astest of all to .* in [ab]\.", verdict)
+    assert "free network" not in verdict
+    assert "…" not in verdict
