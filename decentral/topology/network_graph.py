@@ -64,7 +64,7 @@ def name_network(section: LinkSettings) -> str:
 
 
 def load_rated_graph(topology: config.Topology | None, nodes: int, folder: Path) -> nx.Graph | None:
-    """Return a topology's graph if it is fixed, and any of its edges has a bandwidth; otherwise None.
+    """Return a topology's graph if it is fixed, and any edge has a bandwidth, valid or not; otherwise None.
 
     Its errors and notices are left to the method that uses the graph.
     """
@@ -75,7 +75,7 @@ def load_rated_graph(topology: config.Topology | None, nodes: int, folder: Path)
             graph = _load_topology(topology, nodes, folder)
     except ConfigError:
         return None
-    return graph if nx.get_edge_attributes(graph, "rate") else None
+    return graph if nx.get_edge_attributes(graph, "rate") or FAULT in graph.graph else None
 
 
 def _is_fully_rated(graph: nx.Graph) -> bool:
