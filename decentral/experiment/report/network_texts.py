@@ -61,6 +61,8 @@ def describe_sides(comparison: Comparison, *, names_graph: bool = False) -> str:
     if not baselines or links.graph is None:
         return ""
     key = f"`{NETWORK_KEYS.get(links.kind, 'transport.emulate')}: graph`"
+    if links.kind == "lab":
+        key = f"without the lab, {key}"
     users = f"{join_names(baselines)} {'uses' if len(baselines) == 1 else 'use'}"
     return f"{users} pairs that {to_printable(links.graph)} lacks; {key} routes all over its edges."
 
