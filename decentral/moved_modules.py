@@ -28,6 +28,12 @@ MOVED = {
     "results.atomic_write",
     "runtime.planning": "training.consensus_step training.method_loading training.method_source_checks "
     "training.method_trial training.method_trial_runs",
+    "runtime.survival": "runtime.coordination.quorum runtime.launch.groups.guarded_collectives "
+    "runtime.launch.nodes.lifeline runtime.launch.supervision.leaving",
+    "runtime.survival.protocol": "runtime.transport.groups.surviving_group",
+    "runtime.transport": "runtime.transport.survival.control_links runtime.transport.survival.state_offer "
+    "runtime.transport.survival.state_transfer",
+    "integrations.loop.survival": "integrations.loop.state.last_model integrations.loop.steps.early_exit",
     "runtime.ddp": "training.ddp_communication training.ddp_shared_memory",
     "experiment": "api benchmarks chaos checkpoint prediction report results tracing training",
 }
@@ -40,7 +46,7 @@ MOVED_DOWN: dict[str, str] = {
     "processor_budget pushes responses slot small_vectors",
     "runtime.transport.groups": "barrier collectives gather graph_group shared_memory_group spanning_tree "
     "surviving_group tree_messages",
-    "runtime.transport.survival": "activity bridges control_links edges liveness membership notices "
+    "runtime.transport.survival": "activity bridges edges liveness membership notices "
     "partitions readmission relinking round_agreement surviving_neighbors",
     "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store timed_store",
     "runtime.transport.gpu": "devices pinned_memory streams transfer_watch",
@@ -78,8 +84,10 @@ RENAMED = {
     "own_script": "experiment.scripts",
     "wrapping": "integrations.loop",
     "integrations.loop.model.recomputation": "patches.backward_pass",
-    "runtime.transport.courier": "runtime.transport.survival.control_links",
-    "runtime.transport.losses": "runtime.transport.survival.membership",
+    "runtime.transport.courier": "runtime.transport.control_links",
+    "runtime.transport.losses": "runtime.survival.protocol.membership",
+    "runtime.transport.survival": "runtime.survival.protocol",
+    "runtime.launch.supervision.survival": "runtime.survival.building",
     "training.data": "data.dataset",
     "experiment.training.deferred_evaluation": "experiment.training.asynchronous_evaluation",
     "simulator.surviving": "runtime.simulator.surviving_rounds",

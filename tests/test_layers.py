@@ -3,6 +3,7 @@
 import ast
 import gc
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -60,6 +61,12 @@ ENTRANCES = {
     "decentral.integrations.loop.model.weight_matching": "checks and applies that argument",
 }
 """Modules of the core with a function that imports an extra, once the user has asked for it."""
+SURVIVAL = ("decentral.runtime.survival", "decentral.integrations.loop.survival")
+"""What only a job with `survive` loads."""
+PLAIN_CORE = tuple(
+    f"decentral.{name}" for name in ("runtime.node", "runtime.drivers.rank", "integrations.loop.steps.step_loop")
+)
+WORDS_OF_SURVIVAL = re.compile(r"membership|left.out|rejoin|come.back|lost.neighbors|Excluded|LostMeeting|\.survive")
 NOT_FOR_DSGD = (
     *EXTRAS,
     *(f"decentral.algorithms.{name}" for name in ("asynchronous", "centralized", "compressed", "directed")),
@@ -68,11 +75,15 @@ NOT_FOR_DSGD = (
     *(f"decentral.topology.files.{name}" for name in ("graph_files", "dot_files", "edge_lists", "text_matrices")),
     *(f"decentral.config.{name}" for name in ("link_tables", "strict_yaml", "text_files", "text_layout")),
     *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
+    *SURVIVAL,
+    "decentral.runtime.launch.supervision",
     *("decentral.runtime.launch.rendezvous.tls", "cryptography", "decentral.data", "decentral.experiment"),
 )
-"""What a script with `dsgd` does not load: other families, the simulator, readers of files, and TLS."""
+"""What a script with `dsgd` does not load: other families, the simulator, readers of files, survival, and TLS."""
 TORCH_FREE = (TOP, "config", "topology")
-RUNS_ALGORITHMS = tuple(f"decentral.runtime.{name}" for name in ("transport", "drivers", "simulator", "launch"))
+RUNS_ALGORITHMS = tuple(
+    f"decentral.runtime.{name}" for name in ("transport", "drivers", "simulator", "launch", "survival")
+)
 MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.patches",
@@ -243,6 +254,16 @@ def test_the_core_does_not_depend_on_the_extras() -> None:
     assert set(EXTRAS) <= MODULES.keys()
     assert not [(name, line) for name, line in imports if line in MODULES[name].findings.eager_lines]
     assert {name for name, _ in imports} == ENTRANCES.keys()
+
+
+@pytest.mark.parametrize("name", PLAIN_CORE)
+def test_node_driver_and_step_loop_know_nothing_of_membership(name: str) -> None:
+    assert WORDS_OF_SURVIVAL.search(MODULES["decentral.runtime.survival.driver"].path.read_text(encoding="utf-8"))
+    lines = MODULES[name].path.read_text(encoding="utf-8").splitlines()
+    found = [line.strip() for line in lines if WORDS_OF_SURVIVAL.search(line)]
+    # A state that is saved within a segment is that of a node without links, which is the method's own notion.
+    assert found in ([], ["self.algorithm.come_back(state, self.peer)"])
+    assert not [imported for imported, _ in MODULES[name].imports() if inside_any(imported, SURVIVAL)]
 
 
 def test_no_module_uses_a_path_of_an_earlier_release() -> None:
@@ -536,6 +557,7 @@ def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     (tmp_path / "tiny.yaml").write_text(EXPERIMENT)
     loaded = loaded_by(run_as("simulate", str(tmp_path / "tiny.yaml"), "--out", str(tmp_path / "run")))
     assert "decentral.runtime.drivers.lockstep" in loaded
+    assert not [name for name in loaded if inside_any(name, SURVIVAL)]
     assert not loaded & {"numba", "torch._dynamo", "matplotlib", "sklearn", "jinja2", "rich.progress", "scipy.optimize"}
 
 

@@ -24,13 +24,11 @@ from decentral.errors import (
     DecentralError,
     ExcludedNodeError,
     LostMeetingError,
-    PreemptedError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.local_training.batch_meter import BatchMeter
-from decentral.experiment.results.round_log import log_link
 from decentral.experiment.results.summary import find_target
 from decentral.experiment.results.transport_names import gather_transports
 from decentral.experiment.scoring.evaluation import EvaluationCallback, Evaluator, ShareFunction
@@ -72,7 +70,6 @@ from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.process_settings import free_at_once
-from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import Share
 from decentral.runtime.timeline import Timeline
@@ -174,34 +171,32 @@ def run_rank(
             closing(driver),
             link_checkpointers(policy, world, epoch, prepared.topology) as tree,
             share_faults(world, epoch, driver),
+            _survive(world, driver),
         ):
             _copy_initial_models(world, prepared, driver, objective)
             if resume:
                 policy = resume(driver)
             share_row = partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
-            with limit_node_cpu(prepared, world.rank), hosting as hosted, _leave_together(driver):
+            with limit_node_cpu(prepared, world.rank), hosting as hosted:
                 if not world.ranks.is_first:
                     _train(prepared, hosted, lambda *_, **__: None, None, world, epoch)
                     return TrainedModules()
                 trained = _train_and_evaluate(
                     prepared, hosted, observe, policy, world, epoch, tree, timeline, share_row
                 )
-            report_minority(world, driver.health)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
 
 
-@contextmanager
-def _leave_together(driver: RankDriver) -> Iterator[None]:
-    """At the end of training, let all ranks of a node leave if one has, as after SIGTERM; none then waits for links."""
-    try:
-        yield
-    except PreemptedError:
-        driver.leave_together()
-        raise
-    driver.leave_together()
+def _survive(world: World, driver: RankDriver) -> AbstractContextManager[None]:
+    """Return the context of a run; under `survive`, it lets the other nodes go on if this one ends before them."""
+    if not world.transport.survive:
+        return nullcontext()
+    from decentral.experiment.training.surviving_run import survive_run
+
+    return survive_run(world, driver)
 
 
 def _copy_initial_models(world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective) -> None:
@@ -284,10 +279,7 @@ def build_driver(
         share = Share(world.ranks, layout)
         x = x[share.part]
         layout = share.layout
-    driver = prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
-    if driver.membership is not None:
-        driver.membership.recorder.log_link = log_link
-    return driver
+    return prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
 
 
 def _train_and_evaluate(

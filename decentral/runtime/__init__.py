@@ -5,7 +5,8 @@ gradient or an exchange with the neighbors, and a driver answers them.
 
 planning/       checks a method and its settings before a run
 drivers/        answer a method's effects, on real processes or in a simulation
-transport/      links between ranks, collectives, and the membership that survives failures
+transport/      links between ranks, and collectives
+survival/       what `survive` adds to driver and node; other jobs do not load it
 simulator/      many nodes in one process, in virtual time
 launch/         how processes become the ranks of a job, and how they are supervised
 coordination/   how ranks agree: their reports, meetings and decisions
@@ -20,7 +21,7 @@ trees/          averages DDP's gradients along spanning trees
 The files beside `node.py` are small tools for the loops:
 
 a model's memory        parameter_views, shards, kept_buffers, pieces, stored_vectors
-the start of a run      initial_model, model_structure, batch_agreement
+the start of a run      node_building, initial_model, model_structure, batch_agreement
 steps                   step_checks, meetings, reset_watch, statistics, timeline, events
 the averaged model      averaged_model, matched_models, token_recovery
 saved and sent state    state_serialization/, method_state, handover, pooling, atomic_write, bitwise_equality

@@ -9,7 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from torch import Tensor
@@ -114,13 +114,9 @@ class Handover:
         changes = {"progress": first_document["progress"], "shared": first_shared | self.document["shared"]}
         return Handover(self.document | changes, {**self.tensors, **first_tensors})
 
-    def read_initial_x(self, own: Tensor | None) -> Tensor | None:
-        """Return the neighbor's initial model `(d,)`, or `own` if the neighbor has sent none.
-
-        Args:
-            own: this node's initial model; None if the method needs none, and then the result is None too.
-        """
-        return own if own is None or _INITIAL_X not in self.tensors else self.tensors[_INITIAL_X].to(own.device)
+    def read_initial_x(self, own: Tensor) -> Tensor:
+        """Return the neighbor's initial model `(d,)`, or this node's `own` if the neighbor has sent none."""
+        return self.tensors.get(_INITIAL_X, own).to(own.device)
 
     def restore(self, state: State, shared: Mapping[str, Stateful]) -> tuple[int, int, float]:
         """Load this handover into a new State and the shared state; return the neighbor's round, origin and seconds.
@@ -181,3 +177,11 @@ def _restore_types(value: Any, like: Any) -> Any:
         build = getattr(like, "_make", type(like))  # a named tuple is built from an iterable by `_make`
         return build(items)
     return value
+
+
+class Return(NamedTuple):
+    """How a node comes back: the round that it goes on with, and the snapshot of a neighbor."""
+
+    round: int
+    snapshot: Handover | None  # None if the node has only skipped rounds, and keeps its own state
+    keeps_model: bool = False  # whether it has trained in another part of the graph, whose progress is to be mixed in

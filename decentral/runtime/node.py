@@ -23,7 +23,6 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
-from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, LossAndGradient, Mix, Peer
@@ -34,14 +33,13 @@ from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunct
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
-from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
+from decentral.runtime.handover import Stateful
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.spike_guard import NoGuard, SpikeGuard
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.node_reporting import HealthReporting, NoReporting
 from decentral.runtime.reset_watch import NoWatch
 from decentral.runtime.step_checks import check_step
-from decentral.runtime.stored_vectors import page_out, store_copy
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 NO_END = 1 << 62
@@ -60,15 +58,16 @@ class Node:
         x: `(d,)`, the initial model, which the node trains in place.
 
     Attributes:
+        survives: whether the node goes on when others fail; see `SurvivingNode`.
         round: number of steps completed.
         origin: the round in which the algorithm last started anew; it counts its rounds from there.
-        last_round: number of rounds of the run; no neighbor is taken back for later ones.
+        last_round: number of rounds of the run, as far as it is known.
+        is_timed: whether the run ends by the clock, so that `last_round` rises while it goes on.
         segment: number of the present or next segment of an asynchronous run, the same at all nodes.
-        elapsed_s: time of an asynchronous run at the start of the segment, or when the node came back within it.
+        elapsed_s: time of an asynchronous run at the start of the segment.
         request: the computation that the step under way awaits.
         loss: `()`, of the last step.
-        shared: what a node that comes back takes from a neighbor besides model and local optimizer, by name.
-        needs_handover: whether the node takes a neighbor's model and `shared` also after it has only skipped rounds.
+        shared: by name, what is equal at all nodes besides model and local optimizer, such as a scheduler.
         ranks: the processes of this node.
         guard: checks that a step does not spoil the other nodes' models.
         reset_watch: finds the parameters that a user's loop resets, for `peer.resets`.
@@ -76,19 +75,16 @@ class Node:
         waits_since: `monotonic()` when the node began to communicate; None while it does not communicate.
         waited_s: seconds spent in communication so far.
         is_prepared: whether `prepare` has been called for the next step.
+        after_change: called when `run_step` or `drain` may have changed the model.
     """
 
     is_guarded = True
+    survives = False
 
     def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
         self.algorithm = algorithm
         self.peer = peer
         self.driver = driver
-        self._initial_x = None  # kept only if the run survives failures: a node that comes back starts from it
-        if peer.node in driver.lost_neighbors:
-            peer.lost = driver.lost_neighbors[peer.node]
-            self._initial_x = store_copy(x.cpu())
-            peer.bridges = driver.bridges.get(peer.node, {})
         peer.processor = driver.processors.get(peer.node, peer.processor)
         peer.resets = ResetLog([*(block.start for block in peer.layout), len(x)], x.device)
         self.state: State = algorithm.init(x, peer)
@@ -110,7 +106,8 @@ class Node:
         self._step: Step | None = None
         self.is_prepared = False
         self.is_in_segment = False
-        self.needs_handover = False
+        self.is_timed = False
+        self.after_change: Callable[[], None] = lambda: None
         self._must_resume = False  # whether the method's `resume` is due before the next segment
         self.ranks = NodeRanks()
         self.guard = NoGuard()
@@ -120,9 +117,8 @@ class Node:
             self._rank = driver
             self._perform: Perform = driver.answer
             self.ranks = driver.ranks
-            # Under `survive`, the guard must see the whole step before any piece of it is sent. Sums of 16 bits
-            # need the wider numbers of `weighted_sum`.
-            peer.mixes_in_pieces = x.nbytes > pieces.LARGE_BYTES and x.itemsize >= 4 and not self.survives
+            # Sums of 16 bits need the wider numbers of `weighted_sum`.
+            peer.mixes_in_pieces = x.nbytes > pieces.LARGE_BYTES and x.itemsize >= 4
             if driver.health is not None:
                 self._watch_health(driver.health)
         peer.max_over_ranks = partial(self.ranks.max, "a step")
@@ -137,9 +133,13 @@ class Node:
         health.reporter.start()
         finalize(self, health.reporter.stop).atexit = False
         if self.is_guarded and health.has_guard and self.algorithm.communicates and not self.algorithm.liars:
-            self.guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
+            self.guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._refuse_step)
             self.peer.before_update = self.guard.watch
             self.peer.after_update = self.guard.pause
+
+    def _refuse_step(self, reason: str) -> None:
+        """Keep a spike from the neighbors. The guard calls this only if they can go on without this node."""
+        raise NotImplementedError
 
     def register_step_hook(self, hook: Callable[[OpenStep, Algorithm, State, Peer], Step]) -> None:
         """Open each step by `hook(open_step, algorithm, state, peer)`, which calls `open_step` with the other three.
@@ -160,11 +160,6 @@ class Node:
         self._wait_hooks.append(hook)
 
     @property
-    def survives(self) -> bool:
-        """Whether the node goes on when others fail."""
-        return self._initial_x is not None
-
-    @property
     def is_running(self) -> bool:
         """True from the beginning of a step to its end."""
         return self._step is not None
@@ -173,14 +168,13 @@ class Node:
         """Run the next step up to its first request; return None if it has ended without one.
 
         Raises:
-            LostNeighborError: a neighbor failed or timed out, or this node cannot come back.
+            LostNeighborError: a neighbor failed or timed out.
         """
         if not self.is_prepared:
             self.prepare()
         if self.algorithm.is_asynchronous and not self.is_in_segment:
             self.start_segment()
         self._rank.begin_round(self.round)
-        self._reporting.record_beginning()
         step = self.next_step()
         self.reset_watch.check(self.peer.round, ResetPhase.BEFORE_ROUND)
         self.effect_count = 0
@@ -189,8 +183,6 @@ class Node:
 
     def answer(self, result: object) -> Computation[Any] | None:
         """Give the step the result of its request, and run it to the next; return None at its end."""
-        if self._initial_x is not None:
-            self._rank.check_loss(result)
         if isinstance(result, LossAndGradient):
             self.guard.check_gradient(result.gradient)
         self.reset_watch.check(self.peer.round, ResetPhase.BEFORE_STEP)
@@ -205,6 +197,7 @@ class Node:
         except BaseException as error:
             self.abort(error)
             raise
+        self.after_change()
         assert self.loss is not None
         return self.loss
 
@@ -263,44 +256,9 @@ class Node:
             self.waits_since = None
 
     def prepare(self) -> bool:
-        """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.
-
-        Returns:
-            Whether this node has come back; its round and its state may then have changed.
-        """
+        """Get ready for the next step; return whether that has replaced the node's round and state."""
         self.is_prepared = True
-        if self._initial_x is None:
-            return False
-        has_returned = False
-        is_asynchronous = self.algorithm.is_asynchronous
-        while is_asynchronous or self.round < self.last_round:
-            number, end = (self.segment, None) if is_asynchronous else (self.round, self.last_round)
-            if (back := self.driver.rejoin(number, end, self.hand_over)) is None:
-                break
-            if back.snapshot is not None:
-                self.take_over(back.snapshot, self.x.clone() if back.keeps_model else None)
-            elif self.needs_handover:
-                self._rank.leave("it has skipped rounds, and needs a neighbor's state")
-                continue
-            else:
-                self.algorithm.come_back(self.state, self.peer)
-            if is_asynchronous:
-                self.segment = back.round
-                self.is_in_segment = False
-                self._must_resume = False
-            else:
-                self.round = min(back.round, self.last_round)
-            has_returned = True
-            self.guard.follow_return()
-        self._forget_lost_neighbors()
-        if (cohort := self.driver.find_cohort(self.peer.node)) is not None:
-            self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
-            self._reporting.record_cohort(cohort)
-        return has_returned
-
-    def _forget_lost_neighbors(self) -> None:
-        for neighbor in self.driver.pop_lost_neighbors(self.peer.node):
-            self.algorithm.forget(self.state, neighbor)
+        return False
 
     def next_step(self) -> Step:
         """Return the coroutine of the next step, with that round's learning rate."""
@@ -333,39 +291,38 @@ class Node:
 
     def serve(self) -> Step:
         """Return the coroutine that answers neighbors after the node's last step of a segment."""
-        self._forget_lost_neighbors()
         return self.algorithm.serve(self.state, self.peer)
 
     def drain(self) -> None:
-        """End the present segment, if any: serve neighbors until all living nodes stop and no message is in flight.
+        """End the present segment, if any: serve neighbors until all nodes stop and no message is in flight.
 
         Raises:
             LostNeighborError: another node is gone, or much slower than this one.
-            ExcludedNodeError: the others go on without this node, which comes back in `prepare`.
         """
-        if not self.is_in_segment:
-            return
+        if self.is_in_segment:
+            self._end_segment()
+            self._count_segment()
+            self.guard.watch()
+        self.after_change()
+
+    def _end_segment(self) -> None:
         assert not self.is_running
         self.is_in_segment = self.is_prepared = False
         self.guard.pause()
         began = monotonic()
         try:
-            with (
-                self._rank.report_activity(Activity.WAITING, "the end of its steps"),
-                self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError),
-            ):
-                self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
+            with self._rank.report_activity(Activity.WAITING, "the end of its steps"):
+                self._serve_until_quiet()
             self._rank.count_node_bytes()
         except BaseException as error:
             self.abort(error)
-            if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
-                self._count_segment()
             raise
         finally:
             self.elapsed_s = self._rank.now_s()
             self.waited_s += monotonic() - began
-        self._count_segment()
-        self.guard.watch()
+
+    def _serve_until_quiet(self) -> None:
+        self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
 
     def _count_segment(self) -> None:
         self.segment += 1
@@ -382,46 +339,11 @@ class Node:
         if keep is None:
             self._replace_resets(None)
             self.origin = self.round
-            self._initial_x = None if self._initial_x is None else store_copy(self.x.cpu())
-
-    def take_lead(self, resumed_step: int) -> None:
-        """Go on from a loaded state that is newer than the running job's. The other nodes come back with that state."""
-        assert self._rank.membership is not None
-        self._rank.membership.take_lead(resumed_step)
-        self.restart()
-        self._must_resume = False
-
-    def reset(self) -> None:
-        """Go back to the initial model and state, as a new process would, once neighbors have forgotten this node."""
-        assert self._initial_x is not None
-        self.driver.pop_lost_neighbors(self.peer.node)  # discarded: a new state has nothing to forget
-        self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
-        page_out(self._initial_x)
-        self._replace_resets(None)
 
     def _replace_resets(self, times: list[int] | None) -> None:
         """Give the log of resets the saved times of another state of the method, or none."""
         self.peer.resets.times = None if times is None else torch.tensor(times, device=self.x.device)
         self.reset_watch.forget()
-
-    def hand_over(self) -> Handover:
-        """Return the model and shared state for a neighbor that comes back; they are valid until the next step."""
-        # Public copies start from the initial model. A new process draws another one if the user has set no seed.
-        initial_x = self._initial_x if self.algorithm.needs_common_init else None
-        elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
-        shared = {name: holder for name, holder in self.shared.items() if self.ranks.is_first or name in OF_EACH_RANK}
-        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, shared)
-
-    def take_over(self, handover: Handover, x: Tensor | None = None) -> None:
-        """Start anew from the result of a neighbor's `hand_over`; `x: (d,)`, if given, replaces its model."""
-        if self.ranks.size > 1:
-            handover = handover.with_first_ranks_state(self.ranks, self.shared.keys())
-        self._initial_x = handover.read_initial_x(self._initial_x)
-        self.reset()
-        self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
-        if x is not None:
-            self.x.copy_(x)
-        self.algorithm.come_back(self.state, self.peer)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer.

@@ -16,14 +16,8 @@ from decentral.runtime.health.waiting import GPUWaitClock, WaitClock, WaitWatch
 class NoReporting:
     """Is told of a node's progress, and passes nothing on."""
 
-    def record_beginning(self) -> None:
-        """Record that a step begins."""
-
     def record_effects(self, count: int) -> None:
         """Record how often the step under way has communicated."""
-
-    def record_cohort(self, cohort: tuple[int, ...]) -> None:
-        """Record the nodes that take the next step together, this node included."""
 
     def record_step(self, steps: int, waited_s: float, state: State) -> None:
         """Record the end of a step, with the node's totals of steps and of seconds spent in communication."""
@@ -51,14 +45,8 @@ class HealthReporting(NoReporting):
         self._reporter.periodic_tasks.append(self._waits.tell)
         return clock
 
-    def record_beginning(self) -> None:
-        self._health.see_step()
-
     def record_effects(self, count: int) -> None:
         self._reporter.report.effects = count
-
-    def record_cohort(self, cohort: tuple[int, ...]) -> None:
-        self._health.companions = cohort
 
     def record_step(self, steps: int, waited_s: float, state: State) -> None:
         self._reporter.count_step(steps, waited_s)

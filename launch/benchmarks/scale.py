@@ -32,12 +32,12 @@ from decentral.interface.fused import warm_up
 from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import announce_start
-from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
-from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
+from decentral.runtime.simulator import SimulatedLink, VirtualTime
+from decentral.runtime.simulator.cluster import Cluster, Scenario, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from tests.runtime.survival.protocol.notices import count_notices as count_proposals
 from tests.runtime.transport.media.slow_death import count_sent_bytes, list_connections
-from tests.runtime.transport.survival.notices import count_notices as count_proposals
 
 QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
 Figures = dict[str, float]

@@ -16,8 +16,8 @@ from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import announce_start
+from decentral.runtime.survival.protocol.liveness import announce_linked
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.survival.liveness import announce_linked
 from tests.cli.conftest import Command
 
 

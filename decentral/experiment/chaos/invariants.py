@@ -12,7 +12,7 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.round_log import read_link_logs
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.interface.algorithm import Algorithm
-from decentral.runtime.transport.survival.edges import LinkRecord
+from decentral.runtime.survival.protocol.edges import LinkRecord
 
 
 def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm, pids: Iterable[int]) -> list[str]:

@@ -5,9 +5,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 
 from decentral.experiment.checkpoint.checkpointers import Checkpointer, RankCheckpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
-from decentral.experiment.checkpoint.survivors import SurvivorCheckpointer
 from decentral.runtime.drivers.driver import Driver
-from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.topology.topology import Topology
@@ -51,7 +49,8 @@ def open_checkpointer(
     if world is None:
         checkpointer = Checkpointer(policy, signals, hosted)
     elif tree is None:
-        assert isinstance(driver, RankDriver)
+        from decentral.experiment.checkpoint.survivors import SurvivorCheckpointer
+
         checkpointer = SurvivorCheckpointer(policy, signals, driver, world)
     else:
         checkpointer = RankCheckpointer(policy, signals, world, tree)

@@ -14,9 +14,10 @@ from decentral.experiment.checkpoint.checkpointers import Checkpointer, format_r
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
-from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.pooling import pool
+from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 SIGNALS_APART_S = 1.0
@@ -34,9 +35,9 @@ _STAYS = b"stays"
 class SurvivorCheckpointer(Checkpointer):
     """Checkpointer of one rank that depends on no particular other rank. SIGTERM ends only the nodes that get it."""
 
-    def __init__(self, policy: CheckpointPolicy, signals: Signals, driver: RankDriver, world: World) -> None:
+    def __init__(self, policy: CheckpointPolicy, signals: Signals, driver: Driver, world: World) -> None:
         super().__init__(policy, signals, driver.hosted_nodes)
-        assert driver.membership is not None
+        assert isinstance(driver, SurvivingDriver)
         self._driver = driver
         self._agreement = driver.membership.agreement
         self._world = world

@@ -44,7 +44,6 @@ from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own
 from decentral.runtime.launch.process_settings import end_with_parent
 from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.rendezvous.tls import check_tls
-from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator
 
@@ -312,7 +311,10 @@ def stay_in_node(world: World) -> Iterator[None]:
         is_graceful = True
         raise
     except BaseException as error:
-        report_own_trouble(world, error)
+        if world.transport.survive:
+            from decentral.runtime.survival.leaving import report_own_trouble
+
+            report_own_trouble(world, error)
         raise
     finally:
         world.leave_node(graceful=is_graceful)

@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from struct import Struct
 from time import time
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.runtime.transport.survival.edges import LinkRecord
+if TYPE_CHECKING:
+    from decentral.runtime.survival.protocol.edges import LinkRecord
 
 FOLDER_VARIABLE = "DECENTRAL_ROUND_LOG"
 """Environment variable with the folder of the logs; without it, ranks log nothing."""
@@ -35,15 +37,17 @@ def open_round_log(node: int) -> Callable[[int], None] | None:
     return log
 
 
-def log_link(record: LinkRecord) -> None:
+def log_link(record: "LinkRecord") -> None:
     """Log the record of a link, if logs are wanted."""
     if folder := os.environ.get(FOLDER_VARIABLE):
         with (Path(folder) / f"links-{record.node}").open("ab") as file:
             file.write(_LINK_ENTRY.pack(*record))
 
 
-def read_link_logs(folder: Path) -> list[LinkRecord]:
+def read_link_logs(folder: Path) -> list["LinkRecord"]:
     """Return the records of the links of all nodes."""
+    from decentral.runtime.survival.protocol.edges import LinkRecord
+
     return [
         LinkRecord(*fields) for path in folder.glob("links-*") for fields in _LINK_ENTRY.iter_unpack(path.read_bytes())
     ]

@@ -13,10 +13,7 @@ from decentral.runtime.simulator import (
     EventLog,
     ExchangeSimulator,
     MessageSimulator,
-    Scenario,
-    SurvivingRoundSimulator,
 )
-from decentral.runtime.transport.survival.bridges import compute_bridge_weights
 
 
 def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objective], log: EventLog | None) -> Driver:
@@ -45,6 +42,10 @@ def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objec
         return MessageSimulator(gradients, time)
     topology = prepared.topology
     if prepared.survives and topology is not None and time.outages:
+        from decentral.runtime.simulator.cluster import Scenario
+        from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
+        from decentral.runtime.survival.protocol.bridges import compute_bridge_weights
+
         neighbors = [topology.neighbors(node) for node in range(topology.nodes)]
         weights = compute_bridge_weights(topology) if prepared.experiment.transport.heal else ()
         return SurvivingRoundSimulator(gradients, time, Scenario(neighbors, bridge_weights=weights))

@@ -61,8 +61,6 @@ class SimulatedTraining(AsynchronousTraining, AsynchronousRun):
         neighbors = sorted(self._nodes[node].peer.row().sources, key=lambda source: -self._nodes[source].round)
         if not neighbors:
             return None
-        if node in self._driver.lost_neighbors:  # its neighbors have forgotten it
-            self._nodes[node].reset()
         x = self._nodes[node].x.copy_(self._nodes[neighbors[0]].x)
         self._nodes[node].algorithm.follow_jump(self._nodes[node].state)
         return neighbors, HEADER_BYTES + x.nbytes

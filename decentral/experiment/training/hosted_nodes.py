@@ -22,6 +22,7 @@ from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.node import Node, OpenStep
+from decentral.runtime.node_building import build_node
 from decentral.runtime.stored_vectors import page_out
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
@@ -78,7 +79,7 @@ class HostedNodes:
     def _create_node(self, number: int, start: Tensor) -> Node:
         """Construct a `Node` with its own copy of the initial model."""
         peer = self.peers[number]
-        return Node(self.algorithm, clone_vector(start, peer.layout), peer, self.driver)
+        return build_node(self.algorithm, clone_vector(start, peer.layout), peer, self.driver)
 
     def _build_node(self, number: int, start: Tensor) -> Node:
         """Create a node, and connect it to its objective and the tracer."""

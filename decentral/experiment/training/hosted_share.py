@@ -9,6 +9,7 @@ import gc
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -33,7 +34,6 @@ from decentral.interface.local_problem import ScaledGradient
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Peer
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.drivers.driver import Driver, GradientFunction
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
@@ -43,6 +43,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.divided_optimizer import DividedOptimizer
 from decentral.runtime.multirank.share import NormOverParts
 from decentral.runtime.node import Node
+from decentral.runtime.node_building import build_node
 from decentral.runtime.transport.gpu.devices import seed_generators
 from decentral.seeding import derive_seed
 
@@ -56,29 +57,6 @@ class _ScheduledOptimizer(UserOptimizer):
 
     def begin_round(self, round: int) -> None:
         self._factory.begin_round(self.example, round)
-
-
-class _ShareNode(Node):
-    """A `Node` whose ranks give each other their shares whenever the method may have changed them."""
-
-    def __init__(self, algorithm: Algorithm, model: ModelShare, peer: Peer, driver: Driver) -> None:
-        super().__init__(algorithm, model.x, peer, driver)
-        self._model = model
-
-    def prepare(self) -> bool:
-        has_returned = super().prepare()
-        if has_returned:
-            self._model.point_together_at(self.x)
-        return has_returned
-
-    def run_step(self, gradient: GradientFunction) -> Tensor:
-        loss = super().run_step(gradient)
-        self._model.point_together_at(self.x)
-        return loss
-
-    def drain(self) -> None:
-        super().drain()
-        self._model.point_together_at(self.x)
 
 
 class HostedShare(HostedNodes):
@@ -127,7 +105,10 @@ class HostedShare(HostedNodes):
         return node
 
     def _create_node(self, number: int, start: Tensor) -> Node:  # noqa: ARG002  the module has the initial model
-        return _ShareNode(self.algorithm, self._model, self.peers[number], self.driver)
+        model = self._model
+        node = build_node(self.algorithm, model.x, self.peers[number], self.driver)
+        node.after_change = partial(model.point_together_at, node.x)  # the ranks give each other their shares
+        return node
 
     def _compute_gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> LossAndGradient:
         """Return the node's loss `()` and this rank's share `(n,)` of the gradient, at the model's share `at: (n,)`.

@@ -12,6 +12,7 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.stacks import allocate_rows
 from decentral.runtime.node import Node
+from decentral.runtime.node_building import build_node
 
 
 @dataclass(kw_only=True)
@@ -35,7 +36,7 @@ class HostedStack(HostedNodes):
         return super().build(starts)
 
     def _create_node(self, number: int, start: Tensor) -> Node:
-        return Node(self.algorithm, self._rows[number].copy_(start), self.peers[number], self.driver)
+        return build_node(self.algorithm, self._rows[number].copy_(start), self.peers[number], self.driver)
 
     def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
         # The coroutines of all nodes live as long as the round. The collector would take them for old objects, and scan

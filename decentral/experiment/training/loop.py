@@ -18,9 +18,7 @@ from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.algorithm import State
 from decentral.interface.fused import warm_up
 from decentral.runtime.drivers.driver import Driver, Simulator
-from decentral.runtime.handover import Handover
 from decentral.runtime.node import Node
-from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
 from decentral.runtime.transport.gpu.devices import synchronize
 
 EvaluateFunction = Callable[..., None]
@@ -170,17 +168,14 @@ def align_clocks_before(measure: EvaluateFunction, hosted: HostedNodes) -> Evalu
 
 def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
     """Bring back nodes that were left out, and prepare the next step; return whether this process has come back."""
-    if isinstance(driver, SurvivingRoundSimulator):
-        for number, content in driver.bring_back(lambda neighbor: nodes[neighbor].hand_over().to_bytes()):
-            nodes[number].take_over(Handover.from_bytes(content))
+    driver.restore_nodes(nodes)
     have_returned = [node.prepare() for node in nodes.values()]  # a list, so that `any` skips no node
     return any(have_returned)
 
 
 def _select_living(driver: Driver, nodes: Mapping[int, Node]) -> Mapping[int, Node]:
     """Return the hosted nodes without those that have failed in a simulation."""
-    is_simulated = isinstance(driver, SurvivingRoundSimulator)
-    return {number: nodes[number] for number in driver.living_nodes} if is_simulated else nodes
+    return {number: nodes[number] for number in driver.stepping_nodes}
 
 
 def _evaluate(

@@ -11,7 +11,6 @@ from decentral.config.user_code import describe_error
 from decentral.errors import DecentralError, DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.coordination.ending import Cause
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.world import World
 
 
@@ -19,7 +18,7 @@ from decentral.runtime.launch.world import World
 def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
     """Report an error raised within the context to the other ranks, and raise it with the run's first fault.
 
-    Under `survive`, a rank whose host is in trouble, as with a full disk, leaves the run, and the other nodes go on.
+    A rank that is left out of the run reports nothing, since the other nodes go on without it.
 
     Args:
         epoch: number of the run in this job.
@@ -29,7 +28,6 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
     except PreemptedError:
         raise
     except (Exception, KeyboardInterrupt) as error:
-        leave_on_trouble(world, error, [driver])
         if driver.is_left_out or not isinstance(error, Exception):
             raise
         if not isinstance(error, DecentralError):

@@ -6,6 +6,7 @@ The algorithm is a coroutine that awaits a gradient. The user's forward and back
     session.py          builds a wrapped model from its parts
     wrapped_model.py    one wrapped model
     optimizer.py        the optimizer that `wrap` returns, and that the loop steps
+    failure_policy.py   what the job does when a node fails; `survival/` has the policy of `survive`
     neighbors.py        gossip of any tensors, without a model
     arguments/          turns the arguments of `wrap` into a plan, or refuses them
     model/              the module as one vector, and the average of all nodes' models

@@ -4,7 +4,6 @@
 only the first rank of a host that has an error prints it, and tells the supervisors to end the job.
 """
 
-import logging
 import os
 import sys
 import traceback
@@ -13,18 +12,15 @@ from time import sleep
 from types import TracebackType
 from typing import Any
 
-from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
+from decentral.errors import INTERRUPTED, DecentralError, LostNeighborError
 from decentral.integrations.loop.steps.progress import ScriptProgress
 from decentral.runtime.coordination.ending import Cause
-from decentral.runtime.events import log_event
 from decentral.runtime.health.own_trouble import summarize_error
-from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
-from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
+from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT
 from decentral.runtime.launch.launchers.torchrun import write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
-from decentral.runtime.launch.supervision.leaving import report_own_trouble
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.link_errors import describe_connection_error
+from decentral.runtime.transport.link_errors import BrokenCollectiveError, describe_connection_error
 
 LINGER_S = 5.0
 """Seconds that a rank delays its exit after losing another rank, so that the launcher blames the rank that failed."""
@@ -41,8 +37,6 @@ class CrashReport:
         self._name = name_rank(world.job.rank, world.ranks.size)
         self._ending = world.open_ending()
         self._is_supervised = SUPERVISED_SCRIPT in os.environ
-        if not self._is_supervised and world.transport.survive and world.speaks_for_job:
-            _advise_supervisor()
         self._hook = self._report
         self._previous_hook = sys.excepthook
         sys.excepthook = self._hook
@@ -57,7 +51,7 @@ class CrashReport:
             error = self._explain_lost_collective(how) or error
         if self._is_supervised:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
-        if (mpi_context := self._world.job.mpi_context) is not None and not self._world.transport.survive:
+        if (mpi_context := self._world.job.mpi_context) is not None:
             mpi_context.abort_at_exit()
         if isinstance(error, BrokenCollectiveError) and not self._ending.claim_report(error.exit_code):
             sleep(LINGER_S)
@@ -70,7 +64,7 @@ class CrashReport:
             self._previous_hook(kind, error, trace)
             return
         summary = summarize_error(error)
-        if not report_own_trouble(self._world, error):
+        if not self._report_own_trouble(error):
             self._end_job(1, summary)
         write_error_file(summary, of_user_code=True)
         self._print(error)
@@ -102,17 +96,13 @@ class CrashReport:
             sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
         return code
 
-    def _goes_on_without_node(self, error: BaseException) -> bool:
-        """Return whether the job survives this error, since the error concerns this node alone.
+    def _report_own_trouble(self, error: BaseException) -> bool:  # noqa: ARG002
+        """Tell the supervisor if the job goes on after this error of one host, and return whether it does."""
+        return False
 
-        That is so if the node has trouble of its own, such as a full disk, has diverged, was left out, or has not come
-        back yet.
-        """
-        if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
-            return False
-        if report_own_trouble(self._world, error):
-            return True
-        return isinstance(error, DivergedError) or self._world.is_left_out(self._world.rank)
+    def _goes_on_without_node(self, error: BaseException) -> bool:  # noqa: ARG002
+        """Return whether a supervised job goes on after this error, since it concerns this node alone."""
+        return False
 
     def _print(self, error: BaseException, *, as_line: bool = False) -> None:
         """Print an error's traceback with the rank before each line; with `as_line`, print only the message."""
@@ -127,14 +117,3 @@ class CrashReport:
         """Let Python print errors again."""
         if sys.excepthook is self._hook:
             sys.excepthook = self._previous_hook
-
-
-def _advise_supervisor() -> None:
-    """Say how to survive under a launcher that ends all ranks when one of them dies."""
-    if (launched := detect_launcher()) is not None and launched.launcher != BY_HAND.launcher:
-        start = {"torchrun": "torchrun ... -m", "srun": "srun ..."}.get(launched.launcher, "mpirun ...")
-        line = (
-            f"under {launched.launcher} alone, a rank that dies may end the job in spite of `survive`, and "
-            f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`"
-        )
-        log_event(logging.WARNING, "unsupervised", line)

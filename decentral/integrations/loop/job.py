@@ -98,7 +98,7 @@ def init(
     _session = Session(world, _RUN_NUMBERS, _log)
     _default_group = DefaultGroup(world)
     if job.size > 1:
-        _crash_report = CrashReport(world, _session.progress, _session.is_wrapped)
+        _crash_report = _session.failures.crash_report(world, _session.progress, _session.is_wrapped)
     atexit.register(shutdown)
 
 
@@ -219,7 +219,7 @@ def shutdown() -> None:
         if part is not None:
             part.close()
     if _session is not None and find_ending_error() is None:
-        _session.leave_last_model()
+        _session.failures.rescue_model()
     if _world is not None:
         _world.leave_node(graceful=True)
     for connection in (_default_group, _world):

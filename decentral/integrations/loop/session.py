@@ -34,6 +34,7 @@ from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
 from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
+from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.joint_model import list_members
@@ -46,27 +47,20 @@ from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.optimizers.lone_parameters import LoneParameters
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.state.last_model import LastModel, take_last_model
-from decentral.integrations.loop.state.newest_state import NewestState
-from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
-from decentral.integrations.loop.steps.early_exit import leave_if_early
 from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.integrations.loop.steps.joining import Joined, join
 from decentral.integrations.loop.steps.progress import ScriptProgress
 from decentral.integrations.loop.steps.round_progress import RoundProgress
-from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up
 from decentral.patches.replaced_print import load_numba_despite_print
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
-from decentral.runtime.handover import OPTIMIZER, UNTRAINED
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
-from decentral.runtime.launch.supervision.leaving import leave_on_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.shards import is_sharded, reshard
@@ -87,6 +81,7 @@ class Session:
         log: times the steps of the first wrapped model, for `decentral compare`.
 
     Attributes:
+        failures: says what the job does when a node fails.
         progress: tells the other ranks how far this rank is.
         node_groups: torch's process groups of the ranks of each node.
     """
@@ -99,8 +94,7 @@ class Session:
         # The run number of a `wrap` that refused its arguments. The next `wrap` reuses the number, since the other
         # ranks may have given valid arguments.
         self._unused_number: int | None = None
-        self._has_wrapped = False
-        self._last_model = LastModel(world)
+        self.failures = _choose_policy(world)
         self._wrapped: list[ref[WrappedModel]] = []
         self._neighbors: WeakSet[Neighbors] = WeakSet()
         self._abandoned: list[RankDriver] = []  # drivers of garbage-collected models; see `_close_abandoned`
@@ -132,7 +126,7 @@ class Session:
         self._close_abandoned()
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
-        self._check_survival()
+        self.failures.check_wrap()
         reshard(model)
         if self.world.ranks.size > 1 and any(map(is_sharded, model.parameters())):
             check_shards(model, self.world.node_ranks)
@@ -183,17 +177,11 @@ class Session:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
             links = None if graph is None else graph.graph
-            newest = NewestState(world, driver, flat, optimizer, rounds, links)
-            loop = StepLoop(world, driver, rounds, self._list_rounds, newest, partial(take_last_model, world, flat))
+            loop = self.failures.build_loop(driver, flat, optimizer, rounds, links, self._list_rounds)
             feed = Feed(world, driver.coordination, has_own_pace=rounds.has_own_pace)
             epochs = EpochLoop(world, driver.coordination, rounds, loop, feed)
             gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop, epochs)
-            if world.transport.survive:
-                optimizer_part = divide_optimizer(optimizer, flat)
-                check_shareable(OPTIMIZER, optimizer_part, flat.x)
-                untrained = UntrainedTensors(flat)
-                check_shareable(UNTRAINED, untrained, flat.x)
-                rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
+            self.failures.share_state(flat, optimizer, rounds)
             lone = siblings[0].lone if siblings else LoneParameters(model, world)
             wrapped = WrappedModel(
                 world, driver, flat, rounds, gossip_optimizer, plan, buffers, run_number, lone, matching
@@ -204,8 +192,7 @@ class Session:
         lone.add_exchanged(flat.parameters)
         lone.add_local(flat.local_tensors.names)
         self._wrapped.append(ref(wrapped))
-        self._has_wrapped = True
-        self._last_model.health = driver.health
+        self.failures.add_model(wrapped)
         return_freed_memory()  # of the compiler, and of the parameters before they moved into one vector
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         driver.coordination.reporter.read_progress = partial(self.progress.read, run_number)
@@ -213,8 +200,7 @@ class Session:
 
     def link_neighbors(self, network: "Network", device: torch.device) -> "Neighbors":
         """Connect this rank to its neighbors in `network`, for tensors on `device`; see `decentral.neighbors`."""
-        if self.world.transport.survive:
-            raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
+        self.failures.check_neighbors()
         self._close_abandoned()
         number = next(self._run_numbers)
         graph = network.topology
@@ -244,14 +230,6 @@ class Session:
             gc.collect()
         while self._abandoned:
             self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
-
-    def _check_survival(self) -> None:
-        """Raise ConfigError for a second `wrap` in a job with `survive`."""
-        if self.world.transport.survive and self._has_wrapped:
-            raise ConfigError(
-                "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
-                "into one module, and wrap it once with a list of the optimizers; or leave `survive` out"
-            )
 
     def _list_rounds(self) -> dict[int, RoundProgress]:
         """Return the rounds of each model that still exists, by run number."""
@@ -339,7 +317,7 @@ class Session:
         for wrapped in wraps:
             self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]
             why = "the model was unwrapped, or wrapped with another optimizer; step what `wrap` returned last"
-            self._last_model.weights = wrapped.close(why)
+            self.failures.close_model(wrapped, why)
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
         """Return the `WrappedModel` of an optimizer, or the first of a module; raise ConfigError if there is none."""
@@ -386,29 +364,33 @@ class Session:
 
     def should_save(self) -> bool:
         """Return whether this rank is to save the job's model; see `decentral.should_save`."""
-        return self._last_model.should_save()
+        return self.failures.should_save()
 
     def leave_after(self, error: BaseException) -> None:
         """Leave the job after the script has raised `error`. Call this method before `close`.
 
         Under `survive`, the other nodes go on if the error is a problem of this host alone.
         """
-        leave_on_trouble(self.world, error, [wrapped.driver for wrapped in self._list_wrapped()])
+        self.failures.see_error(error, self._list_wrapped())
         self.world.leave_node(graceful=False)  # now, or the node's other ranks would fail in their groups
-
-    def leave_last_model(self) -> None:
-        """After `close`, keep the job's model from being lost if the rank that was to save it is gone."""
-        self._last_model.rescue()
 
     def close(self) -> None:
         """End the rounds of all wrapped models, and close their links and those of `decentral.neighbors`."""
         for wrapped in self._list_wrapped():
-            leave_if_early(wrapped)
-            self._last_model.weights = wrapped.close("decentral.shutdown() was called")
+            self.failures.see_end(wrapped)
+            self.failures.close_model(wrapped, "decentral.shutdown() was called")
         self._wrapped.clear()
         for neighbors in self._neighbors:
             neighbors.close()
         self._close_abandoned()
+
+
+def _choose_policy(world: World) -> FailFast:
+    if not world.transport.survive:
+        return FailFast(world)
+    from decentral.integrations.loop.survival.policy import Survival
+
+    return Survival(world)
 
 
 def read_optimizer(given: Optimizer | Sequence[Optimizer]) -> Optimizer:

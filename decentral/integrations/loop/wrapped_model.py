@@ -7,7 +7,7 @@ also saves and loads the algorithm's state, and closes the links at the end. It 
 import logging
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,7 +29,6 @@ from decentral.integrations.loop.optimizers.lone_parameters import LoneParameter
 from decentral.integrations.loop.optimizers.step_guard import StepGuard
 from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED, extend_planners
 from decentral.integrations.loop.state.distributed_checkpoint import add_algorithm_state, load_algorithm_state
-from decentral.integrations.loop.state.last_model import keep_last_model
 from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
@@ -45,7 +44,6 @@ from decentral.patches.module_hooks import ModuleHooks, NoSync, add_join_refusal
 from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.supervision.leaving import report_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.shards import get_shard
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
@@ -78,7 +76,7 @@ class WrappedModel:
     matching: "WeightMatching | None" = None  # as given to `wrap`
     _handles: list[BatchSizeCheck | ModuleHooks | FirstBackward | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
-    _has_left: bool = False  # whether the node ends before the job
+    has_left: bool = False  # whether the node ends before the job
     _was_optimizer_read: bool = False
     _has_saved_alone: bool = False  # whether the last `state_dict` saved without the other ranks
     _has_told_of_lone_save: bool = False
@@ -305,30 +303,24 @@ class WrappedModel:
         self.optimizer.epochs.load_position(saved.get("data"))
         self._loaded.add("algorithm")
 
-    def leave(self, reason: str) -> None:
-        """Let the other nodes go on without this one, which is about to be closed."""
-        self._has_left = True
-        self.driver.leave(reason)
-
-    def close(self, why: str) -> dict[str, Tensor] | None:
+    def close(self, why: str, on_finish: Callable[[], None] = lambda: None) -> None:
         """Remove the hooks from the model, which keeps its parameters, and close the links.
 
-        Returns:
-            The job's last weights, if it may be up to this node to keep them from being lost.
+        Args:
+            why: says why no further step can be taken.
+            on_finish: called while the links are still open, if the training has ended normally.
         """
         if self.average.is_held:
             self.average.keep()
-        has_crashed = self._has_left or getattr(sys, "last_value", None) is not None
-        is_graceful = not self._has_left and find_ending_error() is None
+        has_crashed = self.has_left or getattr(sys, "last_value", None) is not None
+        is_graceful = not self.has_left and find_ending_error() is None
         if is_graceful:
             try:
                 self.rounds.drain()
             except LostNeighborError as error:
                 log_event(logging.WARNING, "messages_lost", f"messages that were in flight are lost: {error}")
-        unsaved_weights = None
         if is_graceful and not self.rounds.has_failed:
-            report_minority(self.world, self.driver.health)
-            unsaved_weights = keep_last_model(self.average)
+            on_finish()
         if not self.rounds.has_failed and not has_crashed:
             self._warn_if_alone()
             self.driver.coordination.report_finished(self.rounds.round)
@@ -338,7 +330,6 @@ class WrappedModel:
         CHECKPOINTED.discard(self)
         self.rounds.end(why)
         self.driver.close(graceful=is_graceful)
-        return unsaved_weights
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""

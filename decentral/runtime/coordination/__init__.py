@@ -6,7 +6,6 @@ threads or a clock, so real ranks and the simulation of faults share them:
 
     reports         what a rank tells of itself, and where it is in its script
     meeting         who has come to a call, and why another rank will not
-    quorum          which part of a divided job is the job
     job_step        the job's step in an asynchronous run
     loop_end        how the ranks end a loop of `optimizer.steps`
     data_position   how far each node is in an epoch, and which batches it takes

@@ -2,7 +2,7 @@
 
 A cohort is the set of nodes that train together at one time. When nodes come or go, the new cohort gets a count of its
 own, which goes on from the step that the job has reached. So the parts of a divided job advance side by side. When they
-meet again, the part that is the job (`quorum.py`) keeps its step; of two that both are, the faster one does.
+meet again, the part that is the job (`survival/quorum.py`) keeps its step; if both are, the faster one does.
 """
 
 from collections.abc import Callable, Collection, Mapping

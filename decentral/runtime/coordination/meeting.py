@@ -12,7 +12,7 @@ Ranks that come within `LOOK_S` of each other read no report at all.
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from math import inf
@@ -79,11 +79,13 @@ class Members(NamedTuple):
         list_living: returns the incarnation of each node that takes part now.
         is_dead: whether the job's store knows a node to be gone.
         silence_s: seconds without any report after which a node is lost.
+        is_job: whether the part with these nodes is the job, if the job is divided.
     """
 
     list_living: Callable[[], Mapping[int, int]]
     is_dead: Callable[[int], bool] = lambda _: False
     silence_s: float = inf
+    is_job: Callable[[Collection[int]], bool] = lambda _: True
 
 
 class Outcome(NamedTuple):

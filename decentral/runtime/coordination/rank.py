@@ -14,7 +14,6 @@ from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd
 from decentral.runtime.coordination.meeting import Absence, Meeting, Members, Outcome, Place
-from decentral.runtime.coordination.quorum import Quorum
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.waits import attend, poll
 from decentral.runtime.transport.store.errors import StoreError
@@ -35,25 +34,15 @@ class Coordination:
         reporter: sends this rank's report.
         ending: how the job ends.
         members: the nodes that take part.
-        quorum: says which part is the job.
-
-    Attributes:
-        is_stop_requested: whether `follow_stop` has seen a request of `decentral stop`.
     """
 
-    def __init__(self, reporter: Reporter, ending: Ending, members: Members, quorum: Quorum) -> None:
+    def __init__(self, reporter: Reporter, ending: Ending, members: Members) -> None:
         self.reporter = reporter
         self.reports = reporter.reports
         self.ending = ending
         self.members = members
-        self.quorum = quorum
-        self.is_stop_requested = False
         self._node = reporter.node
         self._open_numbers: dict[str, int] = {}  # by repeated place, the first meeting that may be open
-
-    def follow_stop(self) -> None:
-        """Look for a request of `decentral stop`; a periodic task of the reporter's thread."""
-        self.is_stop_requested = self.is_stop_requested or self.ending.is_stop_requested()
 
     def open_meeting(self, place: Place, value: Any = None, among: Collection[int] | None = None) -> Meeting:
         """Return a meeting for a caller that has other work while it waits; it advances the meeting within `attend`.
@@ -192,7 +181,7 @@ class Coordination:
     def count_job_steps(self, loop: int, known: int) -> JobStep:
         """Begin to count the job's steps in a loop, from the `known` step on. The reporter's thread updates it."""
         store = self._open_part(f"steps/{self.reports.index}/{loop}")
-        count = JobStep(store, self._node, self.members.list_living, self.quorum.is_reached, known)
+        count = JobStep(store, self._node, self.members.list_living, self.members.is_job, known)
         self.reporter.follow_steps(count)
         return count
 

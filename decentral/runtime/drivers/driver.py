@@ -17,9 +17,8 @@ from torch import Tensor
 from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
 from decentral.interface.processor import Processor
 from decentral.patches.error_texts import is_missing_event_loop
-from decentral.runtime.handover import Handover
+from decentral.runtime.handover import Handover, Return
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
-from decentral.runtime.transport.survival.liveness import Return
 
 Step = Coroutine[Any, Any, Tensor]
 """A running step of a node; its result is the minibatch loss `()`."""
@@ -155,6 +154,14 @@ class Driver(ABC):
             LostNeighborError: the others had gone on without the hosted node, and no neighbor answers.
         """
         return None
+
+    def restore_nodes(self, nodes: Mapping[int, Any]) -> None:  # noqa: B027  most drivers have no node that fails
+        """Before a round, give each simulated node that comes back a neighbor's state; `nodes` has each `Node`."""
+
+    @property
+    def stepping_nodes(self) -> tuple[int, ...]:
+        """The hosted nodes that take the next round: all but those that have failed in a simulation."""
+        return self.hosted_nodes
 
     @property
     def is_left_out(self) -> bool:

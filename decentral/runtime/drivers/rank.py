@@ -7,7 +7,6 @@ the node's own thread calls it.
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from math import isfinite
 from time import perf_counter
 from typing import Any
 
@@ -15,16 +14,13 @@ import torch
 from torch import Tensor
 
 from decentral.compression.deferred_checks import check_counts
-from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.errors import LostNeighborError
 from decentral.interface.peer import (
-    SENDER_DIED,
     AllReduce,
     Collect,
     Effect,
     Exchange,
     Gather,
-    LossAndGradient,
-    Message,
     Mix,
     Now,
     Poll,
@@ -39,10 +35,7 @@ from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
 from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
-from decentral.runtime.handover import Handover
 from decentral.runtime.health.node_health import NodeHealth
-from decentral.runtime.transport.connect import Links
-from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -52,18 +45,15 @@ from decentral.runtime.transport.messaging.messages import NodeMessages
 from decentral.runtime.transport.messaging.pushes import Pushes
 from decentral.runtime.transport.messaging.responses import Responses
 from decentral.runtime.transport.neighbors import Neighbors
-from decentral.runtime.transport.survival.liveness import Return
-from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 
 
 class RankDriver(Driver):
     """Driver of one node in a real process. The `Node` advances the steps, and calls `answer` for their effects.
 
     Args:
-        links: the links to the node's neighbors in the graph.
+        neighbors: holds the links to the node's neighbors in the graph.
         world_group: the process group of all ranks, for AllReduce and for measurement.
         build_group: returns the process group of some nodes, when they first need it; by default `world_group`.
-        membership: tracks which neighbors take part, if the run survives failures.
         watch: keeps the deadlines of transfers on a GPU.
         ranks: the ranks of this node, if it has several. `bytes_sent` then counts the bytes of all of them, as of the
             end of their last step.
@@ -78,30 +68,24 @@ class RankDriver(Driver):
 
     def __init__(
         self,
-        run: RunInfo,
-        links: Links,
+        neighbors: Neighbors,
         world_group: WorldGroup,
         build_group: BuildGroup | None = None,
-        membership: SurvivingNeighbors | None = None,
         watch: TransferWatch | None = None,
         ranks: NodeRanks | None = None,
     ) -> None:
+        run = neighbors.run
         self.ranks = ranks or NodeRanks()
         self.health: NodeHealth | None = None
-        self._has_withdrawn = False
         self._others_bytes = 0  # the part of `bytes_sent` that the node's other ranks have sent
         self._run = run
         self._node = run.node
         self.hosted_nodes = (run.node,)
         self.bytes_sent = {run.node: 0}
-        self.membership = membership
-        self._neighbors = membership or Neighbors(run, links)
-        if membership is not None:
-            self.lost_neighbors = {run.node: membership.lost}
-            self.bridges = {run.node: membership.bridges}
+        self.neighbors = neighbors
         self.watch = watch or TransferWatch(run)
-        self._exchanges = Exchanges(self._neighbors, self.bytes_sent, self.watch)
-        self._channel = Channel(self._neighbors)
+        self._exchanges = Exchanges(self.neighbors, self.bytes_sent, self.watch)
+        self._channel = Channel(self.neighbors)
         self._messages = NodeMessages(self._channel, self.bytes_sent)
         self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
         self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
@@ -114,13 +98,10 @@ class RankDriver(Driver):
         self.quiet_s = 0.0
         self._failed = False
         self._last_round = -1
-        self._links_at_start = 0  # live links when the current round began
 
     def note_error(self, error: BaseException) -> None:
         """Note the error that has ended a step. After a failure, `close` waits for no neighbor."""
-        if isinstance(error, ExcludedNodeError):
-            self.leave(str(error))
-        if not isinstance(error, TimeOverError | ExcludedNodeError | LostMeetingError):
+        if not isinstance(error, TimeOverError):
             self._failed = True
 
     def start_segment(self, number: int, elapsed_s: float, limit_s: float) -> None:
@@ -143,11 +124,7 @@ class RankDriver(Driver):
 
         Raises:
             LostNeighborError: another node is gone, or much slower than this one.
-            ExcludedNodeError: the others go on without this node, which may `rejoin`.
         """
-        if self.membership is not None:
-            self.membership.stop_admitting()
-            self._channel.update()
         patience_s = self._run.timeout_s + MAX_SLOWDOWN * self.now_s()
         gather = self._world_group.all_gather
         receiver = self._receiver
@@ -164,7 +141,7 @@ class RankDriver(Driver):
                         break
                     answer = self.answer(effect)
             receiver.discard_until_over(detector)
-        finally:  # the model is the user's again, also at a node that is left out
+        finally:  # the model is the user's again, also after an error
             self._responses.stop()
         self._responses.check()
         self._collectives.run("end", 0, detector.check)
@@ -195,87 +172,14 @@ class RankDriver(Driver):
         """Return a context within which no other thread changes the node's state."""
         return self._responses.hold()
 
-    def pop_lost_neighbors(self, node: int) -> list[int]:  # noqa: ARG002
-        return self.membership.pop_lost_neighbors() if self.membership else []
-
-    def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
-        return self.membership.find_cohort() if self.membership else None
-
-    @property
-    def is_left_out(self) -> bool:
-        return self.membership is not None and self.membership.is_left_out
-
-    def leave_together(self) -> bool:
-        """Leave the run if any rank of this node is left out, and return whether one is.
-
-        All ranks of the node call this together, and get the same answer.
-        """
-        return self.membership is not None and self.membership.leave_together()
-
-    def leave(self, reason: str) -> None:
-        """Let the others go on without this node, which can later `rejoin` with a neighbor's model."""
-        if self.membership is not None:
-            self.membership.leave(reason)
-
-    def withdraw(self, reason: str) -> None:
-        """Leave the run in the middle of a step, so that nothing more of this step reaches a neighbor.
-
-        The node's `SpikeGuard` calls this. Unlike `leave`, it also stops `Send`, and makes sure that the node comes
-        back with a neighbor's state. It has nothing to do with `Node.withdraw`, which only gives up a step.
-        """
-        assert self.membership is not None
-        self._has_withdrawn = True
-        self.membership.leave(reason, needs_state=True)
-        if not self._passes_tokens:  # a node without links would take the others' tokens for lost
-            self.membership.drop_all()
-
-    @property
-    def _passes_tokens(self) -> bool:
-        """Whether the node sends single messages in rounds, as token methods do; others hold its tokens' backups."""
-        return self._messages.is_used and not self._channel.is_asynchronous
-
-    def _receive(self, effect: Receive) -> Message | None:
-        """Answer `Receive`. A node of a token method that is left out gets a message about its own death."""
-        if self._has_withdrawn and self._passes_tokens:
-            return Message(self._node, SENDER_DIED, ())
-        message = self._receiver.receive(effect)
-        if self.membership is None or not self._passes_tokens:
-            return message
-        # Losing all links in one round far more likely means that the node's own network failed than that all died.
-        if self._links_at_start > 1 and not self._count_links():
-            self.leave("it has lost all its neighbors at once")
-        return Message(self._node, SENDER_DIED, ()) if self.is_left_out else message
-
-    def _count_links(self) -> int:
-        return len(self._neighbors.links.keys() - self._neighbors.lost)
-
-    def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:
-        """Come back if this node is left out; otherwise admit the neighbors that come back. See `Driver.rejoin`."""
-        if self.membership is None:
-            return None
-        if self.leave_together():
-            self._responses.stop()
-            with self.report_activity(Activity.COMING_BACK):
-                comeback = self.membership.rejoin(hand_over())
-            self._has_withdrawn = False
-            self._world_group.skip_round(comeback.round - 1)
-            return comeback
-        self.membership.admit(round, rounds, hand_over)
-        if not self._exchanges.is_used:
-            self._channel.update()
-        return None
-
     @property
     def linked_nodes(self) -> tuple[int, ...]:
         """The nodes to which this node has a link, in ascending order."""
-        return tuple(sorted(self._neighbors.links))
+        return tuple(sorted(self.neighbors.links))
 
     def begin_round(self, round: int) -> None:
         """Begin a round. Call `answer` for each of its effects, and then `end_round`."""
-        self._neighbors.round = round
-        if self.membership is not None:
-            self.membership.set_stepping(True)
-            self._links_at_start = self._count_links()
+        self.neighbors.round = round
         # If the same round begins again, its collectives are numbered on, and not from 0.
         if not self._channel.is_asynchronous and round != self._last_round:
             self._world_group.begin_round(round)
@@ -285,8 +189,6 @@ class RankDriver(Driver):
 
     def end_round(self) -> None:
         """Release the memory of the round's answers, which must not be read any more."""
-        if self.membership is not None:
-            self.membership.set_stepping(False)
         self._exchanges.end_round()
         self._messages.end_round()
         if self._run.lead is not None:
@@ -335,11 +237,10 @@ class RankDriver(Driver):
             case Gather(payload=payload):
                 return self._collectives.gather_payloads(payload)
             case Send():
-                if not self._has_withdrawn:
-                    self._messages.send(effect)
+                self._messages.send(effect)
                 return None
             case Receive():
-                return self._receive(effect)
+                return self._receiver.receive(effect)
             case Push():
                 self._pushes.push(effect)
                 return None
@@ -352,21 +253,6 @@ class RankDriver(Driver):
                 return self.now_s()
             case _:
                 raise TypeError(f"the rank driver does not answer {type(effect).__name__}")
-
-    def check_loss(self, answer: object) -> None:
-        """Leave the run and raise DivergedError if the answer to a computation has a loss that is not finite.
-
-        The `Node` calls this only in runs that survive failures.
-        """
-        if not isinstance(answer, LossAndGradient):
-            return
-        loss = answer.loss.item()
-        if isfinite(loss):
-            return
-        # Leave at once, before a neighbor receives the result. But a token that has diverged would do so at any node.
-        if not self._passes_tokens:
-            self.leave(f"its loss is {loss}")
-        raise DivergedError.at(self._node, self._neighbors.round, loss)
 
     def now_s(self) -> float:
         """Return the seconds since an asynchronous run began."""
@@ -405,7 +291,7 @@ class RankDriver(Driver):
 
     @property
     def transports(self) -> frozenset[str]:
-        return frozenset({link.name for link in self._neighbors.links.values()} | self._collectives.transports)
+        return frozenset({link.name for link in self.neighbors.links.values()} | self._collectives.transports)
 
     @property
     def living_nodes(self) -> tuple[int, ...]:
@@ -449,29 +335,31 @@ class RankDriver(Driver):
         return self._collectives.gather(row, patience_s).tolist()
 
     def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:
-        # A node that is left out has missed the others' broadcast, and will get a neighbor's model instead.
-        if not self.is_left_out:
-            self._collectives.broadcast(x, patience_s)
+        self._collectives.broadcast(x, patience_s)
 
     def close(self, *, graceful: bool = True) -> None:
         """Release links, threads and memory. If `graceful`, first wait until neighbors that send messages close too."""
         if not graceful:
             self._failed = True
-        if not self._failed and not self.is_left_out:
-            # Neighbors may still collect the exchanges under way. This node needs no result, so a loss is no error.
-            with suppress(LostNeighborError):
-                self._exchanges.finish()
-        self.watch.close()
-        if self.membership is not None and self.is_left_out:
-            self.membership.drop_all()  # without close frames: to its neighbors it has failed
-        if self._responses.is_used:
-            self._responses.close(graceful=not self._failed)
-        elif self._pushes.is_used:
-            self._pushes.close(graceful=not self._failed)
-        elif self._messages.is_used or (self._run.survive and not self._exchanges.is_used):
-            # A node that has sent no message sends close frames too, or its neighbors would count it as failed.
-            self._messages.close(graceful=not self._failed)
+        self._end_transfers()
+        self._say_goodbye()
         self._exchanges.close()
         self._collectives.close()
         if self.health is not None:
             self.health.reporter.close()
+
+    def _end_transfers(self) -> None:
+        if not self._failed:
+            # Neighbors may still collect the exchanges under way. This node needs no result, so a loss is no error.
+            with suppress(LostNeighborError):
+                self._exchanges.finish()
+        self.watch.close()
+
+    def _say_goodbye(self) -> None:
+        """Close what has sent single messages; unless a step has failed, that sends close frames and awaits them."""
+        if self._responses.is_used:
+            self._responses.close(graceful=not self._failed)
+        elif self._pushes.is_used:
+            self._pushes.close(graceful=not self._failed)
+        elif self._messages.is_used:
+            self._messages.close(graceful=not self._failed)

@@ -18,7 +18,7 @@ from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import ProcessGroup, WorldGroup
 from decentral.runtime.transport.groups.gather import Gathers
 from decentral.runtime.transport.groups.graph_group import SkippedOperationError
-from decentral.runtime.transport.groups.surviving_group import ExcludedRankError
+from decentral.runtime.transport.link_errors import ExcludedRankError
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.media.process_group_links import StreamGroup
 

@@ -22,6 +22,8 @@ from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.coordination.ending import Cause, Ending, Rules
 from decentral.runtime.coordination.evaluations import Board
 from decentral.runtime.coordination.meeting import Place as MeetingPlace
+from decentral.runtime.coordination.reporter import Reporter
+from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
 from decentral.runtime.events import log_membership
 from decentral.runtime.health.announcements import Announcements
@@ -36,18 +38,16 @@ from decentral.runtime.launch.groups.transport_choice import (
 )
 from decentral.runtime.launch.launchers.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.nodes.counting import check_rank_count, list_ranks
-from decentral.runtime.launch.nodes.lifeline import Lifeline
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
     raise_file_limit,
     use_environment,
 )
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST, Settings
-from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive
+from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive, find_supervisor
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
@@ -61,7 +61,6 @@ from decentral.runtime.transport.media.process_group_links import Backend
 from decentral.runtime.transport.store.clock_offset import ClockOffset, measure_clock_offset
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import add_prefix, decide
-from decentral.runtime.transport.survival.liveness import Liveness, was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.own_port import OwnPort
@@ -69,6 +68,7 @@ from decentral.topology.topology import Topology
 
 if TYPE_CHECKING:
     from decentral.runtime.emulation.paced_links import Pacer
+    from decentral.runtime.survival.lifeline import Lifeline
 
 T = TypeVar("T")
 
@@ -133,7 +133,7 @@ class World:
     address: str = ""
     ranks: NodeRanks = field(default_factory=NodeRanks)
     node_groups: GroupBuilder | None = None
-    lifeline: Lifeline | None = None
+    lifeline: "Lifeline | None" = None
     has_one_end: bool = False
     all_ranks: "World | None" = None
 
@@ -176,7 +176,7 @@ class World:
         transport = transport.model_copy(update={"vacant": list_ranks(transport.vacant, ranks_per_node)})
         if named_interface := get_named_interface(transport):
             check_interface(named_interface)
-        supervisor = SupervisorClient.find(transport.connect_timeout_s)
+        supervisor = find_supervisor(transport.connect_timeout_s)
         launched, transport = apply_supervisor_settings(launched, transport, supervisor, max_nodes, ranks_per_node)
         size = launched.size
         compute_device = device or CPU
@@ -210,7 +210,7 @@ class World:
             mpi_context=mpi_context,
             backend=backend,
             compute_device=compute_device,
-            returns=transport.survive and was_linked(arrival.store, launched.rank),
+            returns=arrival.returns,
             supervisors_store=arrival.supervisors_store,
             close=arrival.close,
             keeper=arrival.keeper,
@@ -231,6 +231,11 @@ class World:
     def connects_all_pairs(self) -> bool:
         """Whether the job is small enough to connect every pair of ranks, even if the method needs only neighbors."""
         return self.one_machine and self.size <= MAX_RANKS_FOR_ALL_PAIRS and not self.transport.vacant
+
+    @property
+    def has_lines(self) -> bool:
+        """False if the processors of one host both compute and copy the messages, which nothing can then hide."""
+        return not self.one_machine or self.pacer is not None or self.compute_device.type == "cuda"
 
     @property
     def job(self) -> "World":
@@ -265,6 +270,13 @@ class World:
     def open_announcements(self) -> Announcements:
         """Return the `Announcements` by which this rank posts and reads the lines that every host prints."""
         return Announcements(self.shared_store, self.notify if self.ranks.is_first else None)
+
+    def open_reporter(self, epoch: int) -> Reporter:
+        """Return the `Reporter` that tells the other ranks how far this rank is in the run `epoch`."""
+        reports = Reports(self.shared_store, epoch, self.size, self.ranks.index)
+        reporter = Reporter(reports, self.rank, self.open_announcements())
+        reporter.is_latest_run = self.is_first
+        return reporter
 
     def open_board(self, epoch: int, find_cohort: Callable[[int], Sequence[int] | None], *, is_compared: bool) -> Board:
         """Return the board on which the nodes of an asynchronous run agree on evaluations; see `Driver.find_cohort`."""
@@ -455,7 +467,11 @@ class World:
         return Ending(self.shared_store, 0 if self.has_one_end else epoch)
 
     def is_left_out(self, node: int) -> bool:
-        """Whether the job's store says that the others go on without a node; True if the store is gone."""
+        """Whether the others go on without a node, which needs `survive`; then also True if the store is gone."""
+        if not self.transport.survive:
+            return False
+        from decentral.runtime.survival.protocol.liveness import Liveness
+
         with suppress(StoreError):
             return Liveness(self.store).is_dead(node)
         return True

@@ -200,10 +200,10 @@ class NodePlan:
             has_exchanges=self.has_nccl_exchanges(world.transport),
             runs_ahead=self.algorithm.runs_ahead,
         )
-        if driver.membership is not None:
+        if self.survives:
             algorithm = self.algorithm
             peer = self.build_peer(world.rank, layout)
-            driver.membership.decode = lambda payload, round: (
+            driver.neighbors.decode = lambda payload, round: (
                 payload if is_size(payload) else algorithm.decode_payload(payload, x, replace(peer, round=round))
             )
         return driver

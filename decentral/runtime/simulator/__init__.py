@@ -29,13 +29,11 @@ The first two send through `deliveries.py`, on which `messages.py`, `pushes.py` 
 """
 
 from decentral.runtime.simulator.asynchronous import AsynchronousSimulator
-from decentral.runtime.simulator.cluster import Scenario
 from decentral.runtime.simulator.durations import SimulatedLink, VirtualTime
 from decentral.runtime.simulator.event_log import EventLog, RecordedRun
 from decentral.runtime.simulator.exchanges import ExchangeSimulator
 from decentral.runtime.simulator.messages import MessageSimulator
 from decentral.runtime.simulator.outages import Intervals, Outages, Slowdowns
-from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
 
 __all__ = [
     "AsynchronousSimulator",
@@ -45,9 +43,7 @@ __all__ = [
     "MessageSimulator",
     "Outages",
     "RecordedRun",
-    "Scenario",
     "SimulatedLink",
     "Slowdowns",
-    "SurvivingRoundSimulator",
     "VirtualTime",
 ]

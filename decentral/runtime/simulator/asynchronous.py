@@ -33,7 +33,7 @@ from decentral.runtime.simulator.outages import Outages
 from decentral.runtime.simulator.pushes import SimulatedPushes
 from decentral.runtime.simulator.responders import SimulatedResponders
 from decentral.runtime.simulator.watchdog import StarvationWatchdog, Waiting, describe_waiting
-from decentral.runtime.transport.survival.readmission import MOST_HELPERS
+from decentral.runtime.transport.state_transfer import MOST_HELPERS
 
 
 class AsynchronousSimulator(EventSimulator):

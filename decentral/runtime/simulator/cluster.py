@@ -24,13 +24,13 @@ from decentral.runtime.simulator.event_queue import Event, EventQueue, Phase
 from decentral.runtime.simulator.network import LinkEnd, Network
 from decentral.runtime.simulator.outages import next_up_s
 from decentral.runtime.simulator.packets import Packet
+from decentral.runtime.survival.protocol.activity import compute_silence_s
+from decentral.runtime.survival.protocol.edges import Edge, Listener
+from decentral.runtime.survival.protocol.membership import Membership
+from decentral.runtime.survival.protocol.notices import Heartbeat, Notice
 from decentral.runtime.transport.frames import FrameError
 from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.payload_checks import check_values
-from decentral.runtime.transport.survival.activity import compute_silence_s
-from decentral.runtime.transport.survival.edges import Edge, Listener
-from decentral.runtime.transport.survival.membership import Membership
-from decentral.runtime.transport.survival.notices import Heartbeat, Notice
 
 PATIENT = Transport(max_magnitude=None).model_copy(update={"patience_s": inf})
 """Settings with which nodes send no heartbeats and leave no straggler out."""

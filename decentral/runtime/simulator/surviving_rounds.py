@@ -29,14 +29,16 @@ from decentral.interface.peer import (
 )
 from decentral.runtime.drivers.driver import PENDING, GradientFunction, Step
 from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId
+from decentral.runtime.handover import Handover
 from decentral.runtime.simulator.cluster import Cluster, Scenario
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.engine import EventSimulator
 from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.simulator.watchdog import Waiting, describe_waiting
+from decentral.runtime.survival.node import SurvivingNode
+from decentral.runtime.survival.protocol.edges import Edge
 from decentral.runtime.transport.payload_checks import check_alike
-from decentral.runtime.transport.survival.edges import Edge
 
 
 class _PostedExchange(NamedTuple):
@@ -81,6 +83,14 @@ class SurvivingRoundSimulator(EventSimulator):
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:  # noqa: ARG002
         missing = [nan] * len(values[self.living_nodes[0]])
         return [missing if node in self.cluster.down else values[node] for node in self.hosted_nodes]
+
+    @property
+    def stepping_nodes(self) -> tuple[int, ...]:
+        return self.living_nodes
+
+    def restore_nodes(self, nodes: Mapping[int, SurvivingNode]) -> None:
+        for number, content in self.bring_back(lambda neighbor: nodes[neighbor].hand_over().to_bytes()):
+            nodes[number].take_over(Handover.from_bytes(content))
 
     def bring_back(self, take_snapshot: Callable[[int], bytes]) -> Iterator[tuple[int, bytes]]:
         """Yield each node that comes back before the next round, with the neighbor's snapshot to continue from.

@@ -1,8 +1,9 @@
-"""The error of a broken link, and the few words that say how gloo's or another connection has failed."""
+"""The errors of broken links and collectives, and the few words that say how a connection has failed."""
 
 import re
 from contextlib import AbstractContextManager
 
+from decentral.errors import LostNeighborError
 from decentral.patches.error_texts import ConnectionFailure, find_connection_failure
 
 NO_ANSWER = "no answer"
@@ -17,6 +18,23 @@ _FAILURE_WORDS = {
 
 class BrokenLinkError(Exception):
     """A link failed; the message says how, in a few words."""
+
+
+class ExcludedRankError(BrokenLinkError):
+    """The others go on without this rank, although it runs."""
+
+
+class BrokenCollectiveError(LostNeighborError):
+    """A call of torch.distributed needs a rank that is lost. It ends the job, also under `survive`."""
+
+    @classmethod
+    def of_call(cls, call: str, reason: str) -> "BrokenCollectiveError":
+        """Return the error for the function of torch.distributed with the name `call`."""
+        return cls(
+            f"`torch.distributed.{call}` needs all ranks as they were started, but {reason}; leave the call out under "
+            "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes, and "
+            "`decentral.node_mesh` has the ranks of one node"
+        )
 
 
 class LinkErrors(AbstractContextManager[None]):

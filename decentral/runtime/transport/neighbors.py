@@ -4,7 +4,7 @@ Exchanges, messages, pushes and responses all report broken links and wrong fram
 Its subclass `SurvivingNeighbors` goes on instead, and fills in the methods that are empty here.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import NamedTuple
 
@@ -16,7 +16,9 @@ from decentral.interface.peer import Payload
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.links import NO_ANSWER, Finish, Link
-from decentral.runtime.transport.survival.notices import ExchangeId
+
+ExchangeId = tuple[int, int]
+"""The round of an exchange, and its number in that round."""
 
 
 class Operation(NamedTuple):
@@ -34,6 +36,8 @@ class Neighbors:
         links: by neighbor. The link to a lost neighbor stays here, closed.
         lost: neighbors that the node goes on without.
         round: the current round; in an asynchronous run, the node's own step.
+        decode: given a payload and its round, returns the numbers that it stands for, for `check_payload`. It raises
+            ValueError if a compressed payload is invalid.
     """
 
     def __init__(self, run: RunInfo, links: Links) -> None:
@@ -42,6 +46,7 @@ class Neighbors:
         self.links = links.by_neighbor
         self.lost: set[int] = set()
         self.round = 0
+        self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
 
     @property
     def is_left_out(self) -> bool:

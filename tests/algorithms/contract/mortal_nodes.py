@@ -10,9 +10,11 @@ from torch import Tensor
 
 from decentral.interface.peer import SENDER_DIED, Effect, Message, Receive, Send
 from decentral.runtime.drivers.driver import PENDING, FinishedStep, GradientFunction, Step, advance_step
-from decentral.runtime.simulator import Scenario, SimulatedLink, SurvivingRoundSimulator, VirtualTime
+from decentral.runtime.simulator import SimulatedLink, VirtualTime
+from decentral.runtime.simulator.cluster import Scenario
 from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.simulator.packets import Packet
+from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
 from decentral.runtime.transport.payload_checks import kind_of
 from decentral.topology.topology import Topology
 

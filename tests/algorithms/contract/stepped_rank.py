@@ -14,7 +14,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
-from decentral.runtime.node import Node
+from decentral.runtime.node_building import build_node
 from decentral.topology.topology import Topology
 
 
@@ -30,7 +30,7 @@ class SteppedRank:
         )  # type: ignore[arg-type]
         method.communicates = False  # so that the node has no guard against spikes
         peer: Any = SimpleNamespace(node=driver.hosted_nodes[0], processor=None, layout=())
-        node = Node(method, torch.zeros(1), peer, driver)
+        node = build_node(method, torch.zeros(1), peer, driver)
         node.prepare = lambda: False  # type: ignore[method-assign]  # a test with failures does that itself
         node.end_step = lambda loss: setattr(node, "loss", loss)  # type: ignore[method-assign]
         given: list[Step] = []

@@ -48,7 +48,7 @@ from tests.algorithms.contract.survivors import (
     surviving,
 )
 from tests.runtime.drivers.rank_drivers import surviving as surviving_rank
-from tests.runtime.transport.survival.deaths import die
+from tests.runtime.survival.protocol.deaths import die
 
 RING = static(nx.Graph([*nx.cycle_graph(6).edges, (0, 3)]))
 KARATE = static(nx.karate_club_graph())

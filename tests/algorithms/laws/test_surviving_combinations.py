@@ -12,7 +12,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.survival.protocol.liveness import Liveness
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.combinations import CHOICES, Section, build_combination, describe
 from tests.algorithms.laws.methods import prepare_run

@@ -17,7 +17,7 @@ from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from decentral.runtime.simulator.outages import Intervals, Outages
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.survival.protocol.liveness import Liveness
 from tests.algorithms.contract.free_runs import even, play_freely
 from tests.algorithms.contract.problems import Quadratics, dense, shipped
 from tests.algorithms.contract.ranks import on_ranks

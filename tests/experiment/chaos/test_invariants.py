@@ -4,7 +4,7 @@ import subprocess
 
 from decentral.experiment.chaos.invariants import find_left_processes, find_one_sided_exchanges, find_wrong_results
 from decentral.experiment.results.comparison import TokenLocation
-from decentral.runtime.transport.survival.edges import LinkRecord
+from decentral.runtime.survival.protocol.edges import LinkRecord
 from tests.experiment.results.metric_rows import row
 
 

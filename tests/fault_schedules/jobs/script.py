@@ -16,7 +16,7 @@ from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd, Reason
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Position
-from decentral.runtime.transport.survival.notices import Standing
+from decentral.runtime.survival.protocol.notices import Standing
 from tests.fault_schedules.jobs.schedule import LOOP_STEPS, LOOPS, PATIENCE_S, SIZE, TIMEOUT_S
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.process import Comeback, Script

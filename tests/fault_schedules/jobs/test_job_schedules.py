@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from decentral.runtime.coordination.quorum import Quorum
-from decentral.runtime.transport.survival.membership import Membership
-from decentral.runtime.transport.survival.notices import LinkRequest, Standing
+from decentral.runtime.survival.protocol.membership import Membership
+from decentral.runtime.survival.protocol.notices import LinkRequest, Standing
+from decentral.runtime.survival.quorum import Quorum
 from tests.fault_schedules.__main__ import check_seed, main
 from tests.fault_schedules.jobs.run import run_schedule
 from tests.fault_schedules.jobs.schedule import PHASES

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.errors import ExcludedNodeError
 from decentral.interface.peer import Peer
-from decentral.runtime.transport.survival.bridges import compute_bridge_weights
+from decentral.runtime.survival.protocol.bridges import compute_bridge_weights
 from tests.algorithms.contract.problems import DIMENSION
 from tests.fault_schedules.methods.catalog import Method, list_methods
 from tests.fault_schedules.methods.invariants import Forgetting, Recovery, Refusals, View

@@ -13,7 +13,7 @@ from decentral.algorithms.mixers.newest_value import NewestValue
 from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.config.registry import METHODS, class_of
-from decentral.runtime.transport.survival.membership import Membership
+from decentral.runtime.survival.protocol.membership import Membership
 from decentral.topology.mixing import Row
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
 from tests.fault_schedules.methods.catalog import choose_method, list_methods

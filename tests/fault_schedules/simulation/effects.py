@@ -28,10 +28,10 @@ from decentral.interface.peer import (
     first_tensors,
     weighted_sum,
 )
+from decentral.runtime.survival.protocol.notices import ExchangeId
 from decentral.runtime.transport.frames import FrameError
 from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.payload_checks import check_alike, check_values, kind_of
-from decentral.runtime.transport.survival.notices import ExchangeId
 from tests.fault_schedules.simulation.links import Delivery, Link, Packet
 from tests.fault_schedules.simulation.observer import Observer
 from tests.fault_schedules.simulation.process import Process, Script

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from decentral.runtime.coordination.ending import Ending
+from decentral.runtime.survival.protocol.liveness import Liveness
 from decentral.runtime.transport.store.replica import Merge, Replica
 from decentral.runtime.transport.store.replicated_store import ReplicatedStore
-from decentral.runtime.transport.survival.liveness import Liveness
 
 if TYPE_CHECKING:
     from tests.fault_schedules.simulation.network import Network

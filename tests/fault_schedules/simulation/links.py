@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from decentral.interface.effects import Payload
-from decentral.runtime.transport.survival.edges import Edge
-from decentral.runtime.transport.survival.notices import Notice
+from decentral.runtime.survival.protocol.edges import Edge
+from decentral.runtime.survival.protocol.notices import Notice
 from tests.fault_schedules.simulation.observer import Observer
 
 if TYPE_CHECKING:

@@ -6,13 +6,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from decentral.errors import ExcludedNodeError
 from decentral.runtime.coordination.meeting import LOOK_S, Meeting, Members, Outcome, Place
-from decentral.runtime.coordination.quorum import Quorum
 from decentral.runtime.coordination.reports import Report, Reports
+from decentral.runtime.survival.protocol.edges import Listener
+from decentral.runtime.survival.protocol.link_policy import RETRY_INTERVAL_S
+from decentral.runtime.survival.protocol.membership import Membership
+from decentral.runtime.survival.protocol.notices import LinkRequest, Rumor
+from decentral.runtime.survival.quorum import Quorum
 from decentral.runtime.transport.links import CLOSED
-from decentral.runtime.transport.survival.edges import Listener
-from decentral.runtime.transport.survival.link_policy import RETRY_INTERVAL_S
-from decentral.runtime.transport.survival.membership import Membership
-from decentral.runtime.transport.survival.notices import NEVER, LinkRequest, Rumor
+from decentral.runtime.transport.state_transfer import NEVER
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Inbox, Link
 from tests.fault_schedules.simulation.observer import Observer

@@ -11,10 +11,9 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, Peer
 from decentral.runtime.coordination.meeting import LOOK_S
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step
-from decentral.runtime.handover import Handover
-from decentral.runtime.node import Node
-from decentral.runtime.transport.survival.liveness import Return
-from decentral.runtime.transport.survival.notices import EVERY_EXCHANGE
+from decentral.runtime.handover import Handover, Return
+from decentral.runtime.node_building import build_node
+from decentral.runtime.survival.protocol.notices import EVERY_EXCHANGE
 from tests.fault_schedules.simulation.effects import Effects
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link
@@ -59,7 +58,7 @@ class Trainer(Process):
     def __init__(self, host: Host, algorithm: Algorithm, x: Tensor, peer: Peer) -> None:
         super().__init__(host)
         self._driver = _Driver(self)
-        self.node = Node(algorithm, x, peer, self._driver)
+        self.node = build_node(algorithm, x, peer, self._driver)
         self._effects = Effects(self, lambda payload: algorithm.decode_payload(payload, x, peer))
         self.takes_part = False
         self._collective: Hashable | None = None  # in which the process waits

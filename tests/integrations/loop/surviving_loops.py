@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import ExponentialLR, MultiStepLR
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.survival.protocol.liveness import Liveness
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.registry_script import REFUSALS

@@ -12,7 +12,7 @@ from decentral.algorithms import TOKEN_METHODS
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.survival.protocol.liveness import Liveness
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import build_wrap_arguments
 from tests.integrations.loop.every_method import WIRE

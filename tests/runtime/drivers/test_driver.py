@@ -16,6 +16,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.collectives import GlooGroup
+from decentral.runtime.transport.neighbors import Neighbors
 from decentral.topology.mixing import Row
 from tests.algorithms.contract.stepped_rank import SteppedRank
 from tests.runtime.drivers.answers import LOSS, no_gradient
@@ -26,7 +27,8 @@ def lockstep() -> Driver:
 
 
 def rank() -> Driver:
-    return SteppedRank(RankDriver(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links(), GlooGroup(lambda: None, 1)), no_gradient)  # type: ignore[return-value]
+    neighbors = Neighbors(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links())
+    return SteppedRank(RankDriver(neighbors, GlooGroup(lambda: None, 1)), no_gradient)  # type: ignore[return-value]
 
 
 DRIVERS = [lockstep, rank]

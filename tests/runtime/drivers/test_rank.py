@@ -19,6 +19,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.messaging.small_vectors import SMALL_BYTES
+from decentral.runtime.transport.neighbors import Neighbors
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.ranks import WIRES, on_ranks
 from tests.algorithms.contract.stepped_rank import SteppedRank, build_rank
@@ -260,7 +261,7 @@ def test_a_frame_of_the_right_length_and_the_wrong_stamp_is_refused(difference: 
         other, round, payload = 1 - world.rank, settings.pop("round"), settings.pop("payload")
         wires = world.build_connector(epoch=0).connect([other])
         run = RunInfo(settings["run"], settings["epoch"], world.rank, 2, PATIENCE_S)
-        driver = SteppedRank(RankDriver(run, wires, world.prepare_groups(0).build_world_group()), gradient)
+        driver = SteppedRank(RankDriver(Neighbors(run, wires), world.prepare_groups(0).build_world_group()), gradient)
         return lost(lambda: exchange(driver, payload, (other,), round))
 
     said = on_ranks(2, work)[0]

@@ -15,8 +15,8 @@ from decentral.runtime.merge import BLOCK, merge_models
 from decentral.runtime.merge.low_digits import count_words, pack_rows, unpack_rows
 from decentral.runtime.transport.messaging import channel
 from tests.algorithms.contract.ranks import on_ranks
+from tests.runtime.survival.protocol.member_jobs import end, fall_silent
 from tests.runtime.transport.groups.linked_pairs import link
-from tests.runtime.transport.survival.member_jobs import end, fall_silent
 
 LARGE = 8 * BLOCK + 7
 LAYOUT = (

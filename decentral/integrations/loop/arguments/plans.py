@@ -41,7 +41,7 @@ from decentral.runtime.ddp.ddp_node import DDPNode
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import NormOverParts, check_method_takes_shares
-from decentral.runtime.node import Node
+from decentral.runtime.node_building import build_node
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
@@ -144,7 +144,7 @@ class GossipPlan(Plan):
         driver.watch.explain = explain_loss
         first_gradient = FirstGradientCheck(driver.coordination.reporter, neighbors if world.speaks_for_job else ())
         with prefix_errors_with_key():
-            node = Node(method, flat.x, peer, driver)
+            node = build_node(method, flat.x, peer, driver)
         node.register_wait_hook(before_wait)
         return RoundRunner(node, flat, self.local, first_gradient, explain_loss)
 

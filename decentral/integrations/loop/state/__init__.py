@@ -7,5 +7,4 @@ new_start.py                 restarts the algorithm from loaded weights, after a
 load_within_round.py         keeps loaded weights, for methods that need no restart
 newest_state.py              brings all nodes to the newest checkpoint that any node has loaded
 shared_state.py              what a node that comes back takes from a neighbor besides the trained parameters
-last_model.py                saves the model if the node that should save it is gone
 """

@@ -4,17 +4,12 @@ The nodes that start a job meet before their first loop of `optimizer.steps`, ea
 node whose checkpoint is lost or older then takes the model, the optimizer and the schedulers from a neighbor, which may
 first have had to take them from its own neighbor. In that case the algorithm's state starts anew at all nodes, since it
 must agree between the two ends of each edge.
-
-A node that comes to a running job with a newer checkpoint takes the lead: it trains on from its own state, and the
-other nodes leave and come back with that state (`survival/link_policy.py`). A checkpoint of the running job itself is
-never newer, even if it stems from a minority that has run ahead.
 """
 
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from secrets import token_hex
 from typing import Any
 
 import networkx as nx
@@ -27,14 +22,15 @@ from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, divide_optimizer
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.patches.schedulers import find_schedulers
-from decentral.runtime.coordination.meeting import Absence, Place
+from decentral.runtime.coordination.meeting import Absence, Outcome, Place
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
+from decentral.runtime.transport.state_offer import fetch_state, offer_state
 
-_CALL = "its first loop of optimizer.steps"
+FIRST_LOOP = "its first loop of optimizer.steps"
+"""Tells the user where a rank waits."""
 
 
 @dataclass(eq=False)
@@ -57,47 +53,13 @@ class NewestState:
         self._coordination = self.driver.coordination
         trains_alone = self.world.size == 1 or (self.rounds.is_plain and not self.rounds.has_one_model)
         self._is_due = not (trains_alone or self.world.returns)  # whether `agree` still has work to do
-        self._job = self._coordination.decide("job", token_hex(8)) if self.world.transport.survive else None
-        self._loaded_step = 0  # of another job's checkpoint
-        self._may_be_newer = self.world.returns  # until this node has joined the others
-        self.rounds.before_return = self._refuse_to_lose_state
 
     def name_job(self) -> dict[str, str]:
         """Return what a saved state needs to have, for `see_load` to know whether it is of the running job."""
-        return {} if self._job is None else {"job": self._job}
+        return {}
 
     def see_load(self, step: int, saved: Mapping[str, Any]) -> None:
         """Note that the script has loaded a state of `decentral.state_dict`, which is at the job's step `step`."""
-        is_of_another_job = self._job is not None and saved.get("job") != self._job
-        self._loaded_step = step if is_of_another_job and not self.rounds.step_count else 0
-
-    def is_newer_than_job(self) -> bool:
-        """Whether this node has yet to join the others, and has a newer checkpoint. Its ranks call this together."""
-        if self._may_be_newer:
-            is_newer = self._loaded_step > 0 and self._loaded_step > self._coordination.read_job_step()
-            self._may_be_newer = not self.world.ranks.any(_CALL, not is_newer)
-        return self._may_be_newer
-
-    def take_lead(self) -> None:
-        """Train on from the checkpoint of a node that `is_newer_than_job`, so that the other nodes follow."""
-        if self.rounds.works_on_request:  # the job's model is in tokens, which this node lacks
-            self._refuse_to_lose_state()
-        self._may_be_newer = False
-        self.model.check_unchanged()
-        self.model.read_parameters()
-        with torch.no_grad():
-            self.rounds.node.take_lead(self._loaded_step)
-        self.rounds.observer.after_return()
-        if self.world.ranks.is_first:
-            line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job goes on"
-            self.world.open_announcements().post_event(line)
-
-    def _refuse_to_lose_state(self) -> None:
-        if self.is_newer_than_job():
-            raise ConfigError(
-                f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, which is newer than the job; "
-                "only a loop of `optimizer.steps` without tokens can pass it on, so start the job anew with this host"
-            )
 
     def agree(self, step: int, scheduler: LRScheduler | None, optimizers: Sequence[Optimizer]) -> int:
         """Bring this node to the newest checkpoint, and return its step. Only the first call has an effect.
@@ -114,19 +76,15 @@ class NewestState:
             return step
         self._is_due = False
         ranks = self.world.ranks
-        has_whole_checkpoint = len(set(ranks.agree(_CALL, step)[0])) == 1
+        has_whole_checkpoint = len(set(ranks.agree(FIRST_LOOP, step)[0])) == 1
         takes_part = ranks.is_first and not self.rounds.step_count
         own_steps = self._gather_steps(step if has_whole_checkpoint else 0) if takes_part else {}
         steps: dict[int, int] = dict(
-            json.loads(ranks.broadcast_bytes(_CALL, json.dumps([*own_steps.items()]).encode()))
+            json.loads(ranks.broadcast_bytes(FIRST_LOOP, json.dumps([*own_steps.items()]).encode()))
         )
-        if self.driver.leave_together() or (steps and self.world.rank not in steps):
-            self._may_be_newer = True
-            self.driver.leave("it has come too late for the start")
+        if not self._start_with(steps):
             return step
         newest = max(steps.values(), default=0)
-        if self.driver.membership is not None:
-            self.driver.membership.update_standing(resumed_step=newest)
         if min(steps.values(), default=0) == newest:
             if not has_whole_checkpoint:
                 raise ConfigError(f"the ranks of node {self.world.rank} have loaded different steps; load one on all")
@@ -134,22 +92,31 @@ class NewestState:
         self._spread(steps, find_schedulers(optimizers) if scheduler is None else [scheduler])
         return newest
 
+    def _start_with(self, steps: Mapping[int, int]) -> bool:  # noqa: ARG002
+        """Return whether this node starts the job with the nodes that have met, whose steps are given."""
+        return True
+
+    def _check_meeting(self, place: Place, outcome: Outcome) -> None:
+        self._coordination.require_all(place, outcome)
+
+    def _give_up(self, failure: str) -> None:
+        """Act on a failure to get the newest state, which `failure` describes."""
+        raise LostNeighborError(f"node {self.world.rank} {failure}; copy that node's checkpoint to it")
+
     def _gather_steps(self, step: int) -> dict[int, int]:
         """Return the step of each node that has come in time; nothing if some node has trained before its loop."""
-        place = Place("start", _CALL, self.world.transport.timeout_s, steps=0)
+        place = Place("start", FIRST_LOOP, self.world.transport.timeout_s, steps=0)
         outcome = self._coordination.meet(place, step)
         if outcome.absence is Absence.PAST:
             return {}
-        if not self.world.transport.survive:
-            self._coordination.require_all(place, outcome)
+        self._check_meeting(place, outcome)
         return outcome.values
 
     def _meet(self, name: str, value: str, nodes: Collection[int]) -> dict[int, str]:
         """Meet some nodes while the newest state is passed on, and return the values of those that have come."""
-        place = Place(name, _CALL, self.world.transport.timeout_s)
+        place = Place(name, FIRST_LOOP, self.world.transport.timeout_s)
         outcome = self._coordination.meet(place, value, nodes)
-        if not self.world.transport.survive:
-            self._coordination.require_all(place, outcome)
+        self._check_meeting(place, outcome)
         return outcome.values
 
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
@@ -208,10 +175,7 @@ class NewestState:
                 raise BrokenLinkError("it has failed")
             state = fetch_state(world.port, offer.encode(), world.rank, self._hand_over(holders), world.notify)
         except (BrokenLinkError, OSError) as error:
-            failure = f"got no state from node {source}: {error}"
-            if not world.transport.survive:
-                raise LostNeighborError(f"node {world.rank} {failure}; copy that node's checkpoint to it") from error
-            self.driver.leave(f"it {failure}")
+            self._give_up(f"got no state from node {source}: {error}")
             return False
         with torch.no_grad():
             self.rounds.round = state.restore(self.rounds.state, holders)[0]

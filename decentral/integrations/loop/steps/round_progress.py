@@ -200,8 +200,7 @@ class RoundProgress(ABC):
         A loop of `optimizer.steps` that runs for a given time sets the limit to its present end.
         """
         self.node.last_round = round
-        # The limit moves while a node is away, and the node can learn the new limit only from a neighbor's state.
-        self.node.needs_handover = round != NO_END
+        self.node.is_timed = round != NO_END
 
     def start_segment(self) -> None:
         """Start a segment if the method is asynchronous and no segment is under way."""

@@ -2,7 +2,7 @@
 
 The loop has one pass (one run of its body) for each gradient that this node has to compute. A script's loops follow
 each other on the job's steps: two calls of `steps(100)` are steps 0 to 99 and 100 to 199. Steps that are done already,
-after a load or after the node has come back, are skipped, so a script can always run from its top.
+as after a load, are skipped, so a script can always run from its top.
 
 With a synchronous method, the job's step is the number of rounds. With an asynchronous method, each node has its own
 pace, and the job's step is the mean of the nodes' steps, which `JobStep` counts. Such a method runs in segments,
@@ -10,25 +10,21 @@ between which no message is in flight; `rounds.drain()` ends a segment.
 
 The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
 
-`session.py` creates one `StepLoop` for each wrapped optimizer, and `GossipOptimizer.steps` returns its `iterate`.
+Each wrapped optimizer has one `StepLoop`, and `GossipOptimizer.steps` returns its `iterate`.
 """
 
-import logging
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
-from copy import deepcopy
-from dataclasses import asdict
 from functools import partial
-from math import isfinite, isnan
+from math import isfinite
 from numbers import Integral, Real
 from time import monotonic
-from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
@@ -40,9 +36,7 @@ from decentral.runtime.coordination.end_request import EndRequest
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd, Reason
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
-from decentral.runtime.node import NO_END
 from decentral.runtime.transport.store.errors import StoreError
 
 
@@ -51,12 +45,14 @@ class StepLoop:
 
     Args:
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
-        take_last_model: loads the job's last model if this node has come back too late; returns whether it did.
 
     Attributes:
-        is_over: whether the job has ended all loops without this node, and the node has taken the job's last model.
+        is_over: whether the job has ended all loops without this node; see `SurvivingLoop`.
         convert_step: returns the step that schedulers are to be at, for the job's step.
     """
+
+    is_over = False
+    _may_skip_steps = False  # whether a synchronous method's step can rise by more than one
 
     def __init__(
         self,
@@ -65,11 +61,8 @@ class StepLoop:
         rounds: RoundProgress,
         list_rounds: Callable[[], Mapping[int, RoundProgress]],
         newest_state: NewestState,
-        take_last_model: Callable[[], bool],
     ) -> None:
         self.newest_state = newest_state
-        self._take_last_model = take_last_model
-        self.is_over = False
         self.convert_step: Callable[[int], int] = int
         self._collectives = CollectiveWatch(driver) if rounds.has_own_pace and world.size > 1 else None
         self._request: EndRequest | None = None  # in a loop that any node may end
@@ -89,13 +82,11 @@ class StepLoop:
         self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
         self._has_found_schedulers = False  # in this call, whose loops share them: the search reads the whole heap
         self._has_left_loop = False  # whether the script has left the last loop early
-        self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
         self._end: LoopEnd | None = None  # the end of the last loop, until the ranks have agreed on its step
         self._has_warned = False
-        self._is_skipping = not world.returns  # for an asynchronous method: True until a loop has steps to take
+        self._is_skipping = True  # for an asynchronous method: True until a loop has steps to take
         self._max_in_node = partial(world.ranks.max, "optimizer.steps")
         self._spent_s = 0.0  # seconds spent in the latest loop, as the node's ranks have last agreed
-        rounds.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
 
     @property
     def calls(self) -> int:
@@ -121,7 +112,7 @@ class StepLoop:
     def skip_to(self, step: int) -> None:
         """Let the job begin at `step`, even without a loaded state. Earlier loops are skipped without a warning."""
         self._has_warned = True
-        if not self._world.returns and step != self.job_step:
+        if step != self.job_step:
             self._move_to(step)
 
     def _move_to(self, step: int) -> None:
@@ -161,11 +152,8 @@ class StepLoop:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job is further along in the script than this node, so that no node waits for it here.
-
-        All ranks of the node must read this together: if one of them is left out of the run, the others leave too.
-        """
-        return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
+        """Whether the job is further along in the script than this node. The node's ranks read this together."""
+        return False
 
     def check_outside(self, action: str) -> None:
         """Raise ConfigError if `action`, a call of all ranks, is made in a loop whose passes differ by rank."""
@@ -244,8 +232,7 @@ class StepLoop:
         self._rounds.check_can_begin()
         if self._rounds.is_in_loop:
             raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
-        with suppress(ExcludedNodeError):  # the node comes back before its first step
-            self.finish_left_loop()
+        self.finish_left_loop()
 
     def agree_on_span(self, steps: int) -> range:
         """Return the job's steps for which this call stands. A node that is behind learns them from the job."""
@@ -302,7 +289,7 @@ class StepLoop:
     ) -> Iterator[int]:
         rounds = self._rounds
         self._calls += 1
-        if self._is_stopped or self._calls < self._budget.call:  # or the node has come back to a later loop
+        if self._is_stopped or self._calls < self._budget.call:  # or the job is in a later loop
             return
         self._open(steps, seconds, scheduler, optimizers)
         rounds.is_in_loop = True
@@ -324,7 +311,7 @@ class StepLoop:
 
     def _warn_of_lost_step(self, optimizer: Optimizer) -> None:
         """Warn if the first loop begins at step 0 with an optimizer that has trained, as after a script's resume."""
-        is_new_job = not (self._calls or self.job_step or self._world.returns)
+        is_new_job = not (self._calls or self.job_step)
         if is_new_job and not self._has_warned and has_stepped(optimizer):
             self._warn(
                 "`optimizer.steps` begins at step 0, although the optimizer has the state of earlier steps; to resume, "
@@ -334,33 +321,33 @@ class StepLoop:
     def _open(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
     ) -> None:
-        """Begin a loop: create its budget unless a neighbor has supplied it, and find the schedulers."""
-        rounds = self._rounds
+        """Begin a loop: create its budget unless it has one, and find the schedulers."""
         step = self.job_step
         if self._calls > self._budget.call:
             start = step if steps is None else self._find_next_start()
             end = start + (1 if steps is None else steps)
             self._budget = Budget(self._calls, start, end, first=step, seconds=seconds)
             self._began = monotonic()
-            span = self._get_span()
-            if steps and step >= span.stop and not self._has_warned and not rounds.has_just_returned:
-                self._warn(
-                    f"optimizer.steps({len(span)}) stands for steps {span.start} to {span.stop - 1}, and the loaded "
-                    f"state has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
-                )
+            if steps:
+                self._warn_if_done(step)
         if not self._has_found_schedulers:
             self._find_schedulers(scheduler, optimizers, step)
         self._skipped_passes.begin_loop()
-        began = self._began  # the kept states include this loop's own, whose load would set the clock back
-        for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
-            rounds.shared[name].load_state_dict(state)
-        self._kept = {}
-        self._began = began
-        if not self._driver.leave_together():
-            rounds.observer.before_loop()
+        self._before_passes()
+
+    def _warn_if_done(self, step: int) -> None:
+        span = self._get_span()
+        if step >= span.stop and not self._has_warned:
+            self._warn(
+                f"optimizer.steps({len(span)}) stands for steps {span.start} to {span.stop - 1}, and the loaded "
+                f"state has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
+            )
+
+    def _before_passes(self) -> None:
+        self._rounds.observer.before_loop()
 
     def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
-        may_jump = self._rounds.has_own_pace or self._world.transport.survive
+        may_jump = self._rounds.has_own_pace or self._may_skip_steps
         self._schedulers = LoopSchedulers(named, optimizers, self.convert_step(step), may_jump=may_jump)
         self._has_found_schedulers = True
         if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
@@ -376,76 +363,40 @@ class StepLoop:
 
     def _has_step(self) -> bool:
         """Prepare the next step; return False once the job has spent the budget, and nothing is in flight."""
-        rounds = self._rounds
-        while not rounds.is_running:
-            self._update_schedulers()
-            if self.newest_state.is_newer_than_job():
-                if self._budget.seconds is None and self.job_step >= self._budget.end:
-                    return False
-                self.newest_state.take_lead()
-                self._is_skipping = False
-            is_timed = self._budget.seconds is not None and not rounds.is_asynchronous
-            rounds.admit_until(self._budget.end if is_timed else NO_END)
-            try:
-                has_returned = rounds.prepare()
-            except ExcludedNodeError:
-                self.is_over = self._take_last_model()
-                if not self.is_over:
-                    raise
-                return False
-            if has_returned:
-                if self._calls < self._budget.call:
-                    self._keep_shared_state()
-                    return False
-                self._update_schedulers()
-            try:
-                return self._has_asynchronous_step() if rounds.is_asynchronous else self._has_round()
-            except ExcludedNodeError:  # the node comes back in `prepare`
-                if is_timed:
-                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
-        return True
+        if self._rounds.is_running:
+            return True
+        self._update_schedulers()
+        return self._has_budget()
 
-    def _keep_shared_state(self) -> None:
-        """Copy the shared states, which `_open` restores when the script has reached the job's loop."""
-        shared = self._rounds.shared
-        self._kept = {name: deepcopy(holder.state_dict()) for name, holder in shared.items()}
+    def _has_budget(self) -> bool:
+        return self._has_asynchronous_step() if self._rounds.is_asynchronous else self._has_round()
 
     def _has_round(self) -> bool:
         """Return whether the budget allows a further round of a synchronous method."""
         budget = self._budget
         round = self._rounds.round
-        if self._agree_on_stop(round):
-            return False
         if (request := self._request) is not None:
             is_due = self._world.ranks.is_first and request.is_due(round)
             budget.end = min(budget.end, round) if self._max_in_node(is_due) else budget.end
         if budget.seconds is None:
             return round < budget.end
-        clocks = [[self._agree_on_spent_s()]]
+        own_s = self._agree_on_spent_s()
         if round >= budget.end:
             # All nodes must end in one round: they compare clocks whenever about half of the time left has passed.
-            # After a LostMeetingError, each node ends by its own clock.
-            with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostMeetingError):
-                clocks = self._driver.gather({self._world.rank: clocks[0]})
-            spent_s = self._max_in_node(max(clock[0] for clock in clocks if not isnan(clock[0])))
+            spent_s = self._max_in_node(max(self._gather_clocks(own_s)))
             rounds_done = round - budget.first
             if spent_s < budget.seconds:
                 rounds_left = rounds_done * (budget.seconds / spent_s - 1)  # at the pace so far
                 budget.end = round + max(1, min(rounds_done, int(rounds_left / 2)))
         return round < budget.end
 
-    def _agree_on_stop(self, round: int) -> bool:
-        """Return whether the nodes of a synchronous method have agreed to stop before a round, for `decentral stop`."""
-        membership = self._driver.membership
-        if membership is None:
-            return False
-        is_agreed = False
-        if self._world.ranks.is_first:
-            if self._coordination.is_stop_requested:
-                membership.agreement.propose(round)
-            is_agreed = membership.agreement.begin_round(round, 2 * self._world.transport.patience_s)
-        self._is_stopped = bool(self._max_in_node(is_agreed))
-        return self._is_stopped
+    def _gather_clocks(self, own_s: float) -> list[float]:
+        """Return the seconds that each node has spent in the loop."""
+        return [spent_s for (spent_s,) in self._driver.gather({self._world.rank: [own_s]})]
+
+    def _is_stop_requested(self) -> bool:
+        """Whether `decentral stop` has asked a job with an asynchronous method to end."""
+        return False
 
     def _has_asynchronous_step(self) -> bool:
         """Return whether the budget allows a further step of an asynchronous method; if not, end the loop."""
@@ -465,7 +416,7 @@ class StepLoop:
             has_budget_left = self._agree_on_spent_s() < budget.seconds
         if self._request is not None and self._max_in_node(self._request.is_posted):
             has_budget_left = False
-        is_stopping = self._world.transport.survive and self._max_in_node(self._coordination.is_stop_requested)
+        is_stopping = self._is_stop_requested()
         if has_budget_left and not is_stopping:
             return True
         total = self._total
@@ -539,8 +490,7 @@ class StepLoop:
         self._close(is_complete=False)
         self._budget.end = planned_end  # other ranks may still reach the planned end
         if self._announce_end(Reason.LEFT):
-            with suppress(ExcludedNodeError):  # the node comes back before its next step
-                self.finish_left_loop()
+            self.finish_left_loop()
 
     def _close(self, *, is_complete: bool) -> None:
         """Record where the loop has ended; `is_complete` is False after a `break` or an error."""
@@ -558,39 +508,3 @@ class StepLoop:
         self._step_count = rounds.step_count
         self._has_left_loop = not is_complete
         rounds.is_in_loop = False
-        rounds.admit_until(NO_END)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the budget, the time spent and the schedulers' states, for a node that comes back."""
-        done = self._budget.done if self._total is None else self._total.steps
-        return {
-            "budget": asdict(self._budget) | {"done": done},
-            "step": self.job_step,
-            "spent_s": monotonic() - self._began,
-            "schedulers": self._schedulers.list_states(),
-        }
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Go on from a neighbor's `state_dict`, unless the neighbor is still in an earlier loop."""
-        budget = Budget(**state_dict["budget"])
-        if self._calls == 0 and self._world.returns and budget.call == 0:
-            line = f"node {self._world.rank} comes back in a loop that counts its own steps"
-            line += ", and will outlast the others; write `for step in optimizer.steps(n)`"
-            log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
-        if budget.call < self._calls:
-            self._check_not_ahead(state_dict["step"])
-            return
-        self._budget = budget
-        self._began = monotonic() - state_dict["spent_s"]
-        self._end = None
-        is_timed = budget.seconds is not None and not self._rounds.is_asynchronous
-        self._rounds.admit_until(budget.end if is_timed else NO_END)
-        self._stop_counting()
-        self._schedulers.load_states(state_dict["schedulers"])
-
-    def _check_not_ahead(self, step: int) -> None:
-        """Raise ExcludedNodeError if this node has run ahead in a minority, into a loop that begins after `step`."""
-        if step + self._world.size < self._budget.start:
-            line = f"its script is past step {self._budget.start}, and the job is at step {step}"
-            self._driver.leave(line)
-            raise ExcludedNodeError(f"node {self._world.rank} cannot come back: {line}; start it again")

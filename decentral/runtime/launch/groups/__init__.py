@@ -8,7 +8,6 @@ Begin with `process_groups.py` for the groups that decentral uses, and with `def
     run_group.py              torch's default group for one run of an experiment
     node_group.py             torch's groups and device meshes within one node
     default_group.py          torch's default group, for a script's own calls of torch.distributed
-    guarded_collectives.py    keeps those calls from hanging when a rank is lost
     address_backend.py        makes torch's gloo listen at the address of this rank's links
     nccl_on_demand.py         makes torch's NCCL connect at its first use, on the GPU that the script has chosen
 """

@@ -3,25 +3,28 @@
 With that group, `DistributedSampler`, `all_reduce` and `barrier` work beside decentral under every launcher. A script
 may also call `init_process_group` itself, before or after `decentral.init`; the script's group then is the default.
 
-Under `survive`, all groups are guarded (`guarded_collectives.py`). A process that was started again gets a group that
-knows its rank and size, and is connected to nobody. That group has the store of the node, so the node's ranks can still
-make groups among themselves.
+Under `survive`, all groups are guarded (`survival/guarded_collectives.py`). A process that was started again gets a
+group that knows its rank and size, and is connected to nobody. That group has the store of the node, so the node's
+ranks can still make groups among themselves.
 """
 
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
 from decentral.errors import ConfigError
 from decentral.patches.distributed_calls import list_operations, name_running_call, replace_function
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
-from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError, CollectiveGuard
 from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.link_errors import BrokenCollectiveError
+
+if TYPE_CHECKING:
+    from decentral.runtime.survival.guarded_collectives import CollectiveGuard
 
 UNCONNECTED = "unconnected"
 """Backend of the default group in a process that was started again."""
@@ -102,7 +105,11 @@ class DefaultGroup:
         self._world = world
         self._implicit_group: Any = None  # the group that this object has created, until the script asks for a group
         self._original_init: Callable[..., None] = dist.init_process_group
-        self._guard = CollectiveGuard(world, node_ranks) if world.transport.survive and world.size > 1 else None
+        self._guard: CollectiveGuard | None = None
+        if world.transport.survive and world.size > 1:
+            from decentral.runtime.survival import guarded_collectives
+
+            self._guard = guarded_collectives.CollectiveGuard(world, node_ranks)
         if self._node_store is not None and dist.is_initialized() and dist.get_backend() == UNCONNECTED:
             dist.destroy_process_group()  # the script has made it before there was a node
             _init_unconnected(world.rank, world.size, self._node_store)
@@ -165,7 +172,7 @@ class DefaultGroup:
         calls = self._world.store.add(f"default groups of/{self._world.rank}", 1)
         return self._world.open_store(f"default group/{calls - 1}")
 
-    def _init_guarded(self, guard: CollectiveGuard) -> None:
+    def _init_guarded(self, guard: "CollectiveGuard") -> None:
         """Hand the implicit group to the script, or create a group: over gloo, since NCCL's waits cannot be ended."""
         world = self._world
         call = "init_process_group"

@@ -9,11 +9,22 @@ from dataclasses import replace
 import networkx as nx
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from decentral.runtime.launch.supervision.survival import connect_again
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.groups.graph_group import GraphGroup
 from decentral.runtime.transport.groups.linked_group import LinkedGroup
 from decentral.runtime.transport.groups.spanning_tree import choose_parents
+
+
+def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
+    """Return further links to some neighbors, over shared memory or TCP, where closing a link ends a wait on it.
+
+    Args:
+        connector: makes links; it must have a port.
+        purpose: a name that keeps the keys of these links apart in the store.
+    """
+    name = "auto" if connector.transport in ("nccl", "mpi") else connector.transport
+    connector = replace(connector, store=PrefixStore(purpose, connector.store), transport=name, backend=None)
+    return connector.connect(neighbors) if neighbors else connector.connect_nobody()
 
 
 def link_tree(

@@ -22,6 +22,8 @@ STARTED_BY = "DECENTRAL_STARTED_BY"
 """Variable with the id of the parent process, in ranks that decentral itself starts, checks and reports on."""
 SUPERVISED_SCRIPT = "DECENTRAL_SUPERVISED_SCRIPT"
 """Variable that is set in the ranks of `decentral supervise`."""
+SOCKET_VARIABLE = "DECENTRAL_SUPERVISOR"
+"""Environment variable that gives a supervisor's ranks the path of the socket."""
 SUPERVISED_ALONE = "DECENTRAL_SUPERVISED_ALONE"
 """Variable that is set in a rank with a supervisor to itself. If that supervisor dies, only this node is lost."""
 

@@ -4,21 +4,23 @@ import json
 from dataclasses import replace
 from functools import cache, partial
 from socket import gethostname
+from typing import TYPE_CHECKING
 
 from decentral.errors import ConfigError
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
-from decentral.runtime.launch.nodes.lifeline import Lifeline, meet_node
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.media.gloo import create_gloo_device
 from decentral.runtime.transport.media.mpi_context import MPIContext
-from decentral.runtime.transport.store.operations import select_part
-from decentral.runtime.transport.survival.liveness import announce_ranks_per_node, name_part
+from decentral.runtime.transport.store.operations import name_part, select_part
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+
+if TYPE_CHECKING:
+    from decentral.runtime.survival.lifeline import Lifeline
 
 
 def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None, *, is_patient: bool = False) -> World:
@@ -101,7 +103,7 @@ def _check_transport(job: World) -> None:
         raise ConfigError("found ranks_per_node with transport.emulate, which gives each rank a line; leave one out")
 
 
-def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None]:
+def _connect_node(job: World, count: int) -> tuple[GroupBuilder, "Lifeline | None"]:
     """Meet the other ranks of this node. Return the builder of their process groups, and under `survive` a lifeline.
 
     The lifeline ends all ranks of the node when one of them is lost, because their process groups cannot go on.
@@ -109,7 +111,8 @@ def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None
     node, index = divmod(job.rank, count)
     lifeline = None
     if job.transport.survive:
-        announce_ranks_per_node(job.store, count)
+        from decentral.runtime.survival.lifeline import meet_node
+
         store, lifeline = meet_node(job.store, job.port, job.rank, count, job.transport)
         is_one_host = True  # `meet_node` only finds ranks of the same host
     else:

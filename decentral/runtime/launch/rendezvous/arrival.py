@@ -1,29 +1,32 @@
 """The steps by which a rank enters its job: it meets the other ranks, is admitted, and chooses where to listen.
 
-`World.join` calls `apply_supervisor_settings` and then `arrive`.
+`World.join` calls `find_supervisor`, `apply_supervisor_settings` and `arrive`, in this order.
 """
 
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import ConfigError
-from decentral.runtime.launch.launchers.detection import SUPERVISED_SCRIPT, LaunchedRank
+from decentral.runtime.launch.launchers.detection import SOCKET_VARIABLE, SUPERVISED_SCRIPT, LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import Settings, admit
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
 from decentral.runtime.launch.rendezvous.meeting import Meeting, get_named_interface, meet
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.authentication import warn_of_short_secret
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.own_port import OwnPort
+
+if TYPE_CHECKING:
+    from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,7 @@ class Arrival:
         link_address: where gloo and NCCL listen.
         close: frees the port, unless it belongs to the rank's supervisor.
         keeper: the process that hosts `store`, if this rank has started one.
+        returns: whether the rank joins a job that is already running.
     """
 
     store: Store
@@ -46,12 +50,23 @@ class Arrival:
     link_address: LinkAddress
     close: Callable[[], None]
     keeper: StoreKeeper | None = None
+    returns: bool = False
+
+
+def find_supervisor(timeout_s: float) -> "SupervisorClient | None":
+    """Return the client of this process's supervisor; None if it has none."""
+    path = os.environ.get(SOCKET_VARIABLE)
+    if not path:
+        return None
+    from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
+
+    return SupervisorClient(path, timeout_s)
 
 
 def apply_supervisor_settings(
     launched: LaunchedRank,
     transport: Transport,
-    supervisor: SupervisorClient | None,
+    supervisor: "SupervisorClient | None",
     max_nodes: int | None,
     ranks_per_node: int,
 ) -> tuple[LaunchedRank, Transport]:
@@ -84,7 +99,7 @@ def arrive(
     transport: Transport,
     digest: int,
     settings: Settings | None,
-    supervisor: SupervisorClient | None,
+    supervisor: "SupervisorClient | None",
     mpi_context: MPIContext | None,
 ) -> Arrival:
     """Meet the other ranks. All ranks that start the job call this together.
@@ -102,26 +117,52 @@ def arrive(
     starting_ranks = transport.list_starting_nodes(launched.size)
     if launched.rank == starting_ranks[0]:
         warn_of_short_secret()
-    if transport.survive and supervisor is None:  # this process keeps a replica of the store itself
-        from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
-
-        job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
-        admit(job.store, launched.rank, starting_ranks, digest, settings)
-        met_at, _ = job.describe_host()
-        link_address = choose_link_address(launched, transport, Meeting(job.store, ""), met_at)
-        return Arrival(job.store, job.store, job.calls, link_address, job.close)
-    if transport.survive and supervisor is not None:
-        meeting = Meeting(supervisor.store, "")  # the supervisors have met already
-    else:
-        meeting = _meet_at_store(launched, transport, mpi_context)
+    if transport.survive:
+        return _arrive_at_replica(launched, transport, digest, settings, supervisor)
+    meeting = _meet_at_store(launched, transport, mpi_context)
     admit(meeting.store, launched.rank, starting_ranks, digest, settings)
     if supervisor is not None:
         met_at, _ = supervisor.describe_host()
         link_address = choose_link_address(launched, transport, meeting, met_at)
-        return Arrival(meeting.store, supervisor.store, supervisor, link_address, lambda: None, meeting.keeper)
+        return Arrival(meeting.store, supervisor.store, supervisor, link_address, _keep_port, meeting.keeper)
     link_address = choose_link_address(launched, transport, meeting)
     port = OwnPort(_choose_place(launched, transport, link_address), meeting.store)
     return Arrival(meeting.store, meeting.store, port, link_address, port.close, meeting.keeper)
+
+
+def _arrive_at_replica(
+    launched: LaunchedRank,
+    transport: Transport,
+    digest: int,
+    settings: Settings | None,
+    supervisor: "SupervisorClient | None",
+) -> Arrival:
+    """Enter a job with `survive`, whose store has a replica in each supervisor, or in each rank that has none."""
+    from decentral.runtime.survival.protocol.liveness import was_linked
+
+    store: Store
+    port: Port
+    if supervisor is None:
+        from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
+
+        job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
+        store = job.store
+        port = job.calls
+        close = job.close
+        describe_host = job.describe_host
+    else:  # the supervisors have met already
+        store = supervisor.store
+        port = supervisor
+        close = _keep_port
+        describe_host = supervisor.describe_host
+    admit(store, launched.rank, transport.list_starting_nodes(launched.size), digest, settings)
+    met_at, _ = describe_host()
+    link_address = choose_link_address(launched, transport, Meeting(store, ""), met_at)
+    return Arrival(store, store, port, link_address, close, returns=was_linked(store, launched.rank))
+
+
+def _keep_port() -> None:
+    """Do nothing, since the port belongs to the rank's supervisor."""
 
 
 def _meet_at_store(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:

@@ -6,5 +6,4 @@ stalls                                how it finds a rank that stands still
 job_store, places, host_memory        the job's store, who runs which rank, and what a host remembers of both
 supervisor_socket, script_store       how ranks reach their supervisor, and torch's own store
 status_service                        answers `decentral status` and `decentral stop`
-survival, leaving                     in a rank: going on without others, and ending before them
 """

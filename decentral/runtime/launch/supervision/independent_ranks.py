@@ -23,7 +23,6 @@ from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.launch.nodes.counting import list_ranks, name_rank
-from decentral.runtime.launch.nodes.lifeline import ENDED_WITH_NODE
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.supervision.child_processes import (
     END_S,
@@ -36,7 +35,8 @@ from decentral.runtime.launch.supervision.child_processes import (
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import Claims, count_places
 from decentral.runtime.launch.supervision.stalls import StallWatch
-from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, read_ranks_per_node, was_linked
+from decentral.runtime.survival.lifeline import ENDED_WITH_NODE
+from decentral.runtime.survival.protocol.liveness import Liveness, are_all_linked, read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import Address
 
 LOOK_EVERY_S = 0.05

@@ -25,18 +25,19 @@ from decentral.runtime.coordination.reporter import REPORT_EVERY_S
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.status import StatusBoard
+from decentral.runtime.launch.launchers.detection import SOCKET_VARIABLE
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST, Settings, check_experiment, runs_experiment
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.script_store import ScriptStore
 from decentral.runtime.launch.supervision.status_service import serve_status
-from decentral.runtime.launch.supervision.supervisor_socket import SOCKET_VARIABLE, RankServer
+from decentral.runtime.launch.supervision.supervisor_socket import RankServer
+from decentral.runtime.survival.protocol.liveness import read_ranks_per_node, was_linked
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.media.interfaces import list_addresses
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.mesh import Mesh
 from decentral.runtime.transport.store.operations import read_values
 from decentral.runtime.transport.store.replicated_store import ReplicatedStore
-from decentral.runtime.transport.survival.liveness import read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place, is_loopback
 from decentral.runtime.transport.tcp.calls import Calls
 from decentral.runtime.transport.tcp.endpoint import Endpoint, Hello

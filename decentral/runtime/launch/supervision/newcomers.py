@@ -10,8 +10,8 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.survival.protocol.liveness import Liveness
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
-from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.tcp.addresses import Address
 
 _LOOK_S = 0.25

@@ -15,8 +15,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.errors import ConfigError
 from decentral.runtime.launch.supervision.host_memory import FOLDER
 from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.survival.protocol.liveness import Liveness
 from decentral.runtime.transport.store.operations import read_number
-from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.tcp.listener import SILENT_S
 
 NEWS_S = 2.0

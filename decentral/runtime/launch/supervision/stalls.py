@@ -6,7 +6,7 @@ from time import monotonic
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.coordination.reports import Activity, Report, Reports
-from decentral.runtime.transport.survival.liveness import read_ranks_per_node
+from decentral.runtime.survival.protocol.liveness import read_ranks_per_node
 
 _BUSY = Activity.TRAINING, Activity.EVALUATING
 

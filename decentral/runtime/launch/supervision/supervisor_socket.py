@@ -6,7 +6,6 @@ so they close when the rank dies, and the rank's bytes never pass through the su
 """
 
 import json
-import os
 import select
 import socket
 from collections.abc import Callable, Sequence
@@ -26,8 +25,6 @@ from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedS
 from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd, fill_buffer
 
-SOCKET_VARIABLE = "DECENTRAL_SUPERVISOR"
-"""Environment variable that gives a supervisor's ranks the path of the socket."""
 _SIZE = Struct("<I")  # the length of the JSON that follows it in a message
 _MAX_FILES = 64  # file descriptors in one message
 _ACCEPT_PAUSE_S = 0.1
@@ -197,12 +194,6 @@ class SupervisorClient:
         self._path = path
         self._idle: list[socket.socket] = []
         self.store = ReplicatedStore(self, timeout_s)
-
-    @classmethod
-    def find(cls, timeout_s: float) -> "SupervisorClient | None":
-        """Return the client of this process's supervisor; None if it has none."""
-        path = os.environ.get(SOCKET_VARIABLE)
-        return cls(path, timeout_s) if path else None
 
     def _connect(self) -> socket.socket:
         connection = close_in_forks(socket.socket(socket.AF_UNIX))

@@ -4,7 +4,6 @@ collectives.py           the interfaces `ProcessGroup` and `WorldGroup`, and the
 shared_memory_group.py   ranks on one host, with `barrier.py`
 linked_group.py          nodes that all have TCP links to each other
 graph_group.py           nodes that have only the edges of their graph, along a `spanning_tree.py`
-surviving_group.py       the same among the living nodes, under `survive`
 node_ranks.py            the ranks of one node
 gather.py                the effect `Gather`, over any of these groups
 tree_messages.py         messages up and down a tree, for checkpoints

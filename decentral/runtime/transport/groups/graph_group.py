@@ -29,10 +29,10 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.control_links import NO_DATA, ControlLink
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.groups.spanning_tree import Adjacency, Tree, TreeSum, find_tree, split_into_pieces
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
-from decentral.runtime.transport.survival.control_links import NO_DATA, ControlLink
 
 LOOK_S = 0.05
 """Seconds that a node waits for messages, before it looks again at the state of its links."""

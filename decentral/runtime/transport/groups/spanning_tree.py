@@ -10,7 +10,7 @@ import networkx as nx
 import torch
 from torch import Tensor
 
-from decentral.runtime.transport.survival.control_links import NO_DATA, PIECE_BYTES
+from decentral.runtime.transport.control_links import NO_DATA, PIECE_BYTES
 
 _CHILDREN = 2
 TREE_PIECES = 16

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.control_links import ControlLink
 from decentral.runtime.transport.groups.spanning_tree import split_into_pieces
 from decentral.runtime.transport.links import FOR_EVER_S
-from decentral.runtime.transport.survival.control_links import ControlLink
 
 _DELIVERY_S = 5.0  # `close` waits at most so long for a silent neighbor
 

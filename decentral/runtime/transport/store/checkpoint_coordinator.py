@@ -11,7 +11,7 @@ Then:
 Listeners answer while their node computes or waits for a neighbor, so no node waits for another node's round; it may be
 held up between two rounds for the milliseconds of the exchange. Nodes may be any number of rounds apart, so this works
 for every graph and every algorithm. It needs no store, which ends with torchrun when that passes on a SIGTERM.
-It cannot do without any node; `survival/round_agreement.py` can, and says what it gives up for that.
+It cannot do without any node; `RoundAgreement` can, and says what it gives up for that.
 """
 
 from collections import defaultdict

@@ -44,6 +44,11 @@ def decide(store: Store, key: str, value: T) -> T:
     return decided
 
 
+def name_part(index: int) -> str:
+    """Return the name of the part of the job's store that belongs to the ranks with this index in their nodes."""
+    return f"part/{index}"
+
+
 def select_part(store: Store, name: str) -> Store:
     """Return a named part of a store. The part keeps working after the caller has dropped the store itself.
 

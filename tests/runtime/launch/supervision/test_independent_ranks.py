@@ -22,7 +22,7 @@ from decentral.runtime.launch.supervision import independent_ranks
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.survival.liveness import Liveness, announce_linked
+from decentral.runtime.survival.protocol.liveness import Liveness, announce_linked
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -9,7 +9,7 @@ from torch.distributed import TCPStore
 from decentral.errors import ConfigError
 from decentral.runtime.launch.supervision import places
 from decentral.runtime.launch.supervision.places import Claims, announce_start, count_places, open_places
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.survival.protocol.liveness import Liveness
 from decentral.runtime.transport.tcp import endpoint
 from tests.runtime.transport.tcp.endpoints import PATIENCE_S, open_job, wait_until
 

@@ -13,11 +13,11 @@ import torch
 from decentral.errors import LostMeetingError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.control_links import PIECE_BYTES, ControlLink
 from decentral.runtime.transport.groups.spanning_tree import choose_parents, split_into_pieces
-from decentral.runtime.transport.survival.control_links import PIECE_BYTES, ControlLink
 from tests.algorithms.contract.ranks import on_ranks
+from tests.runtime.survival.protocol.member_jobs import KilledError, end, fall_silent
 from tests.runtime.transport.groups.linked_pairs import link
-from tests.runtime.transport.survival.member_jobs import KilledError, end, fall_silent
 from tests.support.combinations import for_each_row
 
 pytestmark = pytest.mark.timeout(60)

@@ -17,7 +17,7 @@ from torch import Tensor
 from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.interface.peer import AllReduce, Collect, Exchange, ExchangeMessages, LossAndGradient, Post
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.driver_building import _connect
+from decentral.runtime.launch.driver_building import _PlainBuilder
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import FrameError, Header
@@ -225,7 +225,8 @@ def test_links_are_begun_color_by_color() -> None:
     """Edges of one color run at once, so the ring of four takes two turns; ascending edges would take three."""
 
     def work(world: World) -> list[int]:
-        wires = _connect(world, Topology.static("test", nx.cycle_graph(4), "metropolis"), epoch=0, largest=0)
+        builder = _PlainBuilder(world, Topology.static("test", nx.cycle_graph(4), "metropolis"), epoch=0)
+        wires = builder.connect(largest=0, pushed=0, has_exchanges=True)
         order = [*wires.groups[0].links]
         wires.close()
         return order

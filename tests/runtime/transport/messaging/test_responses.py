@@ -23,8 +23,8 @@ from decentral.runtime.transport.frames import (
 )
 from tests.algorithms.contract.ranks import on_ranks
 from tests.runtime.drivers.rank_drivers import PATIENCE_S, rank_driver, surviving
+from tests.runtime.survival.protocol.deaths import die
 from tests.runtime.transport.messaging.echoes import BYTES, CONTENT, Echoes, drain, run_two_segments, wait_until
-from tests.runtime.transport.survival.deaths import die
 from tests.support.mpirun import mpirun
 
 pytestmark = pytest.mark.timeout(120)

@@ -10,9 +10,9 @@ import pytest
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.control_links import PIECE_BYTES
 from decentral.runtime.transport.store import checkpoint_coordinator
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
-from decentral.runtime.transport.survival.control_links import PIECE_BYTES
 from tests.algorithms.contract.ranks import on_ranks
 
 

@@ -1,0 +1,70 @@
+"""What a script's job does when a node fails. The session chooses one policy, and asks it wherever the two differ."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+import networkx as nx
+from torch.optim import Optimizer
+
+from decentral.integrations.loop.crash_report import CrashReport
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.state.newest_state import NewestState
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+
+
+class FailFast:
+    """The policy of a job that ends with its first failure. `Survival` replaces it under `survive`.
+
+    Attributes:
+        crash_report: the class that reports a script's uncaught error.
+    """
+
+    crash_report = CrashReport
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+
+    def check_wrap(self) -> None:
+        """Raise ConfigError if the job cannot wrap a further model."""
+
+    def check_neighbors(self) -> None:
+        """Raise ConfigError if the job cannot use `decentral.neighbors`."""
+
+    def build_loop(
+        self,
+        driver: RankDriver,
+        model: FlatModel,
+        optimizer: Optimizer,
+        rounds: RoundProgress,
+        graph: nx.Graph | None,
+        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+    ) -> StepLoop:
+        """Return what runs `optimizer.steps` for a model; see `NewestState` and `StepLoop` for the arguments."""
+        newest_state = NewestState(self.world, driver, model, optimizer, rounds, graph)
+        return StepLoop(self.world, driver, rounds, list_rounds, newest_state)
+
+    def share_state(self, model: FlatModel, optimizer: Optimizer, rounds: RoundProgress) -> None:
+        """Add to `rounds.shared` what other nodes may need of this one; raise ConfigError if it cannot be sent."""
+
+    def add_model(self, wrapped: WrappedModel) -> None:
+        """Note that `wrap` has succeeded."""
+
+    def should_save(self) -> bool:
+        """Return whether this rank is the one to save the job's model; see `decentral.should_save`."""
+        return self.world.speaks_for_job
+
+    def close_model(self, wrapped: WrappedModel, why: str) -> None:
+        """Close a wrapped model; `why` says why no further step can be taken."""
+        wrapped.close(why)
+
+    def see_error(self, error: BaseException, models: Sequence[WrappedModel]) -> None:
+        """Note that the script ends by an error, before its models are closed."""
+
+    def see_end(self, wrapped: WrappedModel) -> None:
+        """Note that the script ends, with or without an error, before a model is closed."""
+
+    def rescue_model(self) -> None:
+        """After all models are closed, keep the job's model from being lost with the rank that was to save it."""

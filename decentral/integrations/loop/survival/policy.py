@@ -1,0 +1,93 @@
+"""The policy of a script's job under `survive`: the other nodes go on without a failed one, and take it back."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import networkx as nx
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.failure_policy import FailFast
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.survival.crash_report import SurvivingCrashReport
+from decentral.integrations.loop.survival.early_exit import leave_if_early
+from decentral.integrations.loop.survival.last_model import LastModel, keep_last_model, take_last_model
+from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
+from decentral.integrations.loop.survival.step_loop import SurvivingLoop
+from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.handover import OPTIMIZER, UNTRAINED
+from decentral.runtime.launch.world import World
+from decentral.runtime.survival.driver import SurvivingDriver
+from decentral.runtime.survival.leaving import leave_on_trouble, report_minority
+
+
+class Survival(FailFast):
+    """Lets a job that trains one model go on when nodes fail. `FailFast` documents the methods."""
+
+    crash_report = SurvivingCrashReport
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._last_model = LastModel(world)
+
+    def check_wrap(self) -> None:
+        if self._last_model.health is not None:
+            raise ConfigError(
+                "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
+                "into one module, and wrap it once with a list of the optimizers; or leave `survive` out"
+            )
+
+    def check_neighbors(self) -> None:
+        raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
+
+    def build_loop(
+        self,
+        driver: RankDriver,
+        model: FlatModel,
+        optimizer: Optimizer,
+        rounds: RoundProgress,
+        graph: nx.Graph | None,
+        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+    ) -> SurvivingLoop:
+        world = self.world
+        newest_state = SurvivingNewestState(world, driver, model, optimizer, rounds, graph)
+        take_model = partial(take_last_model, world, model)
+        return SurvivingLoop(world, _narrow(driver), rounds, list_rounds, newest_state, take_model)
+
+    def share_state(self, model: FlatModel, optimizer: Optimizer, rounds: RoundProgress) -> None:
+        optimizer_part = divide_optimizer(optimizer, model)
+        check_shareable(OPTIMIZER, optimizer_part, model.x)
+        untrained = UntrainedTensors(model)
+        check_shareable(UNTRAINED, untrained, model.x)
+        rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
+
+    def add_model(self, wrapped: WrappedModel) -> None:
+        self._last_model.health = _narrow(wrapped.driver).health
+
+    def should_save(self) -> bool:
+        return self._last_model.should_save()
+
+    def close_model(self, wrapped: WrappedModel, why: str) -> None:
+        wrapped.close(why, partial(self._finish, wrapped))
+
+    def _finish(self, wrapped: WrappedModel) -> None:
+        health = _narrow(wrapped.driver).health
+        report_minority(self.world, health)
+        self._last_model.weights = keep_last_model(wrapped.average, health)
+
+    def see_error(self, error: BaseException, models: Sequence[WrappedModel]) -> None:
+        leave_on_trouble(self.world, error, [_narrow(wrapped.driver) for wrapped in models])
+
+    def see_end(self, wrapped: WrappedModel) -> None:
+        leave_if_early(wrapped, _narrow(wrapped.driver))
+
+    def rescue_model(self) -> None:
+        self._last_model.rescue()
+
+
+def _narrow(driver: RankDriver) -> SurvivingDriver:
+    assert isinstance(driver, SurvivingDriver)  # `survive` refuses methods without a graph
+    return driver

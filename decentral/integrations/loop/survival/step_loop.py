@@ -1,0 +1,193 @@
+"""`optimizer.steps` under `survive`: before each step, a node that was left out comes back, and joins the job's loop.
+
+Such a node takes a neighbor's budget. If the job is in a later loop, the script's loops are empty until it is there.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import asdict
+from math import isnan
+from time import monotonic
+from typing import Any
+
+from torch.optim import Optimizer
+
+from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.integrations.loop.steps.budget import Budget
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.world import World
+from decentral.runtime.node import NO_END
+from decentral.runtime.survival.driver import SurvivingDriver
+
+
+class SurvivingLoop(StepLoop):
+    """A `StepLoop` whose node may be left out and come back. Methods without a docstring have one in `StepLoop`.
+
+    Args:
+        take_last_model: loads the job's last model if this node has come back too late; returns whether it did. The
+            loop then `is_over`.
+    """
+
+    newest_state: SurvivingNewestState
+    _driver: SurvivingDriver
+    _may_skip_steps = True
+
+    def __init__(
+        self,
+        world: World,
+        driver: SurvivingDriver,
+        rounds: RoundProgress,
+        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        newest_state: SurvivingNewestState,
+        take_last_model: Callable[[], bool],
+    ) -> None:
+        super().__init__(world, driver, rounds, list_rounds, newest_state)
+        self._take_last_model = take_last_model
+        self._is_skipping = not world.returns
+        self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
+        rounds.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the job is further along in the script than this node, so that no node waits for it here.
+
+        All ranks of the node must read this together: if one of them is left out of the run, the others leave too.
+        """
+        return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
+
+    def skip_to(self, step: int) -> None:
+        super().skip_to(self.job_step if self._world.returns else step)
+
+    def _warn_of_lost_step(self, optimizer: Optimizer) -> None:
+        if not self._world.returns:
+            super()._warn_of_lost_step(optimizer)
+
+    def _warn_if_done(self, step: int) -> None:
+        if not self._rounds.has_just_returned:
+            super()._warn_if_done(step)
+
+    def _finish_last_loop(self) -> None:
+        with suppress(ExcludedNodeError):  # the node comes back before its first step
+            super()._finish_last_loop()
+
+    def _before_passes(self) -> None:
+        began = self._began  # the kept states include this loop's own, whose load would set the clock back
+        for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
+            self._rounds.shared[name].load_state_dict(state)
+        self._kept = {}
+        self._began = began
+        if not self._driver.leave_together():
+            super()._before_passes()
+
+    def _has_step(self) -> bool:
+        while not self._rounds.is_running:
+            self._update_schedulers()
+            is_timed = self._is_timed()
+            if not self._join_job():
+                return False
+            try:
+                return self._has_budget()
+            except ExcludedNodeError:  # the node comes back in `_join_job`
+                if is_timed:
+                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
+        return True
+
+    def _is_timed(self) -> bool:
+        """Whether the loop's last round depends on the clock, so that the end of its budget moves."""
+        return self._budget.seconds is not None and not self._rounds.is_asynchronous
+
+    def _limit_returns(self) -> None:
+        self._rounds.admit_until(self._budget.end if self._is_timed() else NO_END)
+
+    def _join_job(self) -> bool:
+        """Take the lead or come back if this node is left out; return False if this loop is over for the node."""
+        if self.newest_state.is_newer_than_job():
+            if self._budget.seconds is None and self.job_step >= self._budget.end:
+                return False
+            self.newest_state.take_lead()
+            self._is_skipping = False
+        self._limit_returns()
+        try:
+            has_returned = self._rounds.prepare()
+        except ExcludedNodeError:
+            self.is_over = self._take_last_model()
+            if not self.is_over:
+                raise
+            return False
+        if not has_returned:
+            return True
+        if self._calls < self._budget.call:  # `_before_passes` restores the states when the script has caught up
+            self._kept = {name: deepcopy(holder.state_dict()) for name, holder in self._rounds.shared.items()}
+            return False
+        self._update_schedulers()
+        return True
+
+    def _has_round(self) -> bool:
+        return not self._agree_on_stop(self._rounds.round) and super()._has_round()
+
+    def _agree_on_stop(self, round: int) -> bool:
+        """Return whether the nodes of a synchronous method have agreed to stop before a round, for `decentral stop`."""
+        agreement = self._driver.membership.agreement
+        is_agreed = False
+        if self._world.ranks.is_first:
+            if self._driver.is_stop_requested:
+                agreement.propose(round)
+            is_agreed = agreement.begin_round(round, 2 * self._world.transport.patience_s)
+        self._is_stopped = bool(self._max_in_node(is_agreed))
+        return self._is_stopped
+
+    def _is_stop_requested(self) -> bool:
+        return bool(self._max_in_node(self._driver.is_stop_requested))
+
+    def _gather_clocks(self, own_s: float) -> list[float]:
+        clocks = [own_s]  # after a LostMeetingError, each node ends by its own clock
+        with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostMeetingError):
+            clocks = super()._gather_clocks(own_s)
+        return [spent_s for spent_s in clocks if not isnan(spent_s)]
+
+    def _leave(self) -> None:
+        with suppress(ExcludedNodeError):  # the node comes back before its next step
+            super()._leave()
+
+    def _close(self, *, is_complete: bool) -> None:
+        super()._close(is_complete=is_complete)
+        self._rounds.admit_until(NO_END)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the budget, the time spent and the schedulers' states, for a node that comes back."""
+        done = self._budget.done if self._total is None else self._total.steps
+        return {
+            "budget": asdict(self._budget) | {"done": done},
+            "step": self.job_step,
+            "spent_s": monotonic() - self._began,
+            "schedulers": self._schedulers.list_states(),
+        }
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Go on from a neighbor's `state_dict`, unless the neighbor is still in an earlier loop."""
+        budget = Budget(**state_dict["budget"])
+        if self._calls == 0 and self._world.returns and budget.call == 0:
+            line = f"node {self._world.rank} comes back in a loop that counts its own steps"
+            line += ", and will outlast the others; write `for step in optimizer.steps(n)`"
+            log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
+        if budget.call < self._calls:
+            self._check_not_ahead(state_dict["step"])
+            return
+        self._budget = budget
+        self._began = monotonic() - state_dict["spent_s"]
+        self._end = None
+        self._limit_returns()
+        self._stop_counting()
+        self._schedulers.load_states(state_dict["schedulers"])
+
+    def _check_not_ahead(self, step: int) -> None:
+        """Raise ExcludedNodeError if this node has run ahead in a minority, into a loop that begins after `step`."""
+        if step + self._world.size < self._budget.start:
+            line = f"its script is past step {self._budget.start}, and the job is at step {step}"
+            self._driver.leave(line)
+            raise ExcludedNodeError(f"node {self._world.rank} cannot come back: {line}; start it again")

@@ -1,0 +1,157 @@
+"""A node under `survive`, on a real rank or in a simulation: it forgets lost neighbors, and comes back itself."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.peer import Computation, LossAndGradient, Peer
+from decentral.runtime.drivers.driver import Driver, Step
+from decentral.runtime.handover import OF_EACH_RANK, Handover, Return
+from decentral.runtime.node import Node
+from decentral.runtime.stored_vectors import page_out, store_copy
+from decentral.runtime.survival.driver import SurvivingDriver
+from decentral.runtime.survival.health import SurvivingHealth
+
+
+class SurvivingNode(Node):
+    """A `Node` whose driver goes on without failed nodes. Methods without a docstring have one in `Node`.
+
+    A node that comes back takes the model, the local optimizer and `shared` from a neighbor, with that neighbor's
+    `round` and `elapsed_s`. No node is taken back for `last_round` or a later round.
+    """
+
+    survives = True
+    _rank: SurvivingDriver
+
+    def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
+        peer.lost = driver.lost_neighbors[peer.node]
+        peer.bridges = driver.bridges.get(peer.node, {})
+        self._initial_x = store_copy(x.cpu())  # a node that comes back starts from it
+        super().__init__(algorithm, x, peer, driver)
+        peer.mixes_in_pieces = False  # the guard must see the whole step before any piece of it is sent
+        self._health: SurvivingHealth | None = driver.health if isinstance(driver, SurvivingDriver) else None
+
+    def _refuse_step(self, reason: str) -> None:
+        self._rank.withdraw(reason)
+
+    def prepare(self) -> bool:
+        """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.
+
+        Returns:
+            Whether this node has come back; its round and its state may then have changed.
+
+        Raises:
+            LostNeighborError: this node cannot come back.
+        """
+        super().prepare()
+        has_returned = False
+        while (back := self._rejoin()) is not None:
+            if back.snapshot is None and self.is_timed:  # only a neighbor's state tells how far `last_round` has risen
+                self._rank.leave("it has skipped rounds, and needs a neighbor's state")
+            else:
+                self._come_back(back)
+                has_returned = True
+        self._forget_lost_neighbors()
+        cohort = self.driver.find_cohort(self.peer.node)
+        assert cohort is not None
+        self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
+        if self._health is not None:
+            self._health.companions = cohort
+        if has_returned:
+            self.after_change()
+        return has_returned
+
+    def _rejoin(self) -> Return | None:
+        if self.algorithm.is_asynchronous:
+            return self.driver.rejoin(self.segment, None, self.hand_over)
+        if self.round < self.last_round:
+            return self.driver.rejoin(self.round, self.last_round, self.hand_over)
+        return None
+
+    def _come_back(self, back: Return) -> None:
+        if back.snapshot is None:
+            self.algorithm.come_back(self.state, self.peer)
+        else:
+            self.take_over(back.snapshot, self.x.clone() if back.keeps_model else None)
+        if self.algorithm.is_asynchronous:
+            self.segment = back.round
+            self.is_in_segment = False
+            self._must_resume = False
+        else:
+            self.round = min(back.round, self.last_round)
+        self.guard.follow_return()
+
+    def _forget_lost_neighbors(self) -> None:
+        for neighbor in self.driver.pop_lost_neighbors(self.peer.node):
+            self.algorithm.forget(self.state, neighbor)
+
+    def next_step(self) -> Step:
+        if self._health is not None:
+            self._health.see_step()
+        return super().next_step()
+
+    def answer(self, result: object) -> Computation[Any] | None:
+        if isinstance(result, LossAndGradient):
+            self._rank.check_loss(result.loss.item())
+        return super().answer(result)
+
+    def serve(self) -> Step:
+        self._forget_lost_neighbors()
+        return super().serve()
+
+    def drain(self) -> None:
+        """End the present segment, if any, with the living nodes.
+
+        Raises:
+            ExcludedNodeError: the others go on without this node, which comes back in `prepare`.
+            LostMeetingError: the nodes have failed to meet. All go on, and may meet at the end of the next segment.
+        """
+        try:
+            super().drain()
+        except LostMeetingError:
+            self._count_segment()
+            raise
+
+    def _serve_until_quiet(self) -> None:
+        with self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError):
+            super()._serve_until_quiet()
+
+    def restart(self, keep: Mapping[str, Any] | None = None) -> None:
+        super().restart(keep)
+        if keep is None:
+            self._initial_x = store_copy(self.x.cpu())
+
+    def take_lead(self, resumed_step: int) -> None:
+        """Go on from a loaded state that is newer than the running job's. The other nodes come back with that state."""
+        self._rank.membership.take_lead(resumed_step)
+        self.restart()
+        self._must_resume = False
+
+    def hand_over(self) -> Handover:
+        """Return the model and shared state for a neighbor that comes back; they are valid until the next step."""
+        # Public copies start from the initial model. A new process draws another one if the user has set no seed.
+        initial_x = self._initial_x if self.algorithm.needs_common_init else None
+        elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
+        shared = {name: holder for name, holder in self.shared.items() if self.ranks.is_first or name in OF_EACH_RANK}
+        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, shared)
+
+    def take_over(self, handover: Handover, x: Tensor | None = None) -> None:
+        """Start anew from the result of a neighbor's `hand_over`; `x: (d,)`, if given, replaces its model."""
+        if self.ranks.size > 1:
+            handover = handover.with_first_ranks_state(self.ranks, self.shared.keys())
+        self._initial_x = handover.read_initial_x(self._initial_x)
+        self._reset()
+        self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
+        if x is not None:
+            self.x.copy_(x)
+        self.algorithm.come_back(self.state, self.peer)
+
+    def _reset(self) -> None:
+        """Go back to the initial model and state, as a new process would, once neighbors have forgotten this node."""
+        self.driver.pop_lost_neighbors(self.peer.node)  # discarded: a new state has nothing to forget
+        self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
+        page_out(self._initial_x)
+        self._replace_resets(None)

@@ -1,0 +1,153 @@
+"""Control links, over which any thread sends short messages without waiting.
+
+Collectives along the graph, the checkpoint coordinator and the notices of `survive` each have control links of their
+own. Each end of a control link has one thread that writes and one that reads.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from queue import SimpleQueue
+from threading import Event, Thread
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
+from decentral.runtime.transport.media.shared_memory import SharedLink
+
+FRAME_BYTES = 1 << 18
+"""Bytes of the longest frame of a control link."""
+PIECE_BYTES = FRAME_BYTES - 256
+"""Bytes of data that fit into one message beside a few fields."""
+NO_DATA = torch.empty(0, dtype=torch.uint8, device="cpu")
+_SMALLEST_FRAME_BYTES = 1 << 10  # frames have few sizes, since pools keep them by size
+_SENT_MULTIPLE_BYTES = 64  # what is sent of a frame is padded to a multiple of this
+_LENGTH_BYTES = 4  # a frame begins with the length of its JSON text
+_SHORTEST_PAUSE_S = 1e-4
+_LONGEST_PAUSE_S = 1e-2
+
+Receive = Callable[["ControlLink", list[Any], Tensor], None]
+"""Called with the link, the fields and the data of each message; and once without fields, when the link ends."""
+
+
+class ControlLink:
+    """One end of a control link. A message is a list of fields that JSON can write, and a tensor of data.
+
+    An error of the function that handles messages ends the link at both ends. It is raised in the reading thread, so
+    Python prints its traceback.
+
+    Attributes:
+        has_ended: set once the link has ended, and all messages of the neighbor are handled.
+    """
+
+    def __init__(self, neighbor: int, link: Link) -> None:
+        self.neighbor = neighbor
+        self.link = link
+        self.has_ended = Event()
+        self._unsent: SimpleQueue[tuple[Sequence[Any], Tensor]] = SimpleQueue()
+        self._threads: list[Thread] = []
+
+    def start(self, receive: Receive) -> None:
+        """Begin to send, and to pass the neighbor's messages to `receive` in the reading thread."""
+        self._threads = [
+            Thread(target=self._write, name=f"control-to-{self.neighbor}", daemon=True),
+            Thread(target=self._read, args=(receive,), name=f"control-from-{self.neighbor}", daemon=True),
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def send(self, fields: Sequence[Any], data: Tensor = NO_DATA) -> None:
+        """Queue a message. `data: (k,)` must not change until it has arrived. Empty `fields` end the link."""
+        if not self.has_ended.is_set():
+            self._unsent.put((fields, data))
+
+    def abort(self) -> None:
+        """Close the link at once, and wait for its threads."""
+        self.link.close()
+        for thread in self._threads:
+            thread.join(1.0)
+
+    def _write(self) -> None:
+        frame_pool = get_frame_pool(self.link)
+        with suppress(BrokenLinkError):  # the reading thread finds the link broken too, and reports its end
+            while True:
+                fields, data = self._unsent.get()
+                if not self._wait_for_room():
+                    return
+                frame, size = _encode_message(fields, data, frame_pool)
+                self.link.send_and_wait(frame if isinstance(self.link, SharedLink) else frame[:size])
+                frame_pool.release(frame)
+                if not fields:
+                    return
+
+    def _wait_for_room(self) -> bool:
+        """Wait until a neighbor over shared memory has read earlier messages; return False if the link has ended."""
+        pause_s = _SHORTEST_PAUSE_S
+        while isinstance(self.link, SharedLink) and not self.link.has_room() and not self.has_ended.wait(pause_s):
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        return not self.has_ended.is_set()
+
+    def _read(self, receive: Receive) -> None:
+        try:
+            while (message := self._receive_message()) is not None:
+                receive(self, *message)
+        except Exception as error:
+            error.add_note(f"This error ends the control link to node {self.neighbor}, and any heartbeats over it.")
+            raise
+        finally:
+            self._end(receive)
+
+    def _end(self, receive: Receive) -> None:
+        """Report the end of the link to `receive`, stop the writing thread, and close the link."""
+        try:
+            receive(self, [], NO_DATA)
+        finally:
+            self.has_ended.set()
+            self._unsent.put(((), NO_DATA))
+            self.link.close()
+
+    def _receive_message(self) -> tuple[list[Any], Tensor] | None:
+        """Return the fields and data of the next message; None if the link has ended, or a frame is malformed."""
+        try:
+            frame = self.link.receive(FRAME_BYTES)
+        except BrokenLinkError:
+            return None
+        try:
+            fields, data = _decode_message(frame)
+        except (IndexError, TypeError, ValueError):
+            return None
+        self.link.release(frame)
+        return (fields, data) if fields else None
+
+
+def get_frame_pool(link: Link) -> FramePool:
+    """Return a pool whose frames any thread can send over a link."""
+    return link.frame_pool if isinstance(link, SharedLink) else FramePool()
+
+
+def _encode_message(fields: Sequence[Any], data: Tensor, frame_pool: FramePool) -> tuple[Tensor, int]:
+    """Return a frame that holds a message, and the number of its bytes that must be sent."""
+    text = json.dumps([data.nbytes, *fields]).encode()
+    head = bytearray(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+    used_bytes = len(head) + data.nbytes
+    frame_bytes = _SMALLEST_FRAME_BYTES
+    while frame_bytes < used_bytes:
+        frame_bytes *= 4
+    frame = frame_pool.acquire(frame_bytes)
+    frame[: len(head)] = torch.frombuffer(head, dtype=torch.uint8)
+    frame[len(head) : used_bytes] = data.view(torch.uint8) if data.numel() else NO_DATA
+    padding_bytes = -used_bytes % _SENT_MULTIPLE_BYTES
+    sent_bytes = used_bytes + padding_bytes
+    frame[used_bytes:sent_bytes] = 0  # otherwise the padding would leak what the memory held before
+    return frame, sent_bytes
+
+
+def _decode_message(frame: Tensor) -> tuple[list[Any], Tensor]:
+    """Return the fields of a message, and a copy of its data as bytes."""
+    content = frame.numpy()
+    data_start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES].tobytes(), "little")
+    data_bytes, *fields = json.loads(content[_LENGTH_BYTES:data_start].tobytes())
+    data = frame[data_start : data_start + data_bytes].clone() if data_bytes else NO_DATA
+    return fields, data
