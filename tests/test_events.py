@@ -5,18 +5,20 @@ import subprocess
 import sys
 
 import pytest
+from torch.distributed import HashStore
 
-from decentral.runtime.events import disable_logging, log_event, log_membership, omit_repeats
+from decentral.runtime.events import NodeEvent, disable_logging, log_event, omit_repeats
+from decentral.runtime.health.announcements import Announcements
 from tests.support.event_log import EventLog
 
 LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
 BACK = "node 2 is back, with its own model"
 SCRIPT = f"""
 import logging, sys
-from decentral.runtime.events import log_membership
+from decentral.runtime.events import NodeEvent
 {{setup}}
-log_membership({LEFT_OUT!r})
-log_membership({BACK!r})
+NodeEvent({LEFT_OUT!r}).log()
+NodeEvent({BACK!r}, level=logging.INFO).log()
 logging.getLogger("decentral").warning("node %d", 3)
 """
 HANDLER = "logging.getLogger('decentral').addHandler(logging.StreamHandler())"
@@ -43,9 +45,12 @@ def test_an_event_is_told_once(setup: str, expected: list[str]) -> None:
     assert done.stderr.splitlines() == expected
 
 
-def test_an_unknown_line_is_a_warning(event_log: EventLog) -> None:
-    log_membership("something new")
-    assert [(record.levelname, vars(record)["event"]) for record in event_log.records] == [("WARNING", "membership")]
+def test_an_event_that_another_host_has_posted_keeps_its_fields_whatever_its_line_says(event_log: EventLog) -> None:
+    store = HashStore()
+    Announcements(store, None).post_event(NodeEvent(LEFT_OUT, "spike", {"node": 5}, logging.ERROR))
+    Announcements(store, NodeEvent.log).tell_news()
+    (record,) = map(vars, event_log.records)
+    assert (record["levelname"], record["event"], record["node"], record["msg"]) == ("ERROR", "spike", 5, LEFT_OUT)
 
 
 def test_logging_works_again_after_a_launch() -> None:

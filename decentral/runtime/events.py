@@ -6,30 +6,36 @@ this module adds no handler and sets no level.
 
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from types import MappingProxyType
+from typing import NamedTuple
 
 from decentral.config.notices import print_stderr
 
 LOGGER = logging.getLogger("decentral")
 
-_MEMBERSHIP_EVENTS = (
-    ("node_left_out", logging.WARNING, r"node (?P<node>\d+) is left out in round (?P<round>\d+)"),
-    ("node_back", logging.INFO, r"node (?P<node>\d+) is back"),
-    ("partition", logging.WARNING, r"the graph has fallen into (?P<parts>\d+) parts"),
-    ("link_refused", logging.WARNING, r"refused a link"),
-    ("spike", logging.WARNING, r"node (?P<node>\d+) has had a spike"),
-    ("script_differs", logging.WARNING, r"node (?P<node>\d+) (differs|is refused)"),
-    ("older_checkpoint", logging.WARNING, r"node (?P<node>\d+) has (no|a) checkpoint"),
-    ("partial_average", logging.WARNING, r"the average covers (?P<covered>\d+) of (?P<nodes>\d+) nodes"),
-)
-"""Event name, level and pattern of each kind of line about the membership.
-
-Nodes pass these lines on as plain text, so `log_membership` recovers the event and its fields by the pattern.
-"""
-
 _logged_lines: dict[str, set[str]] = {}
 """By the events within `omit_repeats`, the lines so far, without their remarks in parentheses."""
+
+
+class NodeEvent(NamedTuple):
+    """Something that has happened to a node, which ranks pass on to each other and log.
+
+    Attributes:
+        line: says it to the user.
+        name: the attribute `event` of the log's record.
+        fields: further attributes of the record.
+    """
+
+    line: str
+    name: str = "membership"
+    fields: Mapping[str, int] = MappingProxyType({})
+    level: int = logging.WARNING
+
+    def log(self) -> None:
+        """Log the event in this process."""
+        log_event(self.level, self.name, self.line, **self.fields)
 
 
 def log_event(level: int, event: str, line: str, **fields: float) -> None:
@@ -49,16 +55,6 @@ def log_event(level: int, event: str, line: str, **fields: float) -> None:
     elif level > logging.root.manager.disable:
         # The root's level WARNING is only a default here, so INFO lines are printed too.
         print_stderr(line)
-
-
-def log_membership(line: str) -> None:
-    """Log a line about a node that fails or comes back."""
-    for event, level, beginning in _MEMBERSHIP_EVENTS:
-        if match := re.match(beginning, line):
-            fields = {name: int(number) for name, number in match.groupdict().items()}
-            log_event(level, event, line, **fields)
-            return
-    log_event(logging.WARNING, "membership", line)
 
 
 def log_consensus_step(line: str) -> None:

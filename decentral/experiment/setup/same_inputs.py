@@ -13,6 +13,7 @@ from zlib import crc32
 from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.launch.world import World
 from decentral.runtime.model_structure import describe_layers
@@ -49,7 +50,7 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
     if not fault and not allows_changes():
         fault = _describe_other_layers(world.rank, find_differences(layers, reference["layers"]))
     if fault and world.returns:  # the running job takes no part in this check, so tell it why this rank is refused
-        world.open_announcements().post_event(fault)
+        world.open_announcements().post_event(NodeEvent(fault, "script_differs", {"node": world.rank}))
     if first_fault := world.broadcast_first_text(f"inputs/{epoch}/faults", fault):
         error = ConfigError(first_fault)
         error.echo = first_fault != fault

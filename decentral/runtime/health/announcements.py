@@ -11,6 +11,7 @@ from socket import gethostname
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.transport.store.operations import is_first_to_ask
 
 _POSTS = "announcements"
@@ -32,14 +33,14 @@ def name_output() -> str:
 class Announcements:
     """Prints and posts lines for one process. The methods raise StoreError if the store is gone.
 
-    Each line has a key. Lines with the same key count as the same line.
+    Each line is that of an `NodeEvent`, and has a key. Lines with the same key count as the same line.
 
     Args:
         store: the store that all ranks of the job share.
-        notify: prints a line; None in a process that prints nothing, such as a rank that is not its node's first.
+        notify: logs an event; None in a process that prints nothing, such as a rank that is not its node's first.
     """
 
-    def __init__(self, store: Store, notify: Callable[[str], None] | None) -> None:
+    def __init__(self, store: Store, notify: Callable[[NodeEvent], None] | None) -> None:
         self._store = store
         self._notify = notify
         self._read_keys: set[str] = set()
@@ -48,27 +49,28 @@ class Announcements:
         """Return whether this process is to print a line: it is the first with its output to ask for the key."""
         return self._notify is not None and is_first_to_ask(self._store, f"told/{name_output()}/{key}")
 
-    def tell(self, key: str, line: str) -> None:
+    def tell(self, key: str, event: NodeEvent) -> None:
         """Print a line, unless a process with the same output has printed a line with this key."""
         if self._notify is not None and self.claim(key):
-            self._notify(line)
+            self._notify(event)
 
-    def post(self, key: str, line: str) -> None:
+    def post(self, key: str, event: NodeEvent) -> None:
         """Have all hosts print a line at their next `tell_news`."""
-        self._store.append(_POSTS, json.dumps([key, line]) + "\n")  # type: ignore[attr-defined]
+        post = [key, event.line, event.name, dict(event.fields), event.level]
+        self._store.append(_POSTS, json.dumps(post) + "\n")  # type: ignore[attr-defined]
 
-    def post_event(self, line: str) -> None:
+    def post_event(self, event: NodeEvent) -> None:
         """Post a line under a new key, so that all hosts print it even if they have printed the same text before."""
-        self.post(token_hex(8), line)
+        self.post(token_hex(8), event)
 
     def tell_news(self) -> None:
         """Print the lines that were posted since the last call."""
-        for key, line in self.pop_news().items():
-            self.tell(key, line)
+        for key, event in self.pop_news().items():
+            self.tell(key, event)
 
-    def pop_news(self) -> dict[str, str]:
+    def pop_news(self) -> dict[str, NodeEvent]:
         """Return the posted lines that this process has not read yet, by key, and mark them as read."""
         posts = self._store.get(_POSTS).splitlines() if self._store.check([_POSTS]) else []
-        news = {key: line for key, line in map(json.loads, posts) if key not in self._read_keys}
+        news = {key: NodeEvent(*values) for key, *values in map(json.loads, posts) if key not in self._read_keys}
         self._read_keys.update(news)
         return news

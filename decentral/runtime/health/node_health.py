@@ -10,6 +10,7 @@ from collections.abc import Collection
 from decentral.config import Transport
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Activity
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.corroboration import Corroboration
 
@@ -82,4 +83,4 @@ class NodeHealth:
                     f"node {self.reporter.node} has had a spike, which may have spoiled all models: {what}, and most "
                     "others show nothing like it; with `survive` such a step is refused"
                 )
-                self.announcements.post(line, line)
+                self.announcements.post(line, NodeEvent(line, "spike", {"node": self.reporter.node}))

@@ -25,7 +25,7 @@ from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.coordination.waits import meet_outside_run, open_outside_run
-from decentral.runtime.events import log_membership
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.health.status import StatusBoard
 from decentral.runtime.launch.groups.link_groups import link_tree
@@ -96,7 +96,7 @@ class World:
         backend: makes links from process groups (NCCL), if this node computes on a GPU.
         compute_device: the device of this rank's model.
         on_linked: called with a description of the links of the first run.
-        notify: called with a line about a node that fails or comes back.
+        notify: called with each event, such as that of a node that fails or comes back.
         returns: whether this process joins a job that is already running. It then only reads what the other ranks
             agreed on at the start.
         supervisors_store: the store in which supervisors agree on the job's end; None for a single rank.
@@ -123,7 +123,7 @@ class World:
     backend: Backend | None = None
     compute_device: torch.device = CPU
     on_linked: Callable[[str], None] | None = None
-    notify: Callable[[str], None] = log_membership
+    notify: Callable[[NodeEvent], None] = NodeEvent.log
     returns: bool = False
     supervisors_store: Store | None = None
     close: Callable[[], None] = lambda: None

@@ -11,6 +11,7 @@ from time import monotonic
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Activity
 from decentral.runtime.coordination.waits import name_nodes
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.launch.world import World
 from decentral.runtime.survival.protocol.surviving_neighbors import SurvivingNeighbors
@@ -102,10 +103,11 @@ class SurvivingHealth(NodeHealth):
     def _tell_coverage(self, nodes: tuple[int, ...]) -> None:
         if not (missing := self._quorum.list_missing(nodes)):
             return
-        line = f"the average covers {len(nodes)} of {len(nodes) + len(missing)} nodes, without {name_nodes(missing)}"
+        total = len(nodes) + len(missing)
+        line = f"the average covers {len(nodes)} of {total} nodes, without {name_nodes(missing)}"
         if not self._quorum.is_reached(nodes, self._find_cohort()):
             line += "; those may train on beyond a partition, so it is not the job's model"
-        self.announcements.tell(line, line)
+        self.announcements.tell(line, NodeEvent(line, "partial_average", {"covered": len(nodes), "nodes": total}))
 
     def _tell_lines(self) -> None:
         while self._pending_lines:

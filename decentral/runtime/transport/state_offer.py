@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from threading import Thread
 from typing import Any
 
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_transfer import Copy, StateFetch, serve_state
@@ -46,7 +47,7 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
 
 
 def fetch_state(
-    port: Port, offer: bytes, node: int, present_state: Handover, notify: Callable[[str], None]
+    port: Port, offer: bytes, node: int, present_state: Handover, notify: Callable[[NodeEvent], None]
 ) -> Handover:
     """Return the state that another node offers by `offer_state`. It does not try again after a failure.
 

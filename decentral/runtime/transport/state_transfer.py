@@ -22,6 +22,7 @@ import torch
 from rich.filesize import decimal
 from torch import Tensor
 
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import Handover
 from decentral.runtime.state_serialization import read_bytes, write_bytes
 from decentral.runtime.transport.links import BrokenLinkError
@@ -222,7 +223,11 @@ class StateFetch:
     """
 
     def __init__(
-        self, node: int, present_state: Handover, call: Callable[[int], SealedStream], notify: Callable[[str], None]
+        self,
+        node: int,
+        present_state: Handover,
+        call: Callable[[int], SealedStream],
+        notify: Callable[[NodeEvent], None],
     ) -> None:
         self._node = node
         self._call = call
@@ -354,7 +359,8 @@ class StateFetch:
         self._told_at = monotonic()
         arrived = sum(piece.nbytes for piece in self._arrived)
         missing = sum(piece.nbytes for piece in self._missing)
-        self._notify(f"node {self._node} is coming back: it has {decimal(arrived)} of {decimal(arrived + missing)}")
+        line = f"node {self._node} is coming back: it has {decimal(arrived)} of {decimal(arrived + missing)}"
+        self._notify(NodeEvent(line))
 
 
 def _has_layout(tensor: Tensor | None, dtype: torch.dtype, shape: Sequence[int]) -> bool:

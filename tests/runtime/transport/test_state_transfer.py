@@ -92,7 +92,7 @@ class Neighbor:
 
 
 def begin_fetch(neighbors: list[Neighbor], frozen: Tensor, lines: list[str] | None = None) -> StateFetch:
-    notify = print if lines is None else lines.append
+    notify = print if lines is None else lambda event: lines.append(event.line)
     return StateFetch(9, Handover({}, {FROZEN: frozen}), lambda number: neighbors[number].answer(), notify)
 
 

@@ -25,6 +25,7 @@ from decentral.integrations.loop.arguments.script_identity import (
 )
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.own_device import LOCAL_RANK_REMEDY, find_local_rank
 from decentral.runtime.launch.rendezvous.differences import find_differences
@@ -133,7 +134,7 @@ def compare_arguments(
         key = f"optimizer/{difference}"
         announcements = world.open_announcements()
         announcements.claim(key)  # this host has shown the warning already
-        announcements.post(key, line)
+        announcements.post(key, NodeEvent(line))
 
 
 def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:

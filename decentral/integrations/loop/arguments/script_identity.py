@@ -17,6 +17,7 @@ from shlex import join
 from typing import NoReturn
 
 from decentral.errors import ConfigError
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import read_secret
@@ -96,13 +97,13 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
     # At the start, one line stands for all nodes that differ in the same entries.
     key = token_hex(8) if world.returns else " ".join(differences)
     announcements = world.open_announcements()
-    line = f"node {world.rank} differs: {listed}"
-    announcements.post(key, line)
-    announcements.tell(key, line)
+    event = NodeEvent(f"node {world.rank} differs: {listed}", "script_differs", {"node": world.rank})
+    announcements.post(key, event)
+    announcements.tell(key, event)
 
 
 def refuse(world: World, line: str) -> NoReturn:
     """Raise ConfigError with the message `line`. If this rank came to a running job, tell that job the reason too."""
     if world.returns:
-        world.open_announcements().post_event(line)
+        world.open_announcements().post_event(NodeEvent(line, "script_differs", {"node": world.rank}))
     raise ConfigError(line)

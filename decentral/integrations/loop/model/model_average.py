@@ -26,7 +26,7 @@ from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Activity, Position
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.events import log_event
+from decentral.runtime.events import NodeEvent, log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import merge_models
 from decentral.runtime.merge.slow_lines import spare_slow_lines
@@ -218,7 +218,7 @@ class ModelAverage:
         if self.world.rank in self._listeners and self.world.ranks.is_first and not self._has_told_of_line:
             self._has_told_of_line = True
             line = f"node {self.world.rank} gets the others' average without adding its model, since its link is slow"
-            self.world.notify(line)
+            self.world.notify(NodeEvent(line))
 
     def _read_own_model(self) -> _Average:
         """Return a copy of the node's own model in place of the average, and warn the user of that."""

@@ -24,6 +24,7 @@ from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.patches.schedulers import find_schedulers
 from decentral.runtime.coordination.meeting import Absence, Outcome, Place
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
@@ -134,7 +135,7 @@ class NewestState:
         if has_state and steps[node] < newest and self.world.ranks.is_first:
             checkpoint = f"a checkpoint of step {steps[node]}" if steps[node] else "no checkpoint"
             line = f"node {node} has {checkpoint}, and starts at step {newest} with the model of node {sources[node]}"
-            self.world.open_announcements().post(line, line)
+            self.world.open_announcements().post(line, NodeEvent(line, "older_checkpoint", {"node": node}))
         receivers = [other for other, source in sources.items() if source == node]
         with (
             offer_state(self.world.port, self._hand_over(holders))

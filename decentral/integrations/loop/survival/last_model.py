@@ -23,6 +23,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.handover import Handover
 from decentral.runtime.launch.world import World
 from decentral.runtime.survival.health import SurvivingHealth
+from decentral.runtime.survival.protocol.notices import describe_return
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_offer import fetch_state, offer_state
 from decentral.runtime.transport.store.errors import StoreError
@@ -152,5 +153,5 @@ def take_last_model(world: World, model: FlatModel) -> bool:
     except (BrokenLinkError, OSError):
         return False
     model.module.load_state_dict(last.tensors, strict=False)
-    world.notify("node 0 is back, with the job's last model")
+    world.notify(describe_return(0, "the job's last model"))
     return True

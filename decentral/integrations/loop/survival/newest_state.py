@@ -14,6 +14,7 @@ import torch
 from decentral.errors import ConfigError
 from decentral.integrations.loop.state.newest_state import FIRST_LOOP, NewestState
 from decentral.runtime.coordination.meeting import Outcome, Place
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.survival.node import SurvivingNode
 
@@ -56,7 +57,7 @@ class SurvivingNewestState(NewestState):
         self.rounds.observer.after_return()
         if self.world.ranks.is_first:
             line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job goes on"
-            self.world.open_announcements().post_event(line)
+            self.world.open_announcements().post_event(NodeEvent(line, "older_checkpoint", {"node": self.world.rank}))
 
     def _refuse_to_lose_state(self) -> None:
         if self.is_newer_than_job():

@@ -22,7 +22,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral import __version__
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.runtime.events import log_event
+from decentral.runtime.events import NodeEvent, log_event
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
@@ -106,10 +106,17 @@ def runs_experiment(store: Store, who: str, digest: int) -> bool:
     return _read(store, "experiment", who, "node 0") == str(digest)
 
 
-def check_experiment(store: Store, who: str, digest: int, settings: Settings | None = None) -> None:
-    """Raise ConfigError if the job runs another experiment or release, and post the refusal to the job's hosts."""
+def check_experiment(
+    store: Store, who: str, digest: int, settings: Settings | None = None, node: int | None = None
+) -> None:
+    """Raise ConfigError if the job runs another experiment or release, and post the refusal to the job's hosts.
+
+    Args:
+        node: the number of this process's node, if it has one yet.
+    """
     if fault := _find_fault(store, who, digest, settings):
-        Announcements(store, None).post_event(fault)
+        event = NodeEvent(fault) if node is None else NodeEvent(fault, "script_differs", {"node": node})
+        Announcements(store, None).post_event(event)
         raise ConfigError(fault)
 
 
@@ -147,7 +154,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int, setting
     if rank == starting[0]:
         publish_experiment(store, digest, settings)
     if store.check(["admission/all"]):
-        check_experiment(store, who, digest, settings)
+        check_experiment(store, who, digest, settings, rank)
     else:
         fault = _find_fault(store, who, digest, settings)
         store.set(f"admission/rank {rank}", fault or _FITS)

@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from math import inf
 from typing import NamedTuple
 
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.survival.protocol.notices import Departure, Failure, Heartbeat, Notice, Rumor
 
 
@@ -60,8 +61,8 @@ class LinkRecord(NamedTuple):
 class Listener:
     """Is told what a membership has decided. No method may wait for anything. This base class ignores all calls."""
 
-    def on_left_out(self, node: int, incarnation: int, line: str) -> None:
-        """Called when a neighbor or the node itself is left out; `line` tells the user why."""
+    def on_left_out(self, node: int, incarnation: int, event: NodeEvent) -> None:
+        """Called when a neighbor or the node itself is left out; `event` tells the user why."""
 
     def on_rumor(self, rumor: Rumor) -> None:
         """Called with each new rumor that a node has gone or is back, which may be about this node."""
@@ -69,7 +70,7 @@ class Listener:
     def on_failure(self, failure: Failure) -> None:
         """Called when a neighbor announces an error that ends the run."""
 
-    def on_partition(self, number: int, line: str) -> None:
+    def on_partition(self, number: int, event: NodeEvent) -> None:
         """Called when the graph has fallen apart and the parts train on, with the fields of a `Partition`."""
 
     def on_bridge(self, node: int, edge: Edge) -> None:

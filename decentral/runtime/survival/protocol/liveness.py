@@ -14,6 +14,7 @@ from uuid import uuid4
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.coordination.ending import Cause, Ending
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.survival.protocol.activity import RESPONSE_S
 from decentral.runtime.survival.protocol.edges import Edge, LinkRecord, Listener
@@ -93,7 +94,7 @@ class Recorder(Listener):
 
     Args:
         node: the node of this rank.
-        notify: called with lines for the user.
+        notify: called with the events that the user is to be told.
         ending: has the first error that is known to end the run.
 
     Attributes:
@@ -105,7 +106,7 @@ class Recorder(Listener):
         node: int,
         store: Store,
         announcements: Announcements,
-        notify: Callable[[str], None],
+        notify: Callable[[NodeEvent], None],
         ending: Ending,
     ) -> None:
         self._node = node
@@ -118,11 +119,11 @@ class Recorder(Listener):
         self._telling: list[Thread] = []  # threads that may still have a line to tell
         self._partition: int | None = None  # the number of the last one
 
-    def on_left_out(self, node: int, incarnation: int, line: str) -> None:
+    def on_left_out(self, node: int, incarnation: int, event: NodeEvent) -> None:
         key = f"left out/{node}/{incarnation}"
         if node == self._node:
-            self._calls.submit(lambda: self._announcements.post(key, line))
-        self._tell_if_first(key, line)
+            self._calls.submit(lambda: self._announcements.post(key, event))
+        self._tell_if_first(key, event)
 
     def on_rumor(self, rumor: Rumor) -> None:
         is_certain = rumor.node == self._node and rumor.is_gone  # a membership passes on no false rumor of its node
@@ -131,20 +132,21 @@ class Recorder(Listener):
     def on_failure(self, failure: Failure) -> None:
         self._calls.submit(lambda: self._ending.decide(Cause(*failure)))
 
-    def on_partition(self, number: int, line: str) -> None:
+    def on_partition(self, number: int, event: NodeEvent) -> None:
         if number != self._partition:
             self._partition = number
-            self._tell_if_first(f"partition/{number}", line)
+            self._tell_if_first(f"partition/{number}", event)
 
     def on_bridge(self, node: int, edge: Edge) -> None:
         if node < edge.neighbor:
-            self._tell_if_first(uuid4().hex, f"node {node} links with node {edge.neighbor}, around missing nodes")
+            line = f"node {node} links with node {edge.neighbor}, around missing nodes"
+            self._tell_if_first(uuid4().hex, NodeEvent(line))
 
     def on_link_closed(self, record: LinkRecord) -> None:
         self.log_link(record)
 
-    def _tell_if_first(self, key: str, line: str) -> None:
-        """Tell the user a line in a thread, after all earlier lines, unless another rank has claimed the key."""
+    def _tell_if_first(self, key: str, event: NodeEvent) -> None:
+        """Tell the user an event in a thread, after all earlier ones, unless another rank has claimed the key."""
         is_first = self._calls.submit(lambda: self._announcements.claim(key))
         earlier = [*filter(Thread.is_alive, self._telling)]
 
@@ -153,7 +155,7 @@ class Recorder(Listener):
             for thread in earlier:
                 thread.join()
             if must_tell:
-                self.notify(line)
+                self.notify(event)
 
         thread = Thread(target=tell, name="recorder", daemon=True)
         thread.start()

@@ -44,6 +44,7 @@ from decentral.runtime.survival.protocol.notices import (
     Proposal,
     Rumor,
     Standing,
+    describe_exclusion,
 )
 from decentral.runtime.survival.protocol.partitions import Census
 from decentral.runtime.transport.links import NO_ANSWER
@@ -69,7 +70,7 @@ class Membership(Generic[E]):
         round: the current round, which the caller sets; in an asynchronous run, the node's own step. This class uses it
             only in messages to the user, and begins new links by `policy.round`.
         keeps_state: whether the node, if it is left out, comes back with its own state.
-        departure: the line that says why the node was last left out.
+        departure: the round in which the node was last left out, and the reason.
         guide: the node in another part of the graph whose round this node is to take, if it has left for that.
         keeps_model: whether the node's model is to be mixed into the guide's part, and not replaced.
         tick_s: seconds between two calls of `tick`.
@@ -106,7 +107,7 @@ class Membership(Generic[E]):
         self.round = 0
         self.is_left_out = True
         self.keeps_state = False
-        self.departure = ""
+        self.departure = (0, "")
         self.guide: int | None = None
         self.keeps_model = False
         self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
@@ -197,7 +198,7 @@ class Membership(Generic[E]):
                 if self.policy.is_asynchronous and self.activity.stalls_beside(notice):
                     self.leave(self._describe_lag())
             case Expulsion():
-                self._depart(notice.line, keeps_state=False)
+                self._depart(notice.round, notice.reason, keeps_state=False)
             case Departure():
                 edge.departure = notice
                 if self.policy.is_asynchronous:  # no exchange has to end, and the neighbor may never close the link
@@ -241,13 +242,14 @@ class Membership(Generic[E]):
         """Close a link and leave its neighbor out, from any thread. `reason` is None if it has left by itself."""
         if not edge.is_open:
             return
-        # A departure with an empty line only closes a bridge (see `admit`); its sender still takes part.
-        is_needless_bridge = edge.departure is not None and not edge.departure.line
+        # A departure without a reason only closes a bridge (see `admit`); its sender still takes part.
+        is_needless_bridge = edge.departure is not None and not edge.departure.reason
         if not self.is_left_out and not edge.has_failed and not is_needless_bridge:
-            line = edge.departure.line if edge.departure else self._describe_exclusion(edge.neighbor, reason)
-            self._listener.on_left_out(edge.neighbor, edge.incarnation, line)
+            cause = edge.departure or Expulsion(self.round, str(reason))
+            event = describe_exclusion(edge.neighbor, cause.round, cause.reason)
+            self._listener.on_left_out(edge.neighbor, edge.incarnation, event)
             if reason is not None:
-                edge.send(Expulsion(line))
+                edge.send(Expulsion(cause.round, cause.reason))
             # If a newer link to this neighbor is pending, it has come back already, and must not be reported as gone.
             is_back = self._table.pending.get(edge.neighbor, edge) is not edge
             if not is_back:
@@ -311,12 +313,12 @@ class Membership(Generic[E]):
         The links stay open, so that exchanges that have begun can end. The next `begin_exchange` closes them.
         """
         if not self.is_left_out:
-            self._depart(self._describe_exclusion(self.node, reason), keeps_state)
+            self._depart(self.round, reason, keeps_state)
 
-    def leave_too(self, line: str) -> None:
-        """Leave because another rank of this node is left out; `line` is that rank's `departure`."""
+    def leave_too(self, round: int, reason: str) -> None:
+        """Leave because another rank of this node is left out; the arguments are that rank's `departure`."""
         if not self.is_left_out:
-            self._depart(line, keeps_state=True)  # if the other rank needs a neighbor's state, all ranks take one
+            self._depart(round, reason, keeps_state=True)  # if the other rank needs a neighbor's state, all take one
 
     def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
         """Leave if a neighbor that has waited `waited_s` for an exchange is held up by this node's step."""
@@ -329,20 +331,17 @@ class Membership(Generic[E]):
     def _describe_lag(self) -> str:
         return f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
 
-    def _depart(self, line: str, keeps_state: bool) -> None:
+    def _depart(self, round: int, reason: str, keeps_state: bool) -> None:
         """Mark this node as left out, and tell its neighbors. If it is left out already, only set `keeps_state`."""
         self.keeps_state = keeps_state
         if not self.is_left_out:
             self.is_left_out = True
             self.policy.is_admitting = False
-            self.departure = line
-            self._listener.on_left_out(self.node, self.incarnation, line)
+            self.departure = round, reason
+            self._listener.on_left_out(self.node, self.incarnation, describe_exclusion(self.node, round, reason))
             self.note(self._census.build_rumor(self.node, is_gone=True))
             for edge in self.open_edges:
-                edge.send(Departure(line, self.activity.begun))
-
-    def _describe_exclusion(self, node: int, reason: str | None) -> str:
-        return f"node {node} is left out in round {self.round}: {reason}"
+                edge.send(Departure(round, reason, self.activity.begun))
 
     def note(self, rumor: Rumor) -> bool:
         """Record a rumor without passing it on, and return whether it is new."""
@@ -365,7 +364,7 @@ class Membership(Generic[E]):
     def _check_connected(self) -> None:
         self._partition_check_at_s = inf
         if not self.is_left_out and (partition := self._census.describe_partition()):
-            self._listener.on_partition(partition.number, partition.line)
+            self._listener.on_partition(partition.number, partition.event)
 
     def admit(self, round: int, rounds: float | None) -> list[E]:
         """Begin to use the new links that are due, and return them. Call this before each step; raises as `lose` does.
@@ -385,7 +384,7 @@ class Membership(Generic[E]):
         edges = self._use_due_edges(round)
         while len(self.bridges.weights) > self.bridges.count_room(self.lost):
             needless = self.policy.choose_needless_bridge()
-            self.edges[needless].send(Departure("", self.activity.begun))
+            self.edges[needless].send(Departure(self.round, "", self.activity.begun))
             self._drop(needless)
         return edges
 

@@ -1,7 +1,9 @@
 """Notices: what the memberships of two neighbors tell each other over their control link."""
 
+import logging
 from typing import NamedTuple
 
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.transport.neighbors import ExchangeId
 
 NO_EXCHANGE: ExchangeId = -1, 0
@@ -23,13 +25,15 @@ class Heartbeat(NamedTuple):
 class Expulsion(NamedTuple):
     """The sender goes on without the receiver, which is thereby left out."""
 
-    line: str  # tells the user why
+    round: int
+    reason: str
 
 
 class Departure(NamedTuple):
     """The sender is left out, and begins no further exchange."""
 
-    line: str  # tells the user why; empty if the sender is not left out, and only closes a bridge
+    round: int
+    reason: str  # empty if the sender is not left out, and only closes a bridge
     begun: ExchangeId  # the last exchange that the sender has begun
 
 
@@ -93,3 +97,15 @@ class LinkAnswer(NamedTuple):
     first_round: int  # in which the link is used; NOT_NOW or NEVER if the request is refused
     granted_incarnation: int  # of the node that has asked
     resumed_step: int = 0  # as in the `Standing` of the node that answers
+
+
+def describe_exclusion(node: int, round: int, reason: str) -> NodeEvent:
+    """Return the event of a node that is left out."""
+    return NodeEvent(
+        f"node {node} is left out in round {round}: {reason}", "node_left_out", {"node": node, "round": round}
+    )
+
+
+def describe_return(node: int, model: str) -> NodeEvent:
+    """Return the event of a node that is back; `model` says whose model it has."""
+    return NodeEvent(f"node {node} is back, with {model}", "node_back", {"node": node}, logging.INFO)

@@ -10,6 +10,7 @@ import networkx as nx
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.survival.protocol.notices import Rumor
 
 _NAMED_NODES = 8  # a message lists at most so many nodes of a part, and so many parts
@@ -19,7 +20,7 @@ class Partition(NamedTuple):
     """A graph that has fallen into parts, which train on."""
 
     number: int  # the same at all nodes that have heard the same rumors
-    line: str  # for the user
+    event: NodeEvent
 
 
 class Census:
@@ -104,7 +105,7 @@ class Census:
         if self._transport.partition == "stop":
             raise LostNeighborError(f"{text}; choose a graph with more edges, or set transport.partition: continue")
         outlook = "they link where they can" if self._transport.heal else "each trains on by itself"
-        return Partition(hash(gone), f"{text}; {outlook}")
+        return Partition(hash(gone), NodeEvent(f"{text}; {outlook}", "partition", {"parts": len(parts)}))
 
 
 def _name_nodes(nodes: list[int]) -> str:

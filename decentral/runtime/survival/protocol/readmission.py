@@ -19,11 +19,12 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.runtime.coordination.ending import Ending
+from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import Handover, Return
 from decentral.runtime.survival.protocol.link_policy import RETRY_INTERVAL_S
 from decentral.runtime.survival.protocol.liveness import Liveness
 from decentral.runtime.survival.protocol.membership import Membership
-from decentral.runtime.survival.protocol.notices import LinkAnswer, LinkRequest, Notice
+from decentral.runtime.survival.protocol.notices import LinkAnswer, LinkRequest, Notice, describe_return
 from decentral.runtime.survival.protocol.rank_edge import RankEdge
 from decentral.runtime.survival.protocol.relinking import Caller, Relinker, receive_bytes, send_bytes
 from decentral.runtime.transport.control_links import Receive
@@ -72,7 +73,7 @@ class Readmission:
         ending: Ending,
         relinker: Relinker,
         receive_collective: Receive,
-        notify: Callable[[str], None],
+        notify: Callable[[NodeEvent], None],
         ranks: NodeRanks,
     ) -> None:
         self.membership = membership
@@ -148,7 +149,7 @@ class Readmission:
                 else:
                     self._accept_link(caller)
         except ConfigError as error:
-            self._notify(f"refused a link: {error}")
+            self._notify(NodeEvent(f"refused a link: {error}", "link_refused"))
 
     def _serve_state(self, caller: Caller) -> None:
         def request_copy(copy: Copy[Any]) -> Future[Any]:
@@ -202,7 +203,8 @@ class Readmission:
             timeout_s = self._relinker.connect_timeout_s
             if not has_told and monotonic() > since_s + NOTICE_S:
                 has_told = True
-                self._notify(f"node {self._node} finds no neighbor to come back to, and tries for {timeout_s:g} s")
+                line = f"node {self._node} finds no neighbor to come back to, and tries for {timeout_s:g} s"
+                self._notify(NodeEvent(line))
             obstacle = self._find_obstacle(since_s + timeout_s)
             if not self.ranks.any(_RETURN, obstacle is None):
                 raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
@@ -247,7 +249,7 @@ class Readmission:
                 earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
         first_round = self._link_all_ranks(neighbor, int(self.ranks.max(_RETURN, earliest)))
         model = "its own model" if keeps_state or keeps_model else f"the model of {fetch.name_sources(neighbor)}"
-        self._notify(f"node {self._node} is back, with {model}")
+        self._notify(describe_return(self._node, model))
         return Return(first_round, snapshot, keeps_model)
 
     def _fetch_state(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> tuple[int, Handover]:

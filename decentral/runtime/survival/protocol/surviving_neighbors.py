@@ -4,6 +4,7 @@ The thread that steps calls most of the methods here, and a thread named `heartb
 of the membership holds one lock, which the threads of the control links and of `Readmission` share.
 """
 
+import json
 from collections.abc import Callable, Mapping
 from threading import Event, Thread
 from time import monotonic
@@ -161,16 +162,16 @@ class SurvivingNeighbors(Neighbors):
         membership = self._membership
         with self._lock:
             is_left_out = membership.is_left_out
-            line = membership.departure
+            departure = membership.departure
             guide = membership.guide
         if ranks.size == 1:
             return is_left_out
         are_left_out, guides = ranks.agree("a step", is_left_out, -1 if guide is None else guide)
         if not any(are_left_out):
             return False
-        lines = ranks.gather_bytes("a step", line.encode())
+        departures = ranks.gather_bytes("a step", json.dumps(departure).encode())
         with self._lock:
-            membership.leave_too(lines[are_left_out.index(True)].decode())
+            membership.leave_too(*json.loads(departures[are_left_out.index(True)]))
             membership.guide = None if max(guides) < 0 else int(max(guides))
         return True
 

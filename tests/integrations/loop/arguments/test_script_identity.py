@@ -41,7 +41,7 @@ def compare(world: World, **changes: dict[str, str]) -> list[str]:
     """Return what all hosts are told."""
     first: Any = {"code": {"layer 1": "ReLU"}, "settings": {"the command line": "empty"}}
     compare_scripts(world, first | changes, first)
-    return [*world.open_announcements().pop_news().values()]
+    return [event.line for event in world.open_announcements().pop_news().values()]
 
 
 CHANGES = {"code": {"layer 1": "Tanh"}, "settings": {"the command line": "`--lr 2`"}}

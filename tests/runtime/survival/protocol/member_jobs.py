@@ -42,7 +42,8 @@ class Job:
     further_meetings: int = 2  # once all are back
 
     def link(self, world: World) -> RankDriver:
-        world = replace(world, notify=self.lines.append, transport=world.transport.model_copy(update=self.settings))
+        transport = world.transport.model_copy(update=self.settings)
+        world = replace(world, notify=lambda event: self.lines.append(event.line), transport=transport)
         driver = self.drivers[world.rank] = rank_driver(world, self.graph)
         assert driver.membership is not None
         driver.membership.recorder.log_link = self.records.append
