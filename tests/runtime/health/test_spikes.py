@@ -70,7 +70,7 @@ def train(
         arguments = build_wrap_arguments(name, **SETTINGS.get(name, {}))
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.03), **arguments)
         wrapped, scheduler, largest = session.find_wrapped(model), LambdaLR(optimizer, rate), 0.0
-        membership = wrapped.driver.membership
+        membership = getattr(wrapped.driver, "membership", None)
         for epoch in range(200):
             for number, _ in enumerate(optimizer.steps(EPOCH, scheduler=scheduler)):
                 inputs, noise = torch.randn(16, 6, generator=generator), torch.randn(16, 1, generator=generator)

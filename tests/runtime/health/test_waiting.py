@@ -12,7 +12,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports
 from decentral.runtime.health import waiting
-from decentral.runtime.launch import driver_building
+from decentral.runtime.launch.world import World
 from tests.algorithms.contract.runs import sgd
 from tests.integrations.loop.every_method import Loop, in_sessions
 from tests.support.event_log import EventLog
@@ -80,7 +80,7 @@ def test_a_job_speaks_once_unless_its_processors_move_the_messages(
 ) -> None:
     monkeypatch.setattr(waiting, "WINDOW_S", 0.0)
     monkeypatch.setattr(waiting, "MOST_SHARE", 0.0)
-    monkeypatch.setattr(driver_building, "_has_lines", lambda _: has_lines)
+    monkeypatch.setattr(World, "has_lines", has_lines)
 
     def work(session: Session) -> None:
         for _ in range(2):
