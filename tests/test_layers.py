@@ -577,17 +577,33 @@ assert decentral.nn.WeightMatching and decentral.optim.Muon
 """
 
 
-@pytest.mark.processes
-@pytest.mark.unforked
-def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
+def load_on_two_ranks(script: str, folder: Path) -> set[str]:
+    """Run a script that writes its modules to `modules-RANK`, and return those of both ranks."""
     job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
     variables = [os.environ | job | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(2)]
     with ExitStack() as stack:
-        ranks = [subprocess.Popen([sys.executable, "-c", SCRIPT], cwd=tmp_path, env=each) for each in variables]
+        ranks = [subprocess.Popen([sys.executable, "-c", script], cwd=folder, env=each) for each in variables]
         for rank in ranks:
             stack.callback(rank.kill)
         assert [rank.wait(100) for rank in ranks] == [0, 0]
-    loaded = {name for file in tmp_path.glob("modules-*") for name in file.read_text().split()}
+    return {name for file in folder.glob("modules-*") for name in file.read_text().split()}
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_the_ranks_of_an_experiment_load_no_survival(tmp_path: Path) -> None:
+    train = run_as("train", "quickstart", "-s", "nodes=2", "-s", "rounds=4", "--out", "run")
+    write = "import os\nprint(*sys.modules, file=open('modules-' + os.environ['RANK'], 'w'), flush=True)"
+    loaded = load_on_two_ranks(train + write, tmp_path)
+    assert "decentral.runtime.drivers.rank" in loaded
+    assert not [name for name in loaded if inside_any(name, (*SURVIVAL, "decentral.runtime.launch.supervision"))]
+
+
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_a_script_with_dsgd_loads_the_core_alone(tmp_path: Path) -> None:
+    loaded = load_on_two_ranks(SCRIPT, tmp_path)
     assert "decentral.algorithms.gossip.dsgd" in loaded
     assert {name for name in NOT_FOR_DSGD if inside(name, "decentral")} <= MODULES.keys()
     assert not [name for name in loaded if inside_any(name, NOT_FOR_DSGD)]

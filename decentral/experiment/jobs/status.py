@@ -1,62 +1,28 @@
-"""Publish and read the status of a running job, for `decentral status` and `decentral stop`.
+"""Read the status of a running job, for `decentral status` and `decentral stop`.
 
-The members of a job with `survive` answer requests at a port. In any other job, a background thread of node 0 writes
-the status to a file in the run folder.
+The members of a job with `survive` answer requests at a port. Any other job writes the file of `status_file.py`.
 """
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
-from threading import Event, Thread
 from time import time
 
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.running_job import JOB_FILE, parse_job_address, read_running_job
-from decentral.experiment.results.run_folder import write_json
-from decentral.runtime.coordination.reporter import CLOSING_S, REPORT_EVERY_S
+from decentral.experiment.jobs.status_file import STATUS_FILE
 from decentral.runtime.health.status import Status
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.supervision.status_service import ask_status
-from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.addresses import Address
 
-STATUS_FILE = "status.json"
-"""File in the run folder that holds the status while a job without `survive` runs."""
 OUTDATED_S = 60.0
 """Age of the status file at which its job is considered dead."""
 
 
 class NoJobError(ConfigError):
     """No job runs at an address, or in a folder."""
-
-
-@contextmanager
-def publish_status(world: World, folder: Path) -> Iterator[None]:
-    """Update the status file in `folder` during the context; does nothing except on node 0 without `survive`."""
-    if world.rank != 0 or world.transport.survive:
-        yield
-        return
-    is_over = Event()
-
-    def write() -> None:
-        board = world.open_status_board()
-        with suppress(StoreError):  # the store is gone, which the training itself reports
-            while not is_over.wait(REPORT_EVERY_S):
-                board.refresh()
-                with suppress(OSError):  # a full disk may have room again later; the training reports it too
-                    write_json(folder / STATUS_FILE, board.describe())
-
-    thread = Thread(target=write, name="decentral status", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join(CLOSING_S)
-        (folder / STATUS_FILE).unlink(missing_ok=True)
 
 
 def read_status(job: str) -> Status:

@@ -22,8 +22,7 @@ from decentral.experiment.checkpoint.resume import (
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
-from decentral.experiment.jobs.status import publish_status
-from decentral.experiment.jobs.supervised import supervise_all, supervise_launched_rank
+from decentral.experiment.jobs.status_file import publish_status
 from decentral.experiment.main_method import follow_main_method, run_main_method, write_missing_comparison
 from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import COMPARISON_FILE
@@ -151,6 +150,8 @@ class _TrainingJob:
             if not experiment.transport.survive:
                 ranks.launch_job(invocation, experiment, folder, lab)
                 return folder
+            from decentral.experiment.jobs.supervised import supervise_all
+
             supervise_all(invocation, experiment, folder)
             if not (folder / COMPARISON_FILE).exists():
                 write_missing_comparison(folder, command, prepared)
@@ -158,6 +159,8 @@ class _TrainingJob:
 
     def supervise_rank(self, this: LaunchedRank) -> Path:
         """Run the rank that another launcher assigned to this process in a child process; return the run folder."""
+        from decentral.experiment.jobs.supervised import supervise_launched_rank
+
         experiment = self.experiment
         ranks.check_nproc(self.nproc, experiment, this, len(experiment.transport.vacant))
         warn_unused_settings(experiment, simulated=False)
