@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.state import new_start
 from tests.integrations.loop.every_method import CASES, EVERY, Loop, in_sessions
 from tests.integrations.loop.notices import IGNORE_NOTICES_OF_METHODS
 from tests.support.combinations import for_each
@@ -271,3 +273,27 @@ def test_a_load_within_a_loop_of_tokens_gets_a_warning() -> None:
 
     with pytest.warns(UserWarning, match="load them between two loops"):
         in_sessions(work)
+
+
+@pytest.mark.long_except("adapt-while-communicate")
+@pytest.mark.parametrize("order", ["adapt-while-communicate", "combine-then-adapt"])
+def test_a_method_without_memory_keeps_what_is_loaded_after_its_round_has_communicated(order: str) -> None:
+    """Only such a load costs the round's gradient. Each second round communicates, and no load needs a vote."""
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, {"algorithm": {"name": "dsgd", "order": order, "every": 2}})
+        edits = [lambda: load(loop, 2.0), lambda: load(loop, 3.0), lambda: swap(loop, into_by_load=False)]
+        has_kept = []
+        for edit in edits:
+            for step in range(2):
+                load(loop, -1.0)
+                has_communicated = exchanges_before_gradient(loop)
+                edit()
+                loaded = loop.weights
+                has_kept.append((has_communicated, torch.equal(loop.train([step]), loaded)))
+        assert sorted(has_kept) == [(False, False)] * 3 + [(True, False), (True, True), (True, True)]
+        assert loop.wrapped.rounds.origin == 0
+        assert loop.wrapped.state_dict()["weights"] is None
+
+    with patch.object(new_start, "vote_in_step", None):
+        in_sessions(work, 2)
