@@ -16,104 +16,93 @@ from decentral.patches.schedulers import count_steps, find_schedulers, mark_as_s
 T = TypeVar("T")
 
 
-class CatchingUpScheduler:
-    """Steps a scheduler for the rounds in which the script has not stepped it; for methods with rounds.
+class SchedulerBackup:
+    """A copy of a scheduler's state and of its optimizer's settings. A scheduler can go back only by loading one."""
 
-    This begins after two passes, and only if the script has stepped the scheduler in every pass in which it stepped the
-    optimizer. A scheduler that is stepped once an epoch is therefore left alone.
-
-    Args:
-        step: the job's step, for which the scheduler has set the present rates.
-    """
-
-    def __init__(self, scheduler: LRScheduler, step: int) -> None:
+    def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler = scheduler
         self._count = count_steps(scheduler)
-        self._offset = self._count - step
-        self._passes = 0
-        self._is_stepped_in_each_pass = not isinstance(scheduler, ReduceLROnPlateau)
+        groups = scheduler.optimizer.param_groups
+        settings = [{key: value for key, value in group.items() if key != "params"} for group in groups]
+        self._saved = self._copy((scheduler.state_dict(), settings))
 
-    def see_pass(self) -> None:
-        """Note the end of a pass in which the loop has stepped the optimizer."""
-        self._is_stepped_in_each_pass &= count_steps(self._scheduler) > self._count
-        self._passes += 1
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the scheduler has moved since the copy was made."""
+        return count_steps(self._scheduler) != self._count
 
-    def follow(self, step: int) -> None:
-        """Step the scheduler up to the job's `step`, if the scheduler is behind."""
-        if self._is_stepped_in_each_pass and self._passes >= 2:
-            for _ in range(step + self._offset - count_steps(self._scheduler)):
-                self._scheduler.step()
-        self._count = count_steps(self._scheduler)
-
-
-class FollowedScheduler:
-    """Moves a scheduler forward or back to the job's step. To go back, it loads the last state that it has saved.
-
-    Args:
-        step: the job's step, for which the scheduler has set the present rates.
-        is_followed: whether to move the scheduler. None to do so as long as the script steps the scheduler once in
-            each pass; a scheduler that is stepped once an epoch is then left alone.
-    """
-
-    def __init__(self, scheduler: LRScheduler, step: int, is_followed: bool | None) -> None:
-        self.scheduler = scheduler
-        self._is_followed = is_followed
-        self._is_certain = is_followed is not None
-        if isinstance(scheduler, ReduceLROnPlateau):  # it follows a metric
-            self._is_followed = False
-            self._is_certain = True
-        self._offset = self._count() - step
-        self._remember()
-
-    def _count(self) -> int:
-        return count_steps(self.scheduler)
+    def restore(self) -> None:
+        """Give the scheduler and its optimizer what they had when the copy was made."""
+        state, settings = self._copy(self._saved)
+        self._scheduler.load_state_dict(state)
+        for group, saved in zip(self._scheduler.optimizer.param_groups, settings, strict=True):
+            group.update(saved)
 
     def _copy(self, state: T) -> T:
         """Return a copy of the scheduler's state, which may hold another scheduler, and so the optimizer."""
-        optimizer = self.scheduler.optimizer
+        optimizer = self._scheduler.optimizer
         return deepcopy(state, {id(optimizer): optimizer})
 
-    def _remember(self) -> None:
-        """Save the scheduler's state and the optimizer's rates, to which `follow` can go back."""
-        groups = [{key: value for key, value in group.items() if key != "params"} for group in self._groups]
-        self._left_at = self._count()
-        self._saved = self._copy((self.scheduler.state_dict(), groups))
-        self._is_loaded = False
 
-    @property
-    def _groups(self) -> list[dict[str, Any]]:
-        return self.scheduler.optimizer.param_groups
+class FollowedScheduler:
+    """Moves a scheduler to the job's step.
+
+    Args:
+        step: the job's step, for which the scheduler has set the present rates.
+        trial_passes: 0 for a scheduler that the script has given to the loop. Any other scheduler is moved only after
+            this many passes, and only as long as the script steps it once in each pass in which it steps the
+            optimizer. A scheduler that is stepped once an epoch is therefore left alone.
+        backup: of the scheduler as it is now. Without one, a scheduler that is ahead of the job stays there.
+    """
+
+    def __init__(self, scheduler: LRScheduler, step: int, trial_passes: int, backup: SchedulerBackup | None) -> None:
+        self.scheduler = scheduler
+        self._is_named = trial_passes == 0
+        self._trial_passes = trial_passes
+        self._is_followed = not isinstance(scheduler, ReduceLROnPlateau)  # which follows a metric
+        self._backup = backup
+        self._is_loaded = False
+        self._count_before_pass = count_steps(scheduler)
+        self._offset = self._count_before_pass - step
 
     def see_pass(self) -> None:
-        """Note the end of a pass, and check whether the script has stepped the scheduler once in that pass."""
-        if not self._is_certain and self._is_followed is not False:
-            self._is_followed = self._count() == self._left_at + 1
+        """Note the end of a pass in which the loop has stepped the optimizer."""
+        if self._is_followed and not self._is_named:
+            self._is_followed = count_steps(self.scheduler) == self._count_before_pass + 1
+            self._trial_passes = max(self._trial_passes - 1, 0)
 
     def follow(self, step: int) -> None:
         """Set the learning rates of the job's `step`."""
         if self._is_loaded:
-            self._remember()
-        if not self._is_followed:
-            return
-        if self._count() > step + self._offset:
-            state, groups = self._copy(self._saved)
-            self.scheduler.load_state_dict(state)
-            for group, settings in zip(self._groups, groups, strict=True):
-                group.update(settings)
+            self._is_loaded = False
+            self._backup = self._backup and SchedulerBackup(self.scheduler)
+        if self._is_followed and not self._trial_passes:
+            self._move_to(step + self._offset)
+        self._count_before_pass = count_steps(self.scheduler)
+
+    def _move_to(self, count: int) -> None:
+        if self._backup is not None and count_steps(self.scheduler) > count:
+            self._backup.restore()
         mark_as_stepped(self.scheduler.optimizer)
-        for _ in range(step + self._offset - self._count()):
+        for _ in range(count - count_steps(self.scheduler)):
             self.scheduler.step()
-        if self._count() != self._left_at:
-            self._remember()
+        if self._backup is not None and self._backup.is_outdated:
+            self._backup = SchedulerBackup(self.scheduler)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"scheduler": self.scheduler.state_dict(), "offset": self._offset, "is_followed": self._is_followed}
+        return {
+            "scheduler": self.scheduler.state_dict(),
+            "offset": self._offset,
+            "is_followed": self._is_followed,
+            "trial_passes": self._trial_passes,
+        }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         self.scheduler.load_state_dict(state_dict["scheduler"])
         self._offset = state_dict["offset"]
         self._is_followed = state_dict["is_followed"]
-        self._is_loaded = True  # not remembered yet: the optimizer may get the rates of this state later
+        self._trial_passes = state_dict["trial_passes"]
+        self._is_loaded = True  # no backup yet: the optimizer may get the rates of this state later
 
 
 class LoopSchedulers:
@@ -130,25 +119,22 @@ class LoopSchedulers:
     ) -> None:
         unnamed = find_schedulers(optimizers) if named is None and optimizers else []
         self.has_unnamed = bool(unnamed)
-        self._followed = [] if named is None else [FollowedScheduler(named, step, True)]
-        self._catching_up: list[CatchingUpScheduler] = []
-        if may_jump:
-            self._followed += [FollowedScheduler(scheduler, step, None) for scheduler in unnamed]
-        else:
-            self._catching_up = [CatchingUpScheduler(scheduler, step) for scheduler in unnamed]
+        if named is not None:
+            self._followed = [FollowedScheduler(named, step, 0, SchedulerBackup(named))]
+        elif may_jump:  # a slow node may have only one pass in a loop
+            self._followed = [FollowedScheduler(found, step, 1, SchedulerBackup(found)) for found in unnamed]
+        else:  # the first pass also steps a scheduler that is stepped `if step % period == 0`
+            self._followed = [FollowedScheduler(found, step, 2, None) for found in unnamed]
 
     def see_pass(self) -> None:
         """Note the end of a pass in which the loop has stepped the optimizer."""
-        for scheduler in self._list_all():
+        for scheduler in self._followed:
             scheduler.see_pass()
 
     def follow(self, step: int) -> None:
         """Set the learning rates of the job's `step`."""
-        for scheduler in self._list_all():
+        for scheduler in self._followed:
             scheduler.follow(step)
-
-    def _list_all(self) -> list[FollowedScheduler | CatchingUpScheduler]:
-        return [*self._followed, *self._catching_up]
 
     def list_states(self) -> list[dict[str, Any]]:
         """Return the schedulers' states, for a node that comes back."""
