@@ -65,8 +65,8 @@ MOVED_DOWN: dict[str, str] = {
     "integrations.loop.steps": "batch_agreement first_gradient joining round_progress rounded_messages "
     "rounds step_loop",
     "integrations.loop.ddp": "ddp_reducer gradient_watch plain_rounds",
-    "integrations.loop.state": "checkpoint_planners distributed_checkpoint load_detection load_within_round "
-    "new_start saved_state shared_state",
+    "integrations.loop.state": "checkpoint_planners distributed_checkpoint load_detection new_start "
+    "saved_state shared_state",
     "integrations.loop.measurement": "printed_values reported_values step_log",
     "experiment.setup": "consensus_steps fewer_nodes gradient_times participation preparation private_setup "
     "refusal_search same_inputs separate_models simulator_setup sites stragglers stream_plans unused_settings",
@@ -88,6 +88,8 @@ RENAMED = {
     "runtime.transport.losses": "runtime.survival.protocol.membership",
     "runtime.transport.survival": "runtime.survival.protocol",
     "runtime.launch.supervision.survival": "runtime.survival.building",
+    "integrations.loop.load_within_round": "integrations.loop.state.new_start",
+    "integrations.loop.state.load_within_round": "integrations.loop.state.new_start",
     "training.data": "data.dataset",
     "experiment.training.deferred_evaluation": "experiment.training.asynchronous_evaluation",
     "simulator.surviving": "runtime.simulator.surviving_rounds",

@@ -29,8 +29,6 @@ from decentral.integrations.loop.optimizers.lone_parameters import LoneParameter
 from decentral.integrations.loop.optimizers.step_guard import StepGuard
 from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED, extend_planners
 from decentral.integrations.loop.state.distributed_checkpoint import add_algorithm_state, load_algorithm_state
-from decentral.integrations.loop.state.load_detection import LoadDetector
-from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
 from decentral.integrations.loop.state.saved_state import StateSaver
 from decentral.integrations.loop.state.votes import SaveVotes, vote_between_steps
@@ -92,17 +90,8 @@ class WrappedModel:
         self._has_begun = False
         self._no_sync = NoSync.give_to(self.model.module)
         add_join_refusal(self.model.module)
-        self._new_start: NewStart | None = None
-        self._loads: LoadDetector | None = None
-        if rounds.has_memory or rounds.needs_one_start or rounds.is_asynchronous:
-            self._new_start = NewStart(
-                self.world, self.model, rounds, self.driver.coordination, self.average.compute_mean
-            )
-            rounds.observer = self._new_start
-            self._loads = self._new_start.loads
-        elif not rounds.is_plain:
-            rounds.observer = LoadWithinRound(self.model, rounds)
-            self._loads = rounds.observer.loads
+        self._new_start = NewStart(self.world, self.model, rounds, self.driver.coordination, self.average.compute_mean)
+        rounds.observer = self._new_start
         self.saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
         self._save_votes = SaveVotes(self.world, self.driver.coordination, rounds)
         self._first_backward = FirstBackward(self.model.parameters)
@@ -186,8 +175,8 @@ class WrappedModel:
 
         Loads are ignored while the model holds the average of all nodes.
         """
-        if self._loads is not None and not self.rounds.is_suspended:
-            self._loads.see_load(module)
+        if not self.rounds.is_suspended:
+            self._new_start.loads.see_load(module)
 
     def _on_optimizer_read(self, *_: Any) -> None:
         self._was_optimizer_read = True
@@ -211,8 +200,7 @@ class WrappedModel:
         self.average.hold()
         if not self.average.is_held:
             raise ConfigError("a model cannot be unwrapped within decentral.evaluate_averaged; do so after the block")
-        if self._new_start is not None:
-            self._new_start.loads.see_load(None)
+        self._new_start.loads.see_load(None)
         self.average.keep()
 
     @torch.no_grad()

@@ -2,7 +2,7 @@
 
 The weights are compared by a probe: a few numbers of each parameter. Copying the probe after a round costs microseconds
 and does not make the host wait for its GPU. The probe's checksum is computed only on demand, as after a load.
-`NewStart` and `LoadWithinRound` act on the result.
+`NewStart` acts on the result.
 """
 
 import warnings
@@ -31,9 +31,10 @@ class Load(Enum):
 
 
 class LoadDetector:
-    """Records the loads into one model from one round to the next.
+    """Records the loads into one model, from a call of `watch` to the next `end_round`.
 
     Attributes:
+        is_watching: whether loads are recorded now.
         has_news: whether a load has been noted that the owner has not handled yet; the owner may set it to False.
         has_state: whether the algorithm's state was loaded since the last round.
         saved_checksums: checksums of the weights that the loaded state belongs to; None if they are unknown.
@@ -49,17 +50,23 @@ class LoadDetector:
         self._positions = torch.tensor(positions, dtype=torch.int64, device="cpu").to(model.x.device)
         self._has_loaded = False  # whether `classify` has found weights loaded without the algorithm's state
         self._has_warned = False
-        self.reset()
+        self._reference = self._probe()  # of the weights when `watch` was last called
+        self.end_round()
 
-    def reset(self) -> None:
-        """Start to record the loads before the next round. Call this after each round."""
+    def end_round(self) -> None:
+        """Forget the recorded loads, and record none until the next `watch`. Call this after each round."""
         self._follows_load = self._has_loaded  # whether weights were also loaded before the last round
         self._has_loaded = False
-        self.forget_loads()
+        self.is_watching = False
+        self._forget_loads()
 
-    def forget_loads(self) -> None:
-        """Forget the recorded loads, and assume that the algorithm's state belongs to the present weights."""
-        self._after_round = self._probe()
+    def watch(self) -> None:
+        """Record loads anew from now on, and assume that the algorithm's state belongs to the present weights."""
+        self._reference = self._probe()
+        self.is_watching = True
+        self._forget_loads()
+
+    def _forget_loads(self) -> None:
         self._before_loads: list[int] = []  # the weights' checksum before each load
         self._loaded_modules: set[nn.Module | None] = set()  # the modules that the latest load has reached
         self.saved_checksums: Collection[int] | None = None
@@ -69,6 +76,8 @@ class LoadDetector:
 
     def see_load(self, module: nn.Module | None = None) -> None:
         """Note that `module` is about to be loaded; pass None if tensors are written without `load_state_dict`."""
+        if not self.is_watching:
+            return
         # One load calls this once for each submodule, so a module that is seen again begins another load.
         if not self._loaded_modules or module in self._loaded_modules:
             self._before_loads.append(self._read_checksum())
@@ -94,7 +103,7 @@ class LoadDetector:
 
     def has_other_weights(self) -> bool:
         """Return whether the probe has changed since the last round, by a load or in any other way."""
-        return self._read_checksum() != self._compute_checksum(self._after_round)
+        return self._read_checksum() != self._compute_checksum(self._reference)
 
     def list_checksums(self) -> list[int]:
         """Return the checksums of the weights that the algorithm's state belongs to; empty after a load of others."""
@@ -102,7 +111,7 @@ class LoadDetector:
             return []
         checksums = [self._read_checksum()]
         if not self.has_state:
-            checksums.append(self._compute_checksum(self._after_round))
+            checksums.append(self._compute_checksum(self._reference))
         if self._model.held_vector is not self._model.x:  # the model holds the average, and messages have moved x
             checksums.append(self._compute_checksum(self._model.x.index_select(0, self._positions)))
         return checksums
@@ -138,13 +147,13 @@ class LoadDetector:
         return self.saved_checksums is None or self._read_checksum() in self.saved_checksums
 
     def _compare(self) -> Load:
-        """Classify the recorded loads by comparing the checksums after the round, before each load, and now."""
+        """Classify the recorded loads by comparing the checksums at `watch`, before each load, and now."""
         now = self._read_checksum()
-        after_round = self._compute_checksum(self._after_round)
-        if {now, *self._before_loads} == {after_round}:
+        reference = self._compute_checksum(self._reference)
+        if {now, *self._before_loads} == {reference}:
             return Load.SAME
         is_put_back = now == self._before_loads[0] and len(set(self._before_loads)) > 1
-        return Load.NOTHING if now == after_round or is_put_back else Load.OTHER
+        return Load.NOTHING if now == reference or is_put_back else Load.OTHER
 
     def _probe(self) -> Tensor:
         return self._model.held_vector.index_select(0, self._positions)

@@ -10,6 +10,11 @@ the ranks vote in their next step:
 
 If all ranks vote, an asynchronous method first ends its segment, so that no message with the earlier weights is left.
 Until that next step, the loaded weights are what the node contributes to an average, and what it ends with.
+
+A synchronous method that carries only the model from round to round has nothing to restart, and needs no vote. A load
+matters to it only in a round that has communicated already, as before the body of `optimizer.steps`, because that round
+would add the differences between the earlier models to the loaded one. Such a round leaves its gradient out, and runs
+to its end, since the neighbors take part in it. The loaded weights are then written over its result.
 """
 
 import warnings
@@ -34,11 +39,15 @@ from decentral.runtime.launch.world import World
 
 @dataclass(eq=False)
 class NewStart(RoundObserver):
-    """Restarts the algorithm of one wrapped model on this node when its weights were replaced.
+    """Lets the algorithm of one wrapped model on this node go on from weights that the script has loaded.
 
     Args:
         compute_mean: takes this rank's vector `(d,)` and its weight in the mean, and returns the sum of all ranks'
             vectors divided by the sum of their weights. All ranks call it together.
+
+    Attributes:
+        can_be_stale: whether the method relies on more than this node's model between two rounds: on a memory, on a
+            common start, or on messages in flight.
     """
 
     world: World
@@ -47,7 +56,8 @@ class NewStart(RoundObserver):
     coordination: Coordination
     compute_mean: Callable[[Tensor, float], Tensor]
     loads: LoadDetector = field(init=False)
-    _is_first: bool = True  # whether no step has been taken with this State
+    can_be_stale: bool = field(init=False)
+    _is_first: bool = field(init=False)  # whether the State can be stale, and no step has been taken with it
     _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
     _load: Load = Load.NOTHING  # the load that the ranks have yet to agree on
     _weights: Tensor | None = None  # (d,) a copy of the loaded weights, since a round may mix x before its step
@@ -57,7 +67,16 @@ class NewStart(RoundObserver):
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
-        self._fingerprint = fingerprint(self.model.x)
+        self.can_be_stale = self.rounds.has_memory or self.rounds.needs_one_start or self.rounds.is_asynchronous
+        self._is_first = self.can_be_stale
+        self._fingerprint = fingerprint(self.model.x) if self._is_first else None
+        self._forget_loads()
+
+    def _forget_loads(self) -> None:
+        """Take the present weights for those of the State, as after a round."""
+        self.loads.end_round()
+        if self.can_be_stale:
+            self.loads.watch()
 
     def has_loaded_weights(self) -> bool:
         if self.rounds.is_suspended:
@@ -94,7 +113,7 @@ class NewStart(RoundObserver):
         self._weights = None
         self._is_stale = False
         self._loaded_fields = None
-        self.loads.reset()
+        self._forget_loads()
 
     def before_loop(self) -> None:
         if self.rounds.works_on_request and not self.rounds.is_running:
@@ -102,9 +121,9 @@ class NewStart(RoundObserver):
             self.before_round()
             self.before_gradient()
             self._agree_on_restart()
-            self.loads.reset()
+            self._forget_loads()
         elif self.rounds.is_asynchronous and self.loads.has_state and self._classify() is Load.SAME:
-            self.loads.reset()  # messages move the weights even in a loop that has no step left
+            self._forget_loads()  # messages move the weights even in a loop that has no step left
 
     def _classify(self) -> Load:
         return self.loads.classify_together(self.world.ranks)
@@ -141,6 +160,8 @@ class NewStart(RoundObserver):
     def before_gradient(self) -> None:
         if self._is_first:
             self._fingerprint = fingerprint(self.model.x)
+        if self.rounds.node.effect_count and not self.loads.is_watching:
+            self.loads.watch()
 
     def before_step(self) -> bool:
         return not self.rounds.works_on_request and self._agree_on_restart()
@@ -156,16 +177,19 @@ class NewStart(RoundObserver):
         if self.rounds.is_asynchronous:
             return self._agree_asynchronously(has_loaded_weights)
         is_changed = self._weights is not None
+        is_stale = self._is_stale
         weights = self.model.x.clone() if self._weights is None else self._weights
-        vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
         self._weights = None
         self._is_stale = False
+        if not self.can_be_stale:
+            return is_stale and self._run_between_rounds(partial(self.model.write_weights, weights), self._can_withdraw)
+        vote = Vote(self.world.rank, is_changed, is_stale, self._can_withdraw, repr(fingerprint(weights)))
         with self.rounds.wait_since(monotonic()), self.rounds.commit():
             votes = vote_in_step(self.world, self.coordination, self.rounds.step_count, vote)
         if not self.world.ranks.any("a step", votes is None):
             assert votes is not None
             return self._restart_together(votes, weights)
-        return vote.is_stale and self._restart_alone(weights)
+        return is_stale and self._restart_alone(weights)
 
     def _agree_asynchronously(self, has_loaded_weights: bool) -> bool:
         """Do the work of `_agree_on_restart` for an asynchronous method, whose nodes need no common start."""
@@ -177,7 +201,7 @@ class NewStart(RoundObserver):
             return False
         if weights is None:
             weights = self.model.held_vector.clone()
-        self.loads.forget_loads()
+        self.loads.watch()
         restart = partial(self._restart_asynchronous_method, weights, is_stale)
         can_withdraw = not self.rounds.is_running or self.rounds.can_withdraw
         return self._run_between_rounds(restart, can_withdraw)
@@ -210,7 +234,7 @@ class NewStart(RoundObserver):
             restart = self._after_round
             self._after_round = None
             restart()
-        self.loads.reset()
+        self._forget_loads()
 
     def _detect_load(self) -> None:
         """Find out whether the weights were replaced since the last call, and keep a copy of them if so."""

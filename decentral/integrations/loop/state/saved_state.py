@@ -52,14 +52,14 @@ class StateSaver:
     """Saves and loads the state of one wrapped model's algorithm on this node.
 
     Args:
-        new_start: restarts the algorithm after a load of other weights; None if the algorithm needs no restart.
+        new_start: restarts the algorithm after a load of other weights.
     """
 
     world: World
     model: FlatModel
     rounds: RoundProgress
     plan: Plan
-    new_start: NewStart | None
+    new_start: NewStart
 
     def save(self) -> dict[str, Any]:
         """Return a copy of the state in main memory, which `torch.load` reads with `weights_only=True`.
@@ -77,7 +77,7 @@ class StateSaver:
             "nodes": self.world.size,
             "method": self.plan.description,
             "layout": self._compute_layout_checksum(),
-            "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
+            "weights": self.new_start.loads.list_checksums() if self.new_start.can_be_stale else None,
             **self.rounds.node.state_dict(),
             **({"rank": ranks.index, "ranks": ranks.size} if ranks.size > 1 else {}),
             **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
@@ -109,7 +109,7 @@ class StateSaver:
             saved = {**saved, **packed, "algorithm": tensors}
         loaded_fields = self.rounds.node.load_state_dict(saved)
         self.model.load_unrounded(saved.get("unrounded"))
-        if self.new_start is not None:
+        if self.new_start.can_be_stale:
             is_partial = len(loaded_fields) < len(fields)
             self.new_start.see_state(saved.get("weights"), loaded_fields if is_partial else None)
 
