@@ -18,8 +18,8 @@ to its end, since the neighbors take part in it. The loaded weights are then wri
 """
 
 import warnings
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -64,6 +64,7 @@ class NewStart(RoundObserver):
     _is_stale: bool = False  # whether the State belongs to other weights than `_weights`
     _loaded_fields: Collection[str] | None = None  # the fields of a loaded State, if it lacks some fields
     _after_round: Callable[[], None] | None = None  # a restart that has to wait for the end of the round
+    _version_after_round: int = -1  # torch's version of x, which the method's writes raise and the script's do not
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
@@ -86,11 +87,39 @@ class NewStart(RoundObserver):
         self.model.read_parameters()
         return self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
 
-    def has_written_weights(self) -> bool:
-        return not self.rounds.is_suspended and self.loads.has_other_weights()
+    def _has_written_weights(self) -> bool:
+        """Return whether the script has changed the weights within a segment, by a load or in any other way."""
+        rounds = self.rounds
+        if not rounds.node.is_in_segment or rounds.works_on_request or rounds.is_suspended:
+            return False
+        # A change of the weights is the script's only if the method has not written x since the last round.
+        return self.model.x._version == self._version_after_round and self.loads.has_other_weights()
 
-    def before_mixing_loaded_weights(self) -> None:
-        self.loads.see_outdated_state()
+    @contextmanager
+    def keep_written_weights(self) -> Iterator[None]:
+        node = self.rounds.node
+        may_overwrite = node.is_in_segment or self.model.held_vector is not self.model.x
+        has_loaded = may_overwrite and self.has_loaded_weights()
+        has_written = not has_loaded and self._has_written_weights()
+        if node.is_in_segment:
+            loaded_by_rank, written_by_rank = self.rounds.ranks.agree("the end of a segment", has_loaded, has_written)
+            has_loaded = any(loaded_by_rank)
+            has_written = any(written_by_rank)
+        if not (has_loaded or has_written):
+            yield
+            return
+        weights = self.model.held_vector.to("cpu", copy=True)
+        if node.is_in_segment:
+            if has_loaded:
+                self.loads.see_outdated_state()
+            node.algorithm.follow_jump(node.state)
+        self.rounds.observer = RoundObserver()  # restarting the algorithm is left to the next step, if there is one
+        try:
+            yield
+        finally:
+            self.rounds.observer = self
+            node.driver.finish_exchanges()  # a round that has begun may still be sending x
+            self.model.write_weights(weights)
 
     def see_state(self, checksums: Collection[int] | None, loaded_fields: Collection[str] | None) -> None:
         """Note that the algorithm's state was loaded.
@@ -235,6 +264,7 @@ class NewStart(RoundObserver):
             self._after_round = None
             restart()
         self._forget_loads()
+        self._version_after_round = self.model.x._version
 
     def _detect_load(self) -> None:
         """Find out whether the weights were replaced since the last call, and keep a copy of them if so."""

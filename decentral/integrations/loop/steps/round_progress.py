@@ -50,12 +50,14 @@ class RoundObserver:
         """Return whether the model has weights that were loaded since the last round."""
         return False
 
-    def has_written_weights(self) -> bool:
-        """Return whether the model's weights have changed since the last round, by a load or in any other way."""
-        return False
+    @contextmanager
+    def keep_written_weights(self) -> Iterator[None]:
+        """If the script has loaded or written weights since the last round, restore them at the end of the context.
 
-    def before_mixing_loaded_weights(self) -> None:
-        """Called before an asynchronous method mixes newly loaded weights outside of a step."""
+        `pause` and `drain` let the method finish its communication, which may overwrite the weights that the script has
+        just set, for example by `load_state_dict`. Within a segment, all ranks of the node must enter together.
+        """
+        yield
 
 
 class GradientHooks:

@@ -7,8 +7,7 @@ way, so that is the place to evaluate, save and load the model.
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,7 +21,7 @@ from decentral.integrations.loop.optimizers.closures import repeat_closure
 from decentral.integrations.loop.optimizers.scaling_watch import ScalingWatch
 from decentral.integrations.loop.optimizers.user_optimizer import Closure, GradientAnswer, UserOptimizer
 from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
-from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
+from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounded_messages import RoundedMessages
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
@@ -90,8 +89,6 @@ class RoundRunner(RoundProgress):
         # Whether a rank of the node has changed or sent anything before this round's gradient. It stays None unless the
         # method is asynchronous and the node has several ranks, because only then can the ranks differ in this.
         self._has_any_rank_acted: bool | None = None
-        # torch's version counter of x after the last round. The method's writes raise it, and the user's do not.
-        self._version_after_round = -1
 
     @property
     def algorithm(self) -> Algorithm:
@@ -135,55 +132,19 @@ class RoundRunner(RoundProgress):
 
     def pause(self) -> None:
         if self.is_running:
-            with self._keep_loaded_weights():
+            with self.observer.keep_written_weights():
                 self.abandon_round()
 
     def drain(self) -> None:
         if self.has_failed:
             return
         if not self.node.is_in_segment:
-            with self._keep_loaded_weights():  # which brings them to x, if the parameters hold another vector
+            with self.observer.keep_written_weights():  # which brings them to x, if the parameters hold another vector
                 return
         self._model.read_parameters()
-        with self.node.reset_watch.ignore_changes(), self._keep_loaded_weights():
+        with self.node.reset_watch.ignore_changes(), self.observer.keep_written_weights():
             self._end_segment()
         self._model.point_together_at(self._model.held_vector)
-
-    @contextmanager
-    def _keep_loaded_weights(self) -> Iterator[None]:
-        """If the script has loaded or written weights since the last round, restore them at the end of the context.
-
-        `pause` and `drain` let the method finish its communication, which may overwrite the weights that the script has
-        just set, for example by `load_state_dict`. Within a segment, all ranks of the node must enter together.
-        """
-        observer = self.observer
-        model = self._model
-        may_overwrite = self.node.is_in_segment or model.held_vector is not model.x
-        has_loaded = may_overwrite and observer.has_loaded_weights()
-        # A change of the weights is the script's only if the method has not written x since the last round.
-        can_detect_writes = (
-            self.node.is_in_segment and not self.works_on_request and model.x._version == self._version_after_round
-        )
-        has_written = not has_loaded and can_detect_writes and observer.has_written_weights()
-        if self.node.is_in_segment:
-            loaded_by_rank, written_by_rank = self.ranks.agree("the end of a segment", has_loaded, has_written)
-            has_loaded = any(loaded_by_rank)
-            has_written = any(written_by_rank)
-        if not (has_loaded or has_written):
-            yield
-            return
-        loaded_weights = model.held_vector.to("cpu", copy=True)
-        if self.node.is_in_segment:
-            if has_loaded:
-                observer.before_mixing_loaded_weights()
-            self.algorithm.follow_jump(self.state)
-        self.observer = RoundObserver()  # restarting the algorithm is left to the next step, if there is one
-        try:
-            yield
-        finally:
-            self.observer = observer
-            self.node.driver.finish_exchanges()  # a round that has begun may still be sending x
-            self._model.write_weights(loaded_weights)
 
     def _end_segment(self) -> None:
         """Abandon the round under way, and end the segment with the other nodes. The parameters then hold x."""
@@ -368,7 +329,6 @@ class RoundRunner(RoundProgress):
         self._run(partial(self._model.point_together_at, weights))
         if request is None:
             self.observer.after_round()
-            self._version_after_round = self._model.x._version
 
     def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
         """Call `action` without autograd. An error ends all rounds, unless its class is among `passing`."""
