@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+from zlib import crc32
 
 import pytest
 import torch
@@ -251,6 +252,15 @@ def test_a_new_start_is_saved_before_and_after_its_step(session: Session, steps_
         resumed.wrapped.load_state_dict(straight.wrapped.state_dict())
         load(resumed, straight.weights)
         assert torch.equal(resumed.train(range(4)), straight.train(range(4)))
+
+
+def test_a_state_has_the_checksum_that_releases_have_saved(session: Session) -> None:
+    """It is of 32 evenly spaced elements of each parameter. With other ones, a resumed method would start anew."""
+    model = nn.Linear(20, 5)
+    nn.utils.vector_to_parameters(torch.arange(105.0), model.parameters())
+    session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), **DILOCO)
+    probe = torch.tensor([*(index * 100 // 32 for index in range(32)), *range(100, 105)], dtype=torch.float32)
+    assert set(session.find_wrapped(model).state_dict()["weights"]) == {crc32(probe.numpy().tobytes())}
 
 
 def test_a_state_of_other_weights_starts_anew(session: Session) -> None:
