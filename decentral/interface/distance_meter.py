@@ -4,8 +4,8 @@ With x_j the models of an exchange, as they were sent, the distance of node i is
 
     || sum_j w_ij x_j / sum_j w_ij - x_i ||        both sums over the neighbors j that it has heard from
 
-An exchange only copies a fixed sample of coordinates, some of every parameter tensor; the rest is done when somebody
-asks. The sample of a model of up to WHOLE_SIZE numbers is the whole model.
+An exchange only copies a fixed sample of every parameter tensor (`weight_sample.py`); the rest is done when somebody
+asks. The sample of a small model is the whole model.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -14,16 +14,13 @@ from functools import partial
 from math import sqrt
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from decentral.interface.effects import PieceWork
+from decentral.interface.weight_sample import WeightSample, build_norm_sample
 from decentral.topology.mixing import Row
 
-SAMPLE_SIZE = 4096
-WHOLE_SIZE = 4 * SAMPLE_SIZE  # a copy of so many takes less time than picking the sample
-MIN_TENSOR_SAMPLE = 8
 UNKNOWN = -1.0
 """Stands for a distance that is not known; NaN would be no valid JSON."""
 
@@ -33,55 +30,6 @@ Terms = Sequence[tuple[float, Tensor]]
 def sum_neighbor_weights(row: Row) -> float:
     """Return the share of the neighbors in a gossip step."""
     return sum(row.weights.values()) - row.weights[row.node]
-
-
-class CoordinateSample:
-    """Coordinates of a vector that consists of tensors of these sizes: one from each of a tensor's equal pieces."""
-
-    def __init__(self, sizes: Sequence[int], device: torch.device) -> None:
-        self.length = sum(sizes)
-        self._indices: Tensor | None = None
-        self._counts: Tensor | float = 1.0  # how many coordinates each one stands for
-        if self.length <= WHOLE_SIZE:
-            return
-        quota = max(SAMPLE_SIZE // len(sizes), MIN_TENSOR_SAMPLE)
-        starts = np.cumsum([0, *sizes])
-        bounds = [start + np.arange(quota + 1) * size // quota for start, size in zip(starts, sizes, strict=False)]
-        edges = np.unique(np.concatenate(bounds))
-        indices = np.random.default_rng(0).integers(edges[:-1], edges[1:])
-        self._host_indices = indices
-        self._indices = torch.from_numpy(indices).to(device, non_blocking=True)
-        self._counts = torch.from_numpy(np.diff(edges)).float().to(device, non_blocking=True)
-
-    def take(self, vector: Tensor) -> Tensor:
-        """Return a copy `(k,)` of the sample of `vector: (d,)`."""
-        return vector.clone() if self._indices is None else vector.index_select(0, self._indices)
-
-    def take_as_written(self, vector: Tensor, work: PieceWork, receive: Callable[[Tensor], None]) -> PieceWork:
-        """Return work that also takes the sample of `vector: (d,)`, of each piece as soon as `work` has written it.
-
-        Args:
-            receive: is called with the sample `(k,)` after the last piece is written.
-        """
-        taken = []
-
-        def write(part: slice) -> None:
-            work.write(part)
-            taken.append(self._take_part(vector, part))
-            if part.stop >= self.length:
-                receive(torch.cat(taken))
-
-        return work._replace(write=write)
-
-    def _take_part(self, vector: Tensor, part: slice) -> Tensor:
-        if self._indices is None:
-            return vector[part].clone()
-        first, stop = self._host_indices.searchsorted((part.start, part.stop)).tolist()
-        return vector.index_select(0, self._indices[first:stop])
-
-    def estimate_norm(self, values: Tensor) -> Tensor:
-        """Return the estimated norm `()` of the vector whose sample is `values: (k,)`."""
-        return (values.square() * self._counts).sum().sqrt()
 
 
 class DistanceMeter:
@@ -101,12 +49,12 @@ class DistanceMeter:
         self._x = x
         self._marked = x
         self._marked_scale = 1.0
-        self._samples: dict[int, CoordinateSample] = {}  # by the vector's length
+        self._samples: dict[int, WeightSample] = {}  # by the vector's length
         self._compute: Callable[[], Tensor | float] = lambda: UNKNOWN
         self._parts: dict[int, tuple[Tensor | float, float, int]] = {}  # norm, share and length, by fragment
         self._pending: tuple[Tensor, Any] | None = None  # a distance on its way from a GPU, and its CUDA event
         if x is not None and sum(sizes) == len(x):
-            self._samples[len(x)] = CoordinateSample(sizes, x.device)
+            self._samples[len(x)] = build_norm_sample(sizes, x.device)
 
     def mark(self, vector: Tensor, scale: float = 1.0) -> Tensor:
         """Note that a vector that is sent in place of `state.x` is `scale` times the model, and return it."""
@@ -179,12 +127,12 @@ class DistanceMeter:
         pending = self._pending
         return float(pending[0] if pending is not None and pending[1].query() else self._compute())
 
-    def _get_sample(self, vector: Tensor) -> CoordinateSample:
+    def _get_sample(self, vector: Tensor) -> WeightSample:
         if len(vector) not in self._samples:
-            self._samples[len(vector)] = CoordinateSample([len(vector)], vector.device)
+            self._samples[len(vector)] = build_norm_sample([len(vector)], vector.device)
         return self._samples[len(vector)]
 
-    def _keep(self, sample: CoordinateSample, compute_offset: Callable[[], Tensor], masses: Terms = ()) -> None:
+    def _keep(self, sample: WeightSample, compute_offset: Callable[[], Tensor], masses: Terms = ()) -> None:
         x = self._x
         assert x is not None
 

@@ -12,16 +12,14 @@ Such writes must reach an outer momentum, which would otherwise get nothing in a
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from math import prod
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from decentral.interface import resets
-from decentral.interface.peer import Block, Layout
+from decentral.interface.peer import Layout
 from decentral.interface.resets import ResetLog, ResetPhase
+from decentral.interface.weight_sample import WeightSample
 
 SAMPLED_NUMBERS = 1024
 """How many numbers of each parameter are watched, at most."""
@@ -66,10 +64,7 @@ class ResetWatch(NoWatch):
         self._x = x
         self._has_rounds = has_rounds
         self._log = log
-        count = min(max(prod(block.shape) for block in layout), SAMPLED_NUMBERS)
-        generator = np.random.default_rng(0)
-        positions = np.concatenate([draw_positions(block, count, generator) for block in layout])
-        self._positions = torch.from_numpy(positions).to(x.device)
+        self._watched = WeightSample([block.shape for block in layout], SAMPLED_NUMBERS, x.device)
         self._roundings = x.new_tensor([[torch.finfo(dtype).eps] for dtype in dtypes])  # (p, 1), relative
         self._no_writes = x.new_zeros(len(layout))
         self._before_step: Tensor | None = None  # the sample from which the last step began
@@ -116,7 +111,7 @@ class ResetWatch(NoWatch):
         self._left = None if left is None else left - entered + now
 
     def _sample(self) -> Tensor:
-        return self._x.index_select(0, self._positions).view(len(self._roundings), -1)
+        return self._watched.take_by_tensor(self._x)
 
     def _get_writes(self, phase: ResetPhase) -> tuple[Tensor, Tensor]:
         return self._writes.get(phase, (self._no_writes, self._no_writes))
@@ -130,20 +125,3 @@ class ResetWatch(NoWatch):
         mean_step = high.sub_(low).mean(1)
         usual_write = torch.minimum(*self._get_writes(phase))
         return beyond_step.amax(1) > torch.maximum(LEAST_STEPS * mean_step, LEAST_GROWTH * usual_write)
-
-
-def draw_positions(block: Block, count: int, generator: np.random.Generator) -> NDArray[np.int64]:
-    """Return `count` positions of a parameter in the model, which cover its rows and its columns evenly."""
-    size = prod(block.shape)
-    if size == 0:  # another rank has all of it, so its flag decides nothing
-        return np.zeros(count, np.int64)
-    if size <= count:
-        return block.start + np.arange(count, dtype=np.int64) % size
-
-    def spread(length: int) -> NDArray[np.int64]:
-        edges = np.arange(count + 1) * length // count
-        return generator.integers(edges[:-1], np.maximum(edges[1:], edges[:-1] + 1))
-
-    rows = block.shape[0]
-    columns = size // rows
-    return np.asarray(block.start + spread(rows) * columns + generator.permutation(spread(columns)), np.int64)

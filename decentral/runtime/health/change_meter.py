@@ -9,8 +9,8 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from decentral.interface.distance_meter import WHOLE_SIZE, CoordinateSample
 from decentral.interface.effects import PieceWork
+from decentral.interface.weight_sample import WHOLE_SIZE, build_norm_sample
 
 ROW = 1021
 """How many numbers a thorough sketch adds up into one. It is prime, so as not to line up with a matrix's rows."""
@@ -27,7 +27,7 @@ class ChangeMeter:
     """
 
     def __init__(self, sizes: Sequence[int], device: torch.device, *, is_thorough: bool) -> None:
-        self._sample = None if is_thorough and sum(sizes) > WHOLE_SIZE else CoordinateSample(sizes, device)
+        self._sample = None if is_thorough and sum(sizes) > WHOLE_SIZE else build_norm_sample(sizes, device)
 
     def sketch(self, x: Tensor) -> Tensor:
         """Return the sketch of `x: (d,)`, in float32 at least."""

@@ -8,13 +8,14 @@ and does not make the host wait for its GPU. The probe's checksum is computed on
 import warnings
 from collections.abc import Collection
 from enum import Enum
+from math import prod
 from zlib import crc32
 
-import torch
 from torch import Tensor, nn
 
 from decentral.errors import find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.interface.weight_sample import WeightSample
 from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
@@ -42,12 +43,9 @@ class LoadDetector:
 
     def __init__(self, model: FlatModel) -> None:
         self._model = model
-        positions: list[int] = []
-        for block in model.layout:
-            size = torch.Size(block.shape).numel()
-            count = min(size, PROBED_NUMBERS)
-            positions.extend(block.start + index * size // count for index in range(count))
-        self._positions = torch.tensor(positions, dtype=torch.int64, device="cpu").to(model.x.device)
+        # Saved states hold checksums of exactly these elements: evenly spaced ones of each flattened parameter.
+        flat_shapes = [(prod(block.shape),) for block in model.layout]
+        self._sample = WeightSample(flat_shapes, PROBED_NUMBERS, model.x.device, seed=None)
         self._has_loaded = False  # whether `classify` has found weights loaded without the algorithm's state
         self._has_warned = False
         self._reference = self._probe()  # of the weights when `watch` was last called
@@ -113,7 +111,7 @@ class LoadDetector:
         if not self.has_state:
             checksums.append(self._compute_checksum(self._reference))
         if self._model.held_vector is not self._model.x:  # the model holds the average, and messages have moved x
-            checksums.append(self._compute_checksum(self._model.x.index_select(0, self._positions)))
+            checksums.append(self._compute_checksum(self._sample.take(self._model.x)))
         return checksums
 
     def classify(self) -> Load:
@@ -156,7 +154,7 @@ class LoadDetector:
         return Load.NOTHING if now == reference or is_put_back else Load.OTHER
 
     def _probe(self) -> Tensor:
-        return self._model.held_vector.index_select(0, self._positions)
+        return self._sample.take(self._model.held_vector)
 
     def _read_checksum(self) -> int:
         self._model.read_parameters()

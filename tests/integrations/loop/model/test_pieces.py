@@ -12,7 +12,7 @@ from decentral.algorithms.updates.quasi_global_momentum import MomentumRule
 from decentral.errors import Notice
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.session import Session
-from decentral.interface import distance_meter
+from decentral.interface import weight_sample
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.messaging.exchanges import Exchanges
 from tests.integrations.loop.every_method import CASES, Loop, in_sessions
@@ -46,8 +46,8 @@ def test_quasi_global_momentum_steps_each_piece_as_it_is_sent(monkeypatch: pytes
         loop = Loop.start(session, {"algorithm": "qg-dsgdm"})
         return loop.train(range(3)).tolist(), loop.wrapped.read_statistics()["neighbor_distance"]
 
-    monkeypatch.setattr(distance_meter, "WHOLE_SIZE", 0)
-    monkeypatch.setattr(distance_meter, "SAMPLE_SIZE", 13)
+    monkeypatch.setattr(weight_sample, "WHOLE_SIZE", 0)
+    monkeypatch.setattr(weight_sample, "SAMPLE_SIZE", 13)
     whole = in_sessions(work)
     make_small(monkeypatch)
     monkeypatch.setattr(MomentumRule, "observe", None)

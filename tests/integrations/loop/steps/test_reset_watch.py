@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -11,7 +10,8 @@ from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.interface.peer import Block
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog, ResetPhase
-from decentral.runtime.reset_watch import SAMPLED_NUMBERS, ResetWatch, draw_positions
+from decentral.interface.weight_sample import WeightSample
+from decentral.runtime.reset_watch import SAMPLED_NUMBERS, ResetWatch
 
 LAYOUT = (Block("written", (64, 64), 0), Block("other", (8,), 4096))
 BOUNDS = (0, 4096, 4104)
@@ -47,7 +47,8 @@ def test_a_write_in_every_step_is_no_reset_and_hides_none(kind: str) -> None:
 
 
 def test_the_sample_has_every_row_and_column_of_a_matrix_that_has_few_enough() -> None:
-    positions = draw_positions(Block("w", (1024, 700), 5), SAMPLED_NUMBERS, np.random.default_rng(0)) - 5
+    sample = WeightSample([(5,), (1024, 700)], SAMPLED_NUMBERS, torch.device("cpu"))
+    positions = sample.take_by_tensor(torch.arange(-5, 1024 * 700))[1].numpy()
     assert set(positions // 700) == set(range(1024))
     assert set(positions % 700) == set(range(700))
 
