@@ -133,13 +133,12 @@ class Node:
         health.reporter.start()
         finalize(self, health.reporter.stop).atexit = False
         if self.is_guarded and health.has_guard and self.algorithm.communicates and not self.algorithm.liars:
-            self.guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._refuse_step)
+            self.guard = self._build_guard(health)
             self.peer.before_update = self.guard.watch
             self.peer.after_update = self.guard.pause
 
-    def _refuse_step(self, reason: str) -> None:
-        """Keep a spike from the neighbors. The guard calls this only if they can go on without this node."""
-        raise NotImplementedError
+    def _build_guard(self, health: NodeHealth) -> SpikeGuard:
+        return SpikeGuard(self.x, self.peer.layout, self.algorithm, health)
 
     def register_step_hook(self, hook: Callable[[OpenStep, Algorithm, State, Peer], Step]) -> None:
         """Open each step by `hook(open_step, algorithm, state, peer)`, which calls `open_step` with the other three.

@@ -131,11 +131,16 @@ class SpikeGuard(NoGuard):
     Args:
         x: `(d,)`, the model's flat parameters, which the node changes in place.
         layout: the shapes of the parameter tensors in `x`.
-        withdraw: makes the node leave the run; called with the reason.
+        withdraw: makes the node leave the run; called with the reason. None if the run cannot go on without a node.
     """
 
     def __init__(
-        self, x: Tensor, layout: Layout, algorithm: Traits, health: NodeHealth, withdraw: Callable[[str], None]
+        self,
+        x: Tensor,
+        layout: Layout,
+        algorithm: Traits,
+        health: NodeHealth,
+        withdraw: Callable[[str], None] | None = None,
     ) -> None:
         self._x = x
         sizes = [prod(block.shape) for block in layout]
@@ -265,6 +270,7 @@ class SpikeGuard(NoGuard):
         is_in_a_row = count < self._count_at_spike + BLOCK
         self._spikes = self._spikes + 1 if is_in_a_row else 1
         self._count_at_spike = count
+        assert self._withdraw is not None
         self._withdraw(f"{what}, and most others show nothing like it")
         if self._spikes > self._health.max_refusals:
             raise DivergedError(

@@ -10,6 +10,8 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime.drivers.driver import Driver, Step
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Return
+from decentral.runtime.health.node_health import NodeHealth
+from decentral.runtime.health.spike_guard import SpikeGuard
 from decentral.runtime.node import Node
 from decentral.runtime.stored_vectors import page_out, store_copy
 from decentral.runtime.survival.driver import SurvivingDriver
@@ -34,8 +36,8 @@ class SurvivingNode(Node):
         peer.mixes_in_pieces = False  # the guard must see the whole step before any piece of it is sent
         self._health: SurvivingHealth | None = driver.health if isinstance(driver, SurvivingDriver) else None
 
-    def _refuse_step(self, reason: str) -> None:
-        self._rank.withdraw(reason)
+    def _build_guard(self, health: NodeHealth) -> SpikeGuard:
+        return SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
 
     def prepare(self) -> bool:
         """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.

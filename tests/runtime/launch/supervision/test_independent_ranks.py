@@ -213,7 +213,7 @@ def test_exit_code_4_ends_the_job_unless_the_rank_was_left_out_before(
     launch: Launch, store: JobStore, events: str, code: int
 ) -> None:
     """Neighbors also declare a rank dead that ends the run, when it closes its links."""
-    world = replace(World.single_rank(Transport()), rank=1, store=store.store)
+    world = replace(World.single_rank(Transport(survive=True)), rank=1, store=store.store)
     for event in events.split():
         if event == "dead":
             Liveness(store.store).declare_dead(1)

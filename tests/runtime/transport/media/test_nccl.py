@@ -125,7 +125,7 @@ def test_only_a_method_with_exchanges_gets_links_of_nccl() -> None:
         has_links = []
         for name in ("dsgd", "diloco"):
             driver = Loop.start(session, {"algorithm": name}).wrapped.rounds.node.driver
-            has_links.append(isinstance(driver._neighbors.links[1 - session.world.rank], ProcessGroupLink))
+            has_links.append(isinstance(driver.neighbors.links[1 - session.world.rank], ProcessGroupLink))
         return has_links
 
     assert in_sessions(work, 2, "colored") == 2 * [[True, False]]

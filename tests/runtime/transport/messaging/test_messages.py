@@ -219,7 +219,7 @@ def test_a_letter_of_another_run_is_refused(wire: str) -> None:
     def work(world: World) -> str:
         driver = rank_driver(world, PAIR)
         if world.rank:
-            driver._neighbors.run = replace(driver._neighbors.run, digest=2)
+            driver.neighbors.run = replace(driver.neighbors.run, digest=2)
 
             async def send() -> Tensor:
                 await Send(0, number(1), KINDS)

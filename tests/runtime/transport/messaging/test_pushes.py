@@ -201,7 +201,7 @@ def test_what_no_node_could_tell_apart_is_refused(wire: str) -> None:
     def work(driver: RankDriver, rank: int) -> str:
         told, other = "", 1 - rank
         if rank:
-            driver._neighbors.run = replace(driver._neighbors.run, digest=2)
+            driver.neighbors.run = replace(driver.neighbors.run, digest=2)
             push(driver, other, full(1))
         else:
             told = lost(partial(poll, driver, wait=True))
