@@ -48,8 +48,8 @@ def table(text: str) -> list[list[str]]:
 def test_errors_are_drawn_against_visits_and_bytes_and_what_alpha_gains_beside_the_formula(tmp_path: Path) -> None:
     walked(tmp_path, [0, 5])
     text = write_report(tmp_path).read_text()
-    assert "<h3>Test error against steps of all nodes (visits)</h3>" in text
-    assert "<h3>Test error against bytes sent per node</h3>" in text
+    assert "<h3>Test error (averaged model) against steps of all nodes (visits)</h3>" in text
+    assert "<h3>Test error (averaged model) against bytes sent per node</h3>" in text
     (least, *_, one, told), (most, error, ratio, formula) = table(text)
     assert (least, one, told, most, formula) == ("0", "1", "1", "5", "0.0086")
     assert 0.01 < float(ratio) < 0.5
