@@ -253,6 +253,11 @@ class Network(LinkSettings):
     links: list[LinkValues] = Field([])
     """Links with other values."""
 
+    @property
+    def named_graph(self) -> GraphName:
+        """The topology that `network` names; None if it names none, so that a script's ranks link all pairs."""
+        return None if self.network == ALL_PAIRS else self.network
+
 
 def _find_quantity(key: str) -> "Quantity":
     from decentral.config.link_matrices import LATENCIES, RATES

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decentral.config.loading import validate_sections
-from decentral.config.networks import ALL_PAIRS, GraphName
+from decentral.config.networks import GraphName
 from decentral.errors import ConfigError
 from decentral.experiment.report.tables import describe_settings
 from decentral.experiment.results.run_folder import collect_versions, method_folder_name, write_json
@@ -72,7 +72,7 @@ class Plan:
     def graph(self) -> GraphName:
         """The topology whose edges are the only emulated links; None if all pairs are links."""
         section = validate_sections(transport={"emulate": read_emulation(self.variables)}).transport.emulate
-        return None if section is None or section.network == ALL_PAIRS else section.network
+        return None if section is None else section.named_graph
 
     @property
     def variables(self) -> dict[str, str]:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config.loading import validate_sections
-from decentral.config.networks import ALL_PAIRS
 from decentral.config.strict_yaml import parse_yaml
 from decentral.errors import ConfigError
 from decentral.experiment.comparison.networks import measure_links
@@ -83,7 +82,7 @@ def build_comparison(record: ScriptComparison) -> Comparison:
 def _describe_links(emulated: str | None, ranks: int) -> Links:
     """Return which pairs of ranks were links, from the value of `--emulate`."""
     section = validate_sections(transport={"emulate": emulated and parse_yaml(emulated)[0]}).transport.emulate
-    if section is None or section.network in (None, ALL_PAIRS):
+    if section is None or section.named_graph is None:
         return Links(kind="real" if section is None else "emulated", network="all-pairs")
     links = Links(kind="emulated", network="graph", graph=name_network(section))
     with suppress(ConfigError), warnings.catch_warnings(action="ignore"):  # the ranks have said how the file is read
