@@ -138,16 +138,15 @@ class SurvivingDriver(RankDriver):
 
     def _receive(self, effect: Receive) -> object:
         """Answer `Receive`. A node of a token method that is left out gets a message about its own death."""
-        own_death = Message(self._node, SENDER_DIED, ())
         if self._has_withdrawn and self._passes_tokens:
-            return own_death
+            return Message(self._node, SENDER_DIED, ())
         message = super().answer(effect)
         if not self._passes_tokens:
             return message
         # Losing all links in one round far more likely means that the node's own network failed than that all died.
         if self._links_at_start > 1 and not self._count_links():
             self.leave("it has lost all its neighbors at once")
-        return own_death if self.is_left_out else message
+        return Message(self._node, SENDER_DIED, ()) if self.is_left_out else message
 
     @property
     def _passes_tokens(self) -> bool:
