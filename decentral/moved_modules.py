@@ -34,6 +34,10 @@ MOVED = {
     "runtime.transport": "runtime.transport.survival.control_links runtime.transport.survival.state_offer "
     "runtime.transport.survival.state_transfer",
     "integrations.loop.survival": "integrations.loop.state.last_model integrations.loop.steps.early_exit",
+    "integrations.loop.watch": "integrations.loop.model.first_backward integrations.loop.optimizers.lone_parameters "
+    "integrations.loop.optimizers.scaling_watch integrations.loop.optimizers.step_guard "
+    "integrations.loop.state.load_detection integrations.loop.state.new_start integrations.loop.steps.batch_sizes "
+    "integrations.loop.steps.first_gradient runtime.reset_watch",
     "runtime.ddp": "training.ddp_communication training.ddp_shared_memory",
     "experiment": "api benchmarks chaos checkpoint prediction report results tracing training",
 }
@@ -88,8 +92,11 @@ RENAMED = {
     "runtime.transport.losses": "runtime.survival.protocol.membership",
     "runtime.transport.survival": "runtime.survival.protocol",
     "runtime.launch.supervision.survival": "runtime.survival.building",
-    "integrations.loop.load_within_round": "integrations.loop.state.new_start",
-    "integrations.loop.state.load_within_round": "integrations.loop.state.new_start",
+    "integrations.loop.load_within_round": "integrations.loop.watch.new_start",
+    "integrations.loop.state.load_within_round": "integrations.loop.watch.new_start",
+    "integrations.loop.steps.rounds": "integrations.loop.replica",
+    "integrations.loop.steps.round_progress": "integrations.loop.replica",
+    "integrations.loop.ddp.plain_rounds": "integrations.loop.ddp.ddp_replica",
     "training.data": "data.dataset",
     "experiment.training.deferred_evaluation": "experiment.training.asynchronous_evaluation",
     "simulator.surviving": "runtime.simulator.surviving_rounds",

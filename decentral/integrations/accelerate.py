@@ -126,7 +126,7 @@ class _Gossip:
         model = join_models(owners)
         wrapped_optimizer = api.wrap(model, optimizer, **self._arguments)[1]
         shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
-        if shared_kinds and any(wrapped.rounds.has_own_pace for wrapped in api.list_wrapped(model)):
+        if shared_kinds and any(wrapped.replica.has_own_pace for wrapped in api.list_wrapped(model)):
             warnings.warn(
                 f"found rng_types with {', '.join(shared_kinds)}, for which all ranks meet at the start of each epoch, "
                 "and wait for ever if they have different numbers of epochs; leave `rng_types` out",
@@ -191,7 +191,7 @@ class _Gossip:
             for model, _name in self._list_models():
                 for wrapped in api.list_wrapped(model):
                     wrapped.optimizer.loop.check_outside("accelerator.load_state")
-                    wrapped.rounds.drain()  # or messages in flight would change the loaded weights
+                    wrapped.watcher.drain()  # or messages in flight would change the loaded weights
                     stack.enter_context(accept_whole_state(model, wrapped.optimizer))
             yield
         for model, name in self._list_models():

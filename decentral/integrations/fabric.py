@@ -79,7 +79,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def load_checkpoint(self, path: Any, state: Any = None, *positional: Any, **named: Any) -> dict[str, Any]:
         models = _list_trained(state) if isinstance(state, Mapping) else []
         for wrapped in (wrapped for model in models for wrapped in api.list_wrapped(model)):
-            wrapped.rounds.drain()  # or messages in flight would change the loaded weights
+            wrapped.watcher.drain()  # or messages in flight would change the loaded weights
         remainder: dict[str, Any] = super().load_checkpoint(path, state, *positional, **named)
         saved: list[Any] = []
         with suppress(FileNotFoundError):

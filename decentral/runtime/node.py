@@ -38,7 +38,6 @@ from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.spike_guard import NoGuard, SpikeGuard
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.node_reporting import HealthReporting, NoReporting
-from decentral.runtime.reset_watch import NoWatch
 from decentral.runtime.step_checks import check_step
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
@@ -70,7 +69,7 @@ class Node:
         shared: by name, what is equal at all nodes besides model and local optimizer, such as a scheduler.
         ranks: the processes of this node.
         guard: checks that a step does not spoil the other nodes' models.
-        reset_watch: finds the parameters that a user's loop resets, for `peer.resets`.
+        renewals: how often the method's state was loaded or begun anew.
         effect_count: how often the step under way has communicated.
         waits_since: `monotonic()` when the node began to communicate; None while it does not communicate.
         waited_s: seconds spent in communication so far.
@@ -111,7 +110,7 @@ class Node:
         self._must_resume = False  # whether the method's `resume` is due before the next segment
         self.ranks = NodeRanks()
         self.guard = NoGuard()
-        self.reset_watch = NoWatch()
+        self.renewals = 0
         self._reporting = NoReporting()
         if isinstance(driver, RankDriver):
             self._rank = driver
@@ -175,7 +174,6 @@ class Node:
             self.start_segment()
         self._rank.begin_round(self.round)
         step = self.next_step()
-        self.reset_watch.check(self.peer.round, ResetPhase.BEFORE_ROUND)
         self.effect_count = 0
         self._step = step if self.tracer is None else self.tracer.trace_round(step, self.round)
         return self._advance(None)
@@ -184,7 +182,6 @@ class Node:
         """Give the step the result of its request, and run it to the next; return None at its end."""
         if isinstance(result, LossAndGradient):
             self.guard.check_gradient(result.gradient)
-        self.reset_watch.check(self.peer.round, ResetPhase.BEFORE_STEP)
         return self._advance(result)
 
     def run_step(self, gradient: GradientFunction) -> Tensor:
@@ -223,12 +220,10 @@ class Node:
                 if isinstance(effect, Computation):
                     self.request = effect
                     self.guard.watch()
-                    self.reset_watch.take_sample()
                     return effect
                 answer = self._communicate(effect)
             self.guard.check()
             self.guard.watch()
-            self.reset_watch.take_sample()
             self._rank.end_round()
             self._step = self.request = None
             self.end_step(effect.loss)
@@ -342,17 +337,21 @@ class Node:
     def _replace_resets(self, times: list[int] | None) -> None:
         """Give the log of resets the saved times of another state of the method, or none."""
         self.peer.resets.times = None if times is None else torch.tensor(times, device=self.x.device)
-        self.reset_watch.forget()
+        self.renewals += 1
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, is_reset: Tensor | None = None) -> dict[str, Any]:
         """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer.
 
         Within a segment, it is the state of a node that has lost its links, and with them all that was in flight.
+
+        Args:
+            is_reset: `(p,)`, the parameters that count in the copy as reset before the next round.
         """
         self.driver.finish_exchanges()
         saved = pack_copied_fields(self._copy_without_links()) if self.is_in_segment else save_fields(self.state)
         resets = copy(self.peer.resets)
-        self.reset_watch.preview(resets, self.round - self.origin)
+        if is_reset is not None:
+            resets.record(is_reset, ResetPhase.BEFORE_ROUND.of(self.round - self.origin))
         if resets.times is not None and resets.times.max() > NEVER:
             saved["resets"] = resets.times.tolist()
         return {"round": self.round, "origin": self.origin, **saved}

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import decentral
+from decentral.integrations.loop.watch.reset_watch import ResetWatch
 from decentral.interface.peer import Block
-from decentral.interface.resets import ResetLog, ResetPhase
-from decentral.runtime.reset_watch import ResetWatch
+from decentral.interface.resets import ResetPhase
 
 WIDTH, RANK, STEPS, PERIOD = 32, 4, 300, 50
 METHODS: dict[str, Any] = {
@@ -91,16 +91,16 @@ def measure_cost() -> None:
         bounds = [0, *accumulate(map(prod, shapes))]
         layout = [Block("", shape, start) for shape, start in zip(shapes, bounds, strict=False)]
         x = torch.ones(bounds[-1])
-        watch = ResetWatch(x, layout, [x.dtype] * len(layout), ResetLog(bounds))
+        watch = ResetWatch(x, layout, [x.dtype] * len(layout))
         passes_s = []
         watches_s = []
-        for round in range(11):
+        for _ in range(11):
             for phase in ResetPhase:
                 began_s = thread_time()
                 x.add_(1)
                 passed_s = thread_time()
                 watch.take_sample()
-                watch.check(round, phase)
+                watch.check(phase)
                 watches_s.append(thread_time() - passed_s)
                 passes_s.append(passed_s - began_s)
         watch_ms = 1e3 * len(ResetPhase) * median(watches_s)

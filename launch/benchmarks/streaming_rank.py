@@ -42,7 +42,7 @@ class Meter:
 
     def __init__(self, optimizer: Any) -> None:
         self.steps, self._settling_s = 0, 0.0
-        self._node = optimizer._rounds.node if hasattr(optimizer, "inner") else None
+        self._node = optimizer._replica.node if hasattr(optimizer, "inner") else None
         self._optimizer, self._bytes_of_average = optimizer, 0.0
         if self._node is not None and hasattr(getattr(self._node.state, "mixer", None), "averages"):
             mixer, size = self._node.algorithm.parts[1], len(self._node.x)

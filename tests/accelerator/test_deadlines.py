@@ -127,7 +127,7 @@ def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
             loop.step()
         loop.session.join([loop.model])
         loop.stream.wait_as_item()
-        rounds = loop.session.find_wrapped(loop.model).rounds.round
+        rounds = loop.session.find_wrapped(loop.model).replica.round
         loop.session.close()
         return rounds
 

@@ -14,7 +14,7 @@ from decentral.config import Transport
 from decentral.experiment.scoring.diagnostics import squared_norm
 from decentral.integrations.loop.measurement import step_log
 from decentral.integrations.loop.measurement.step_log import Measurement, StepLog
-from decentral.integrations.loop.steps.first_gradient import fingerprint
+from decentral.integrations.loop.watch.first_gradient import fingerprint
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.optim.sample_gradients import differentiate_samples
 from decentral.runtime.launch.world import World

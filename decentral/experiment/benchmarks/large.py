@@ -156,7 +156,7 @@ def _run_wrapped(
         wrapped = session.find_wrapped(model)
 
         def read_traffic() -> tuple[float, float]:
-            state = getattr(wrapped.rounds.state, "mixer", None)
+            state = getattr(wrapped.replica.state, "mixer", None)
             passes = state.averages / len(state.averaged_s) if isinstance(state, StreamsState) else 0.0
             return wrapped.read_statistics()["bytes_sent"], passes
 

@@ -29,6 +29,7 @@ from decentral.experiment.training.optimizer import count_state_vectors
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import State
 from decentral.interface.processor import PassConditions, PassPrediction
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import all_reduce_bytes
 from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.pieces import LARGE_BYTES, choose_piece_bytes
@@ -78,7 +79,8 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
             method: Any = prepared.algorithm
             packing = method.get_routes(prepared.nodes).packing
             return float(count_bytes_sent(prepared.task.layout, packing, node, method.bits) / method.every + agreement)
-        communication = prepared.build_ddp_communication()
+        task = prepared.task
+        communication = DDPCommunication(prepared.method.algorithm, task.layout, task.dtype, prepared.nodes)
         rounds = DRY_ROUNDS * communication.every
         return communication.count_bytes(rounds) / rounds + agreement
     if token_traffic.is_token_method(prepared):

@@ -44,8 +44,8 @@ from decentral.experiment.training.task import Task, build_task
 from decentral.interface.algorithm import Algorithm, RunData
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
+from decentral.runtime.ddp.communication_building import build_communication
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.ddp.tree_communication import TreeCommunication
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import (
@@ -191,15 +191,11 @@ class PreparedRun:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
         return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
 
-    def build_ddp_communication(self, ranks_per_node: int = 1) -> DDPCommunication:
-        """Build the communication of the `ddp` baseline, among all ranks of all nodes, from the method's options."""
-        return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes * ranks_per_node)
-
     def build_communication(self, world: World, epoch: int) -> DDPCommunication:
         """Build how torch's DDP averages this rank's gradients in the run `epoch`, under `ddp` or `tree-allreduce`."""
-        if self.algorithm.sums_along_trees:
-            return TreeCommunication(self.algorithm, self.task.layout, self.task.dtype, world, epoch)
-        return self.build_ddp_communication(world.ranks.size)
+        return build_communication(
+            self.algorithm, self.method.algorithm, self.task.layout, self.task.dtype, world, epoch
+        )
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat parameter vector `(d,)` on the device `meta`, which stores no numbers.

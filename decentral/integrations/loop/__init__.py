@@ -1,8 +1,11 @@
 """Runs a decentralized algorithm within a user's own training loop.
 
 The algorithm is a coroutine that awaits a gradient. The user's forward and backward pass compute that gradient, and
-`optimizer.step()` hands it to the algorithm. Begin with `job.py` and `api.py`, which have the public functions.
+`optimizer.step()` hands it to the algorithm.
+Begin with `replica.py`. The public functions are in `job.py` and `api.py`.
 
+    replica.py          the core: one model on one rank, which is told what happens; experiments use it too
+    watch/              finds out what the script does, and tells the replica
     session.py          builds a wrapped model from its parts
     wrapped_model.py    one wrapped model
     optimizer.py        the optimizer that `wrap` returns, and that the loop steps
@@ -11,7 +14,7 @@ The algorithm is a coroutine that awaits a gradient. The user's forward and back
     arguments/          turns the arguments of `wrap` into a plan, or refuses them
     model/              the module as one vector, and the average of all nodes' models
     optimizers/         the user's optimizer and schedulers
-    steps/              rounds, and the loop of `optimizer.steps`
+    steps/              the loop of `optimizer.steps`
     data/               the batches of an epoch, and the node's position in them
     ddp/                the same loop under torch's DDP
     state/              saving and loading

@@ -3,15 +3,13 @@
 from collections.abc import Callable, Mapping, Sequence
 
 import networkx as nx
-from torch.optim import Optimizer
 
 from decentral.integrations.loop.crash_report import CrashReport
-from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.newest_state import NewestState
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
-from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 
 
@@ -34,20 +32,13 @@ class FailFast:
         """Raise ConfigError if the job cannot use `decentral.neighbors`."""
 
     def build_loop(
-        self,
-        driver: RankDriver,
-        model: FlatModel,
-        optimizer: Optimizer,
-        rounds: RoundProgress,
-        graph: nx.Graph | None,
-        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        self, watcher: Watcher, graph: nx.Graph | None, list_watchers: Callable[[], Mapping[int, Watcher]]
     ) -> StepLoop:
         """Return what runs `optimizer.steps` for a model; see `NewestState` and `StepLoop` for the arguments."""
-        newest_state = NewestState(self.world, driver, model, optimizer, rounds, graph)
-        return StepLoop(self.world, driver, rounds, list_rounds, newest_state)
+        return StepLoop(self.world, watcher, list_watchers, NewestState(self.world, watcher, graph))
 
-    def share_state(self, model: FlatModel, optimizer: Optimizer, rounds: RoundProgress) -> None:
-        """Add to `rounds.shared` what other nodes may need of this one; raise ConfigError if it cannot be sent."""
+    def share_state(self, replica: Replica) -> None:
+        """Add to `replica.shared` what other nodes may need of this one; raise ConfigError if it cannot be sent."""
 
     def add_model(self, wrapped: WrappedModel) -> None:
         """Note that `wrap` has succeeded."""

@@ -13,11 +13,10 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.optimizers.closures import RepeatableClosure
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
-from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.state.shared_state import check_shareable
 from decentral.integrations.loop.steps.periodic_calls import PeriodicCalls, check_calls, iterate_with_calls
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.resets import PeriodicPruning
 from decentral.patches.checkpoint_callers import is_creating_optimizer_state
@@ -34,12 +33,11 @@ class GossipOptimizer(Optimizer):
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
     _step_supports_amp_scaling = True
 
-    def __init__(
-        self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop, epochs: EpochLoop
-    ) -> None:
+    def __init__(self, inner: Optimizer, watcher: Watcher, loop: StepLoop, epochs: EpochLoop) -> None:
         self.inner = inner
-        self._rounds = rounds
-        self._local = local
+        self._watcher = watcher
+        self._replica = watcher.replica
+        self._local = watcher.replica.local
         self.loop = loop
         self.epochs = epochs
         # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
@@ -54,7 +52,7 @@ class GossipOptimizer(Optimizer):
     @property
     def has_ended(self) -> bool:
         """True if the optimizer can take no further step, as after `decentral.unwrap`."""
-        return self._rounds.has_failed
+        return self._replica.has_ended
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
@@ -72,7 +70,7 @@ class GossipOptimizer(Optimizer):
     @property
     def local_optimizer(self) -> Optimizer | None:
         """The user's optimizer; None if the algorithm takes the local step itself."""
-        return None if self._rounds.replaces_optimizer else self.inner
+        return None if self._replica.algorithm.stepping_method.replaces_optimizer else self.inner
 
     def steps(
         self,
@@ -191,18 +189,18 @@ class GossipOptimizer(Optimizer):
             >>> optimizer.register_state(scaler=scaler, average=moving_average)
         """
         for name, holder in holders.items():
-            check_shareable(name, holder, self._rounds.state.x)
-            self._rounds.shared[f"registered.{name}"] = holder
+            check_shareable(name, holder, self._replica.state.x)
+            self._replica.shared[f"registered.{name}"] = holder
 
     def begin_round(self) -> None:
         """Begin the next round now; needed if the loss is computed without calling the wrapped model itself."""
-        self._rounds.begin()
+        self._watcher.begin()
 
     def _expect_pruning(self, parameters: list[Tensor], every: int, steps: int) -> None:
         """Tell the method that `SparseTraining`, which has taken `steps`, prunes these parameters periodically."""
         pruned = set(map(id, parameters))
         is_pruned = [id(parameter) in pruned for parameter in self._local.model.parameters]
-        node = self._rounds.node
+        node = self._replica.node
         node.peer.resets.pruning = PeriodicPruning(is_pruned, every, node.round - node.origin - steps)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -228,26 +226,26 @@ class GossipOptimizer(Optimizer):
             return None
         if closure is None and self._local.needs_closure:
             raise ConfigError(f"{type(self.inner).__name__} evaluates the loss itself; use optimizer.step(closure)")
-        if self._rounds.accumulates and hasattr(self, "found_inf"):
+        if self._replica.accumulates and hasattr(self, "found_inf"):
             raise ConfigError(
                 "found a GradScaler with every of ddp, whose steps add up gradients that it would scale several times; "
                 "leave every out, and accumulate in the loop"
             )
         loss = None
         if closure is not None:
-            self._rounds.begin()
-            closure = RepeatableClosure(closure, self._rounds.state.x.device)
+            self._watcher.begin()
+            closure = RepeatableClosure(closure, self._replica.state.x.device)
             with torch.enable_grad():
                 loss = closure()
             if loss is None and self._local.needs_closure:
                 raise ConfigError(f"the closure returned None; {type(self.inner).__name__} needs the loss")
         # Before a late beginning, in which a node's ranks meet: one that has read its gradients awaits their average.
-        self._rounds.gradients.finish()
-        self._rounds.begin_late()
-        self._rounds.answer_total += 1
+        self._watcher.gradients.finish()
+        self._watcher.begin_late()
+        self._watcher.optimizer_steps += 1
         value = torch.tensor(loss, device="cpu") if isinstance(loss, float) else loss
-        self._rounds.answer_gradient(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
-        self._rounds.gradients.end_step()
+        self._watcher.step(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
+        self._watcher.gradients.end_step()
         return loss
 
     def _unscale_gradients(self) -> bool:
@@ -265,7 +263,7 @@ class GossipOptimizer(Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients, unless they await a later step (`every` of ddp)."""
-        if not self._rounds.keeps_gradients:
+        if not self._watcher.keeps_gradients:
             self.inner.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.arguments.data_parallel import check_not_data_parallel
-from decentral.integrations.loop.arguments.plans import Planner
+from decentral.integrations.loop.arguments.plans import Plan, Planner
 from decentral.integrations.loop.arguments.rank_agreement import (
     check_own_device,
     compare_arguments,
@@ -32,8 +32,9 @@ from decentral.integrations.loop.arguments.rank_agreement import (
 from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_plain_method
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
+from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
+from decentral.integrations.loop.ddp.ddp_watcher import DDPWatcher
 from decentral.integrations.loop.ddp.node_gradients import NodeGradients
-from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
@@ -45,12 +46,13 @@ from decentral.integrations.loop.model.sharded_model import check_shards
 from decentral.integrations.loop.model.weight_matching import fit_matching
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
-from decentral.integrations.loop.optimizers.lone_parameters import LoneParameters
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.steps.first_gradient import fingerprint
+from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.steps.joining import Joined, join
 from decentral.integrations.loop.steps.progress import ScriptProgress
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.watch.first_gradient import fingerprint
+from decentral.integrations.loop.watch.lone_parameters import LoneParameters
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up
@@ -120,7 +122,7 @@ class Session:
         """Wrap a model and its optimizer; see `decentral.wrap`. `rate_factor` multiplies all learning rates.
 
         The method checks and plans on this rank, compares the plan with the other ranks, connects to the neighbors,
-        copies the initial model, and builds the rounds and the optimizer that the script steps.
+        copies the initial model, and builds the replica, its watcher, and the optimizer that the script steps.
         """
         load_numba_despite_print()
         self._close_abandoned()
@@ -165,27 +167,14 @@ class Session:
             part = nn.ParameterList(flat.parameters) if siblings else model
             self._copy_first_model(driver, flat, optimizer, part, synchronize)
             sample_counts = gather_sample_counts(world, driver, run_number, samples)
-            rounds = plan.build_rounds(self.world, driver, self.progress.send_if_awaited, run_number, sample_counts)
-            if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
-                group = self.node_groups.ensure_group(world.node_ranks)
-                local.ranks = world.ranks
-                rounds.gradients = NodeGradients(rounds, flat, world, group, run_number, always=local.needs_closure)
-            local.warns_of_collectives = world.speaks_for_job and world.size > 1 and not rounds.is_plain
-            rounds.log = self._log
-            self._log = None
-            if rounds.log is not None:
-                sender = rounds if isinstance(rounds, PlainRounds) else driver
-                rounds.log.describe(plan.description, lambda: sender.transports)
-            links = None if graph is None else graph.graph
-            loop = self.failures.build_loop(driver, flat, optimizer, rounds, links, self._list_rounds)
-            feed = Feed(world, driver.coordination, has_own_pace=rounds.has_own_pace)
-            epochs = EpochLoop(world, driver.coordination, rounds, loop, feed)
-            gossip_optimizer = GossipOptimizer(optimizer, rounds, local, loop, epochs)
-            self.failures.share_state(flat, optimizer, rounds)
+            replica = plan.build_replica(self.world, driver, run_number, sample_counts)
+            watcher = self._build_watcher(world, replica, plan, run_number)
+            loop = self.failures.build_loop(watcher, None if graph is None else graph.graph, self._list_watchers)
+            feed = Feed(world, driver.coordination, has_own_pace=replica.has_own_pace)
+            gossip_optimizer = GossipOptimizer(optimizer, watcher, loop, EpochLoop(world, watcher, loop, feed))
+            self.failures.share_state(replica)
             lone = siblings[0].lone if siblings else LoneParameters(model, world)
-            wrapped = WrappedModel(
-                world, driver, flat, rounds, gossip_optimizer, plan, buffers, run_number, lone, matching
-            )
+            wrapped = WrappedModel(world, watcher, gossip_optimizer, plan, buffers, run_number, lone, matching)
         except BaseException:
             driver.close()
             raise
@@ -197,6 +186,25 @@ class Session:
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         driver.coordination.reporter.read_progress = partial(self.progress.read, run_number)
         return model, wrapped.optimizer
+
+    def _build_watcher(self, world: World, replica: Replica, plan: Plan, run_number: int) -> Watcher:
+        """Return the watcher of a replica, with DDP among the ranks that average gradients; all ranks call this."""
+        if isinstance(replica, DDPReplica) and replica.has_one_model:
+            watcher: Watcher = DDPWatcher(self.world, replica, run_number, self.progress.send_if_awaited)
+        else:
+            graph = plan.node_plan.topology
+            watcher = Watcher(world, replica, () if graph is None else graph.neighbors(world.rank))
+            replica.node.register_wait_hook(self.progress.send_if_awaited)
+        if world.ranks.size > 1 and not replica.model.is_sharded and not replica.has_one_model:
+            replica.local.ranks = world.ranks
+            group = self.node_groups.ensure_group(world.node_ranks)
+            watcher.gradients = NodeGradients(watcher, world, group, run_number)
+        replica.local.warns_of_collectives = world.speaks_for_job and world.size > 1 and not replica.is_plain
+        watcher.log = self._log
+        self._log = None
+        if watcher.log is not None:
+            watcher.log.describe(plan.description, lambda: replica.transports)
+        return watcher
 
     def link_neighbors(self, network: "Network", device: torch.device) -> "Neighbors":
         """Connect this rank to its neighbors in `network`, for tensors on `device`; see `decentral.neighbors`."""
@@ -231,9 +239,9 @@ class Session:
         while self._abandoned:
             self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
 
-    def _list_rounds(self) -> dict[int, RoundProgress]:
-        """Return the rounds of each model that still exists, by run number."""
-        return {wrapped.run_number: wrapped.rounds for wrapped in self._peek_wrapped()}
+    def _list_watchers(self) -> dict[int, Watcher]:
+        """Return the watcher of each model that still exists, by run number."""
+        return {wrapped.run_number: wrapped.watcher for wrapped in self._peek_wrapped()}
 
     def _peek_wrapped(self) -> list[WrappedModel]:
         """Return the wrapped models that still exist, and change nothing, so that any thread may call this."""
@@ -312,7 +320,7 @@ class Session:
         wraps = self.find_all_wrapped(model)
         for wrapped in wraps:
             wrapped.optimizer.loop.check_outside("decentral.unwrap")
-            if average or wrapped.rounds.is_suspended:
+            if average or wrapped.replica.is_suspended:
                 wrapped.keep_average()
         for wrapped in wraps:
             self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]

@@ -129,7 +129,7 @@ class SignalCheckpoint(TrainerCallback):  # type: ignore[misc]
         assert wrapped is not None
         self._world = wrapped.world
         self._request = None
-        if not (wrapped.rounds.has_own_pace or wrapped.world.transport.survive):
+        if not (wrapped.replica.has_own_pace or wrapped.world.transport.survive):
             self._request = EndRequest(wrapped.driver.coordination, "training", wrapped.world.transport.timeout_s)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002

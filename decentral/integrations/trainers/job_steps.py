@@ -37,7 +37,7 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._feed = self._epochs.feed
         self._loader = loader
         self._epoch_steps = epoch_steps
-        self._counts_batches = not wrapped.rounds.works_on_request
+        self._counts_batches = not wrapped.replica.works_on_request
         self._endless_batches = self._feed.iterate_endlessly()
         self._part: Generator[int, None, None] | None = None
         self._nodes = len(wrapped.world.starting_nodes)  # as many as make one step of the Trainer
@@ -114,7 +114,7 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         assert standing is not None
         batches = (self._end - self._epoch_start) * self._step_batches - standing.used
         steps = max(ceil(batches / (standing.nodes * args.gradient_accumulation_steps)), 1)
-        if self._end == self._epoch_end and self._wrapped.rounds.is_asynchronous:
+        if self._end == self._epoch_end and self._wrapped.replica.is_asynchronous:
             steps = UNKNOWN_LENGTH  # until the batches are used up
         return self._epochs.iterate_passes(steps, self._scheduler, optimizers)
 

@@ -23,7 +23,7 @@ def saves_alone(model: nn.Module, call: str) -> bool:
     A script for DDP may save on the main process alone. A line tells of that once.
     """
     wrapped = next(iter(api.list_wrapped(model)), None)
-    if wrapped is None or wrapped.rounds.is_suspended or wrapped.world.size == 1:
+    if wrapped is None or wrapped.replica.is_suspended or wrapped.world.size == 1:
         return False
     return not wrapped.is_called_by_all(call)
 

@@ -112,7 +112,7 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
             line = f"all nodes start from the merged model of {checkpoint}, since node {world.rank} {reason}"
             log_event(logging.WARNING, "resumed_merged", line, node=world.rank)
         for wrapped in wrapped_models:
-            wrapped.accept_partial_load()
+            wrapped.hooks.accept_partial_load()
         return False
     assert saved is not None
     with torch.no_grad():

@@ -62,7 +62,7 @@ class OwnPace:
         """Begin a training. Call this from the first callback, so that `JobSteps` gets the same event."""
         self.end()  # an attempt with a larger batch
         state.num_train_epochs //= _MOST_PASSES
-        if wrapped is not None and (wrapped.rounds.has_own_pace or job.survives()):
+        if wrapped is not None and (wrapped.replica.has_own_pace or job.survives()):
             callbacks = self._trainer.callback_handler.callbacks
             place = next(place for place, callback in enumerate(callbacks) if isinstance(callback, DefaultFlowCallback))
             callbacks[place] = self.steps = JobSteps(wrapped, self._loader, self._epoch_steps)

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop import api, job
-from decentral.integrations.loop.model.first_backward import FirstBackward
-from decentral.integrations.loop.optimizers.step_guard import STEP_CHECKS
+from decentral.integrations.loop.watch.first_backward import FirstBackward
+from decentral.integrations.loop.watch.step_guard import STEP_CHECKS
 from decentral.patches.trainer_methods import wrap_method
 
 

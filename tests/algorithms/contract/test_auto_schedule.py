@@ -117,7 +117,7 @@ def test_a_loop_repeats_from_a_checkpoint_and_by_the_written_schedule(event_log:
         saved = None
         for first, stop, wait_s in zip((0, *stops), stops, (1.5, 1.5, 0.0), strict=False):
             loop = Loop.start(session, {"algorithm": AUTO})
-            slow_down_links(loop.wrapped.rounds.node, wait_s)
+            slow_down_links(loop.wrapped.replica.node, wait_s)
             if saved is not None:
                 loop.model.load_state_dict(saved[0])
                 loop.wrapped.load_state_dict(saved[1])

@@ -12,6 +12,7 @@ from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.experiment.run import simulate as simulate_run
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.watch.weight_copies import find_weight_copies
 from tests.algorithms.contract.largest_entries import keep_largest
 from tests.algorithms.contract.problems import Quadratics, shipped
 from tests.algorithms.contract.runs import sgd, simulate
@@ -103,7 +104,7 @@ def test_weights_that_were_replaced_on_the_way_get_no_change_of_the_earlier_ones
         else:
             next(loop.model.parameters()).data.fill_(5.0)
         if how == "renewed":  # as after a load on one rank alone
-            loop.wrapped.rounds.renew_own_model()
+            loop.wrapped.replica.follow_weights(find_weight_copies(loop.wrapped.replica))
         return loop.train(range(4, 6))
 
     assert (torch.stack(in_sessions(work, 2)) == 5).all()

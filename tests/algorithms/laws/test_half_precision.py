@@ -101,7 +101,7 @@ def test_a_state_of_16_bits_from_release_4489214_is_widened() -> None:
         fields = {"weight": one, "told": [(start.clone(), one.clone())], "next_round": 0}
         wrapped.load_state_dict(saved | {"version": 1, "round": 5, "algorithm": fields})
         loop.train(range(1), draw_noisy_steps)
-        assert wrapped.rounds.state.told[0][0].dtype == torch.float32  # type: ignore[attr-defined]
+        assert wrapped.replica.state.told[0][0].dtype == torch.float32  # type: ignore[attr-defined]
 
     run_in_sessions(["sgp"], resume)
 

@@ -99,7 +99,7 @@ def list_loops(name: str) -> list[Train]:
 
 def check_that_weights_hold(loop: Loop) -> None:
     """Use the model in every way that leaves it wrapped."""
-    if loop.wrapped.rounds.is_asynchronous or loop.wrapped.rounds.withdraw():  # otherwise saving is refused
+    if loop.wrapped.replica.is_asynchronous or loop.wrapped.replica.withdraw():  # otherwise saving is refused
         loop.wrapped.state_dict()
     assert torch.equal(loop.weights, GOOD)
     with loop.wrapped.use_average(20.0):

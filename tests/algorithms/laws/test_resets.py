@@ -90,12 +90,12 @@ class Script:
             write(step)
             self._barrier.wait()
             self.optimizer.step(self.set_gradients)
-            sleep(0.002 * self.wrapped.rounds.is_asynchronous)
+            sleep(0.002 * self.wrapped.replica.is_asynchronous)
         return self.weights
 
     def finish(self) -> Tensor:
         """Return the weights once nothing is in flight."""
-        self.wrapped.rounds.drain()
+        self.wrapped.watcher.drain()
         return self.weights
 
 

@@ -66,7 +66,7 @@ def die(session: Session, loop: Loop) -> None:
     assert loop.wrapped.driver.membership is not None
     loop.wrapped.driver.membership.leave("it was killed")
     loop.wrapped.driver.close(graceful=False)
-    loop.wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
+    loop.wrapped.replica.end("it was killed")  # so that the session reports no end in peace
     session.close()
     Liveness(session.world.store).declare_dead(session.world.rank)  # as its supervisor does
 

@@ -94,7 +94,7 @@ def run_script(world: World, mixer: str, group: int, dies: bool, is_back: dict[i
             if dies and epoch == 1:
                 membership.leave("it was killed")
                 wrapped.driver.close(graceful=False)
-                wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
+                wrapped.replica.end("it was killed")  # so that the session reports no end in peace
                 session.close()
                 Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
                 return None

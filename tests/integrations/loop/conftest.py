@@ -7,9 +7,9 @@ import torch
 
 import decentral
 from decentral.config import Transport
-from decentral.integrations.loop.optimizers.step_guard import STEP_CHECKS
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED
+from decentral.integrations.loop.watch.step_guard import STEP_CHECKS
 from decentral.runtime.coordination import meeting
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.messaging import processor_budget, small_vectors

@@ -93,7 +93,7 @@ def run_script(world: World, name: str, have_gone_on: Event, is_back: Event, dev
         assert wrapped.driver.membership is not None
         wrapped.driver.membership.leave("it was killed")
         wrapped.driver.close(graceful=False)
-        wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
+        wrapped.replica.end("it was killed")  # so that the session reports no end in peace
         session.close()
         Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
         raise

@@ -118,7 +118,7 @@ def test_a_state_loaded_into_main_memory_goes_to_the_device_of_the_model(session
     """As by torch.load(..., map_location="cpu") before training on a GPU goes on; meta stands for the GPU."""
     _, optimizer = session.wrap(*FEATURES["ordinary"].start(), algorithm=CORRECTED["d2"])
     wrapped = session.find_wrapped(optimizer)
-    saved, state = wrapped.state_dict(), wrapped.rounds.state
+    saved, state = wrapped.state_dict(), wrapped.replica.state
     held = [name for name, value in saved["algorithm"].items() if isinstance(value, Tensor)]
     assert held
     for name in held:

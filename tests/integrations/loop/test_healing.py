@@ -48,7 +48,7 @@ def train(world: World, name: str, pulls: dict[int, float]) -> None:
         sleep(0.002 if bridged else 0.02)
     membership.leave("it was killed")
     wrapped.driver.close(graceful=False)
-    wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
+    wrapped.replica.end("it was killed")  # so that the session reports no end in peace
     session.close()
     Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
 

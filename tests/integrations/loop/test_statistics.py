@@ -19,7 +19,6 @@ from decentral.algorithms import HUB_METHODS, STREAMING_METHODS, TOKEN_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.steps.round_progress import RoundObserver
 from decentral.interface import distance_meter
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter
 from decentral.runtime.launch.world import World
@@ -78,7 +77,7 @@ def wrap(session: Session, rate: float = 0.0, dtype: torch.dtype = torch.float32
     model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr=rate or 1e-7), **arguments)
     model.inputs = draw_vector(session.world.rank, 15).to(dtype)
     if not rate:
-        session.find_wrapped(model).rounds.observer = RoundObserver()  # the method's own would make the models equal
+        session.find_wrapped(model).watcher.loads.forget()  # or the first step would make the models equal
         for parameter, values in zip(model.parameters(), draw_vector(session.world.rank, 128).split(120), strict=True):
             parameter.data.copy_(values.view_as(parameter))
     return model, optimizer
@@ -135,16 +134,16 @@ def read_after_exchange(nodes: int, rate: float, steps: int, survive: bool = Fal
         model, optimizer = wrap(session, rate, **arguments)
         wrapped, numbers, models = session.find_wrapped(model), [read(session, model)], [copy_model(model)]
         assert numbers[0]["steps"] == numbers[0]["bytes_sent"] == 0
-        if wrapped.rounds.works_on_request:
+        if wrapped.replica.works_on_request:
             for _ in optimizer.steps(4):
                 numbers.append(read(session, model))
                 take_step(model, optimizer)
             return Result([*numbers, read(session, model)][1], models, wrapped.plan.node_plan.topology)
         if arguments["algorithm"] in [{"name": name, **OPTIONS.get(name, {})} for name in STREAMING_METHODS]:
             take_step(model, optimizer)
-            wrapped.rounds.drain()  # no step waits for an exchange
+            wrapped.watcher.drain()  # no step waits for an exchange
             return Result(read(session, model), models, wrapped.plan.node_plan.topology)
-        most = steps if wrapped.rounds.is_asynchronous else 4  # the bytes of a push count once a thread has sent it
+        most = steps if wrapped.replica.is_asynchronous else 4  # the bytes of a push count once a thread has sent it
         while len(numbers) <= steps or (not numbers[-1]["bytes_sent"] and len(numbers) <= most):
             take_step(model, optimizer)
             numbers.append(read(session, model))

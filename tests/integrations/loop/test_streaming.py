@@ -59,7 +59,7 @@ def test_the_statistics_count_the_merge() -> None:
         model, optimizer = wrap_still_model(session, "streaming")
         train(model, optimizer, 3)
         wrapped = session.find_wrapped(model)
-        wrapped.rounds.drain()
+        wrapped.watcher.drain()
         before = wrapped.read_statistics()["bytes_sent"]
         with wrapped.use_average(20.0):
             return wrapped.read_statistics()["bytes_sent"] - before

@@ -77,7 +77,7 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
         cross_entropy(model(inputs), (inputs.sum(1) > 0).long()).backward()
         time.sleep(0.04)
         optimizer.step()
-        averages, neighbors = optimizer._rounds.state.mixer.averages, decentral.stats(model)["living_neighbors"]
+        averages, neighbors = optimizer._replica.state.mixer.averages, decentral.stats(model)["living_neighbors"]
         print(os.getpid(), averages, neighbors, file=log)
         while Path(f"evaluate-{rank}").exists():
             time.sleep(0.05)

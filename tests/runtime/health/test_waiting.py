@@ -86,7 +86,7 @@ def test_a_job_speaks_once_unless_its_processors_move_the_messages(
         for _ in range(2):
             loop = Loop.start(session, {})
             loop.train(range(6))
-            driver: Any = loop.wrapped.rounds.node.driver
+            driver: Any = loop.wrapped.replica.node.driver
             driver.health.reporter.send()
             session.unwrap(loop.model)
 

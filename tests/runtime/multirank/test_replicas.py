@@ -213,7 +213,7 @@ def streams_its_share_and_gathers_what_changed() -> None:
             optimizer.step()
             assert_equal_in_node(flatten(model), step)
     torch.testing.assert_close(flatten(model), mean, rtol=0, atol=1e-3)
-    assert len(wrapped.rounds.state.mixer.shadow.base) == (37, 38)[dist.get_rank() % RANKS]
+    assert len(wrapped.replica.state.mixer.shadow.base) == (37, 38)[dist.get_rank() % RANKS]
     assert max(stop - start for call in join.call_args_list[-40:] for start, stop in call.args[0]) == 8
     decentral.unwrap(model)
 
@@ -230,7 +230,7 @@ def chooses_one_pace_for_all_ranks() -> None:
     model = build_model()
     model, optimizer = decentral.wrap(model, build_adam(model), algorithm={"name": "streaming", "schedule": "auto"})
     (wrapped,) = api.list_wrapped(model)
-    slow_down_links(wrapped.rounds.node, wait_s=float(dist.get_rank() == NODES * RANKS - 1))
+    slow_down_links(wrapped.replica.node, wait_s=float(dist.get_rank() == NODES * RANKS - 1))
     for step in range(WARMUP_STEPS + 8):
         step_on(model, optimizer, step, own_rank())
         assert_equal_in_node(flatten(model), step)

@@ -1,11 +1,11 @@
 """Plans the rounds of a wrapped model: those of an algorithm over a graph, or of an ordinary PyTorch loop.
 
 `Session.wrap` calls `Planner.plan` to resolve and check the user's arguments. It then connects the ranks, and calls
-`Plan.build_rounds`.
+`Plan.build_replica`.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -26,27 +26,22 @@ from decentral.integrations.loop.arguments.settings import (
     resolve_topology,
 )
 from decentral.integrations.loop.arguments.trials import run_trials
-from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
+from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import find_copies, refuse_copies
 from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
-from decentral.integrations.loop.steps.round_progress import RoundProgress
-from decentral.integrations.loop.steps.rounds import RoundRunner
+from decentral.integrations.loop.replica import Replica
 from decentral.interface.algorithm import Algorithm
-from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.ddp.ddp_node import DDPNode
+from decentral.runtime.ddp.communication_building import build_communication
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
-from decentral.runtime.multirank.share import NormOverParts, check_method_takes_shares
-from decentral.runtime.node_building import build_node
+from decentral.runtime.multirank.share import check_method_takes_shares
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
 from decentral.runtime.planning.stream_plans import agree_on_plan
-from decentral.runtime.shards import count_parts
 from decentral.topology.auto.plan import Plan as StreamPlan
 from decentral.topology.auto.request import Request
 from decentral.topology.node_labels import GraphOrTurns
@@ -70,14 +65,11 @@ class Plan(ABC):
         self.description += f", {matching}"
 
     @abstractmethod
-    def build_rounds(
-        self, world: World, driver: RankDriver, before_wait: Callable[[], None], number: int, samples: Sequence[int]
-    ) -> RoundProgress:
-        """Build the node and the object that runs its rounds. No round has begun afterwards.
+    def build_replica(self, world: World, driver: RankDriver, number: int, samples: Sequence[int]) -> Replica:
+        """Build the replica of this rank. No round has begun afterwards.
 
         Args:
             driver: the driver that is connected to this node's neighbors.
-            before_wait: to be called in each step, before the step communicates.
             number: the run number of the model, which counts the models that the job has wrapped.
             samples: each node's number of training samples, or 1 for each node.
         """
@@ -86,26 +78,15 @@ class Plan(ABC):
 class PlainPlan(Plan):
     """The plan of an ordinary PyTorch loop, with DDP or without messages."""
 
-    def build_rounds(
-        self, world: World, driver: RankDriver, before_wait: Callable[[], None], number: int, _: object
-    ) -> PlainRounds:
-        driver.watch.explain = partial(driver.coordination.explain_loss, neighbors=range(world.size))
-        peer = self.node_plan.build_peer(world.rank, self.flat.layout)
-        stepped = [*self.flat.parameters, *self.flat.local_tensors.parameters]
-        node = DDPNode(self.node_plan.algorithm, self.flat.x, peer, driver, stepped)
-        rounds = PlainRounds(node, self.flat, self.local)
-        if self.options is not None:
-            rounds.connect(self._build_communication(world, number), world, driver, number, before_wait)
-        return rounds
-
-    def _build_communication(self, world: World, number: int) -> DDPCommunication:
+    def build_replica(self, world: World, driver: RankDriver, number: int, _: object) -> DDPReplica:
         method = self.node_plan.algorithm
         flat = self.flat
-        if not method.sums_along_trees:
-            return DDPCommunication(self.options, flat.layout, flat.dtype, world.job.size)
-        from decentral.runtime.ddp.tree_communication import TreeCommunication
-
-        return TreeCommunication(method, flat.layout, flat.dtype, world, number, is_sharded=flat.is_sharded)
+        communication = None
+        if self.options is not None:
+            communication = build_communication(
+                method, self.options, flat.layout, flat.dtype, world, number, is_sharded=flat.is_sharded
+            )
+        return DDPReplica(method, self.local, self.node_plan.build_peer(world.rank, flat.layout), driver, communication)
 
 
 class GossipPlan(Plan):
@@ -120,33 +101,15 @@ class GossipPlan(Plan):
         matched = add_matching(method, matching, type(method).__name__, remedy)
         self.node_plan = replace(self.node_plan, algorithm=matched)
 
-    def build_rounds(
-        self, world: World, driver: RankDriver, before_wait: Callable[[], None], _: int, samples: Sequence[int]
-    ) -> RoundRunner:
+    def build_replica(self, world: World, driver: RankDriver, _: int, samples: Sequence[int]) -> Replica:
         method = self.node_plan.algorithm
-        graph = self.node_plan.topology
-        flat = self.flat
-        assert graph is not None
         if world.speaks_for_job:
             report_equal_weighting(method, samples)
-        neighbors = graph.neighbors(world.rank)
         weight = samples[world.rank] * len(samples) / sum(samples)  # 1 for a node with the mean number
-        peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
+        peer = self.node_plan.build_peer(world.rank, self.flat.layout, weight)
         peer.has_trained = partial(has_stepped, self.local.example)
-        if isinstance(flat, ModelShare):
-            peer.written = flat.share.written
-        ranks = world.ranks
-        if ranks.size > 1:
-            is_share = isinstance(flat, ModelShare)
-            copies = [1 if is_share else ranks.size // count_parts(parameter) for parameter in flat.parameters]
-            peer.compute_norm = NormOverParts(flat.layout, copies, ranks, flat.x.device)
-        explain_loss = partial(driver.coordination.explain_loss, neighbors=neighbors)
-        driver.watch.explain = explain_loss
-        first_gradient = FirstGradientCheck(driver.coordination.reporter, neighbors if world.speaks_for_job else ())
         with prefix_errors_with_key():
-            node = build_node(method, flat.x, peer, driver)
-        node.register_wait_hook(before_wait)
-        return RoundRunner(node, flat, self.local, first_gradient, explain_loss)
+            return Replica(method, self.local, peer, driver)
 
 
 class Planner:

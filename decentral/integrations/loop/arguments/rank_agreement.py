@@ -23,7 +23,7 @@ from decentral.integrations.loop.arguments.script_identity import (
     describe_settings,
     refuse,
 )
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.replica import Replica
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.nodes.counting import name_rank
@@ -171,17 +171,15 @@ def gather_sample_counts(world: World, driver: RankDriver, run_number: int, samp
     return list(json.loads(world.broadcast_text(f"samples/{run_number}", json.dumps(counts))))
 
 
-def compare_progress(
-    driver: RankDriver, node: int, rounds: RoundProgress, optimizer: Optimizer, patience_s: float
-) -> None:
+def compare_progress(driver: RankDriver, node: int, replica: Replica, optimizer: Optimizer, patience_s: float) -> None:
     """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ.
 
     Only the first living node warns, and it does not under an asynchronous method, whose nodes have their own pace.
     """
-    progress = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
+    progress = [float(replica.round), float(optimizer.param_groups[0].get("lr", 0.0))]
     rows = driver.gather({node: progress}, patience_s)
     first, *others = driver.living_nodes
-    if node != first or rounds.is_asynchronous or not rounds.ranks.is_first:
+    if node != first or replica.is_asynchronous or not replica.ranks.is_first:
         return
     for index, (name, advice) in enumerate(PROGRESS):
         other = next((number for number in others if rows[number][index] != progress[index]), None)

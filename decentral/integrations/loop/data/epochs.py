@@ -18,10 +18,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ExcludedNodeError
 from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH, Feed
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.coordination.meeting import Place
-from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.launch.world import World
 
 _CALL = "the end of its batches"
@@ -54,12 +53,11 @@ class EpochLoop:
         standing: as of the last meeting; None before the first.
     """
 
-    def __init__(
-        self, world: World, coordination: Coordination, rounds: RoundProgress, loop: StepLoop, feed: Feed
-    ) -> None:
+    def __init__(self, world: World, watcher: Watcher, loop: StepLoop, feed: Feed) -> None:
         self._world = world
-        self._coordination = coordination
-        self._rounds = rounds
+        self._coordination = watcher.replica.driver.coordination
+        self._watcher = watcher
+        self._replica = watcher.replica
         self._loop = loop
         self.feed = feed
         self.standing: Standing | None = None
@@ -83,7 +81,7 @@ class EpochLoop:
             standing = self.begin_epoch(epoch)
         while standing.epoch == epoch and standing.left and not loop.has_ended:
             # Nodes at their own pace count the mean of their steps, and end by leaving.
-            steps = UNKNOWN_LENGTH if self._rounds.has_own_pace else standing.left
+            steps = UNKNOWN_LENGTH if self._replica.has_own_pace else standing.left
             with closing(self.iterate_passes(steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
                 for _ in passes:
                     yield from self._iterate_step()
@@ -91,8 +89,8 @@ class EpochLoop:
 
     def _iterate_step(self) -> Iterator[Any]:
         """Yield batches until the script has stepped the optimizer."""
-        answers = self._rounds.answer_total
-        while self._rounds.answer_total == answers:
+        answers = self._watcher.optimizer_steps
+        while self._watcher.optimizer_steps == answers:
             if not (batches := self.feed.take()):
                 self._loop.expect_skipped_pass()
                 return
@@ -110,9 +108,9 @@ class EpochLoop:
         """Run a part of at most so many steps. Yield the job's step for each pass for which the node has a batch."""
         assert self.standing is not None
         loop = self._loop
-        rounds = self._rounds
-        may_leave = rounds.is_asynchronous and rounds.node.algorithm.never_waits and not rounds.works_on_request
-        has_run_out = self.standing.left < UNKNOWN_LENGTH and not rounds.works_on_request and not self._has_batch()
+        replica = self._replica
+        may_leave = replica.is_asynchronous and replica.node.algorithm.never_waits and not replica.works_on_request
+        has_run_out = self.standing.left < UNKNOWN_LENGTH and not replica.works_on_request and not self._has_batch()
         with closing(loop.iterate_open_part(self.standing.job_step + steps, scheduler, optimizers)) as passes:  # type: ignore[type-var]
             for step in passes:
                 if self._has_batch():
@@ -133,8 +131,8 @@ class EpochLoop:
     def meet(self) -> Standing:
         """Meet the other nodes before the first part or after a part, and return the new standing."""
         feed = self.feed
-        rounds = self._rounds
-        is_idle = rounds.works_on_request and not rounds.answer_total  # as a hub, which never uses a batch
+        replica = self._replica
+        is_idle = replica.works_on_request and not self._watcher.optimizer_steps  # as a hub, which never uses a batch
         own = _NodeStanding(feed.epoch, feed.count_used(), feed.count_left(), self._loop.job_step, is_idle)
         rows = [_NodeStanding(*row) for row in self.gather("standing", own)]
         epoch = max(row.epoch for row in rows)

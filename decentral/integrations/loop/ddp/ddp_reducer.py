@@ -1,7 +1,7 @@
 """Drives torch's DistributedDataParallel (DDP), which averages a model's gradients while they are computed.
 
 DDP prepares for a backward pass in its own forward pass. Here DDP wraps a module that holds the user's model and does
-nothing, so the model itself stays as it is, with its names and all of its methods. `PlainRounds` uses the reducer among
+nothing, so the model itself stays as it is, with its names and all of its methods. `DDPWatcher` uses the reducer among
 all ranks of the job, and `NodeGradients` among the ranks of one node.
 """
 

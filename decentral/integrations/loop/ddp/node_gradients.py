@@ -11,9 +11,8 @@ from torch import Tensor
 from decentral.errors import find_stack_level
 from decentral.integrations.loop.arguments.settings import resolve_plain_method
 from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.steps.first_gradient import fingerprint
-from decentral.integrations.loop.steps.round_progress import GradientHooks, RoundProgress
+from decentral.integrations.loop.watch.first_gradient import fingerprint
+from decentral.integrations.loop.watch.watcher import GradientHooks, Watcher
 from decentral.patches.backward_pass import is_in_backward
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.world import World
@@ -25,28 +24,27 @@ class NodeGradients(GradientHooks):
     Args:
         process_group: torch's process group of the node's ranks.
         number: the run number of the model, which counts the models that the job has wrapped.
-        always: average after every backward pass, for a loop whose number of passes changes from step to step.
     """
 
-    def __init__(
-        self, rounds: RoundProgress, model: FlatModel, world: World, process_group: object, number: int, *, always: bool
-    ) -> None:
+    def __init__(self, watcher: Watcher, world: World, process_group: object, number: int) -> None:
+        replica = watcher.replica
+        model = replica.model
         assert world.node_groups is not None
         plain = resolve_plain_method("ddp", None)
         assert plain is not None
         communication = DDPCommunication(plain.options, model.layout, model.dtype, world.ranks.size, process_group)
         groups = world.node_groups.for_run(number, model.x.device)
         self._reducer = DDPReducer(
-            rounds.node,
+            replica.node,
             communication,
             communication.build,
             model.module,
             groups,
-            always=always,
-            may_average=lambda: not rounds.is_suspended,
-            on_average=rounds.scaling.see_average,
+            always=replica.local.needs_closure,
+            may_average=lambda: not replica.is_suspended,
+            on_average=watcher.scaling.see_average,
         )
-        rounds.scaling.remove()  # its hooks would see this rank's own gradients
+        watcher.scaling.remove()  # its hooks would see this rank's own gradients
         self._world = world
         self._first_norm = 0.0  # of the last parameter's first gradient on this rank, before it is averaged
         self._first_hook = model.parameters[-1].register_hook(self._see_first_gradient)  # type: ignore[no-untyped-call]

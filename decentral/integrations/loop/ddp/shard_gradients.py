@@ -21,7 +21,7 @@ from decentral.runtime.shards import get_shard, wrap_shard
 class ShardGradients:
     """Averages the gradients of shards after each backward pass, as DDP does those of whole parameters.
 
-    `PlainRounds` uses it in place of a `DDPReducer`, which describes the public methods and attributes.
+    `DDPWatcher` uses it in place of a `DDPReducer`, which describes the public methods and attributes.
 
     Args:
         communication: connected, for the same parameters.

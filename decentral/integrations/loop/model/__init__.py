@@ -7,5 +7,4 @@ sharded_model.py         keeps the vector equal to the shards of FSDP
 model_share.py           the part of the vector that one of a node's several ranks exchanges
 model_average.py         the average of all nodes' models, for `decentral.evaluate_averaged`
 weight_matching.py       puts hidden units into one order before that average
-first_backward.py        notices that a model gets gradients
 """

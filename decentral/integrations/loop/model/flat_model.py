@@ -19,7 +19,6 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.model.local_tensors import LocalTensors
 from decentral.integrations.loop.model.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
 from decentral.integrations.loop.model.sharded_model import ShardCopies
-from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.interface.alignment import allocate_vector
 from decentral.interface.optimizer_state import match_state_strides, match_strides
 from decentral.interface.peer import Block
@@ -74,8 +73,6 @@ class FlatModel:
         self.point_at(self.x)
         self._strides: list[tuple[int, ...]] = []
         self._follow_strides()
-        # A saved state has the strides of the run that saved it.
-        find_base_optimizer(optimizer).register_load_state_dict_post_hook(match_state_strides)
         self._owned_parameters = [
             (owner, name, parameter)
             for owner in module.modules()

@@ -6,29 +6,25 @@ node that cannot average with the others uses its own model in place of the aver
 """
 
 import logging
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.integrations.loop.arguments.rank_agreement import compare_progress
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.steps.round_progress import RoundProgress
-from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
+from decentral.integrations.loop.watch.watcher import Watcher
+from decentral.runtime.averaged_model import to_summation_dtype
 from decentral.runtime.coordination.meeting import Place
 from decentral.runtime.coordination.reports import Activity, Position
-from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import NodeEvent, log_event
 from decentral.runtime.launch.world import World
-from decentral.runtime.merge import merge_models
 from decentral.runtime.merge.slow_lines import spare_slow_lines
 
 if TYPE_CHECKING:
@@ -59,19 +55,17 @@ class ModelAverage:
     """Puts the average of all nodes' models into one wrapped module; see `WrappedModel` for the arguments.
 
     Attributes:
-        merges: what the averages add to `decentral.stats`. They count only for a method that ends with a merge.
+        merged_bytes: what all ranks of the node have sent in averages, if the method ends with a merge.
         is_held: whether the module holds the average after `hold`, outside of a `use` context.
         node_count: how many nodes the latest average covers; 0 before the first.
     """
 
     world: World
-    driver: RankDriver
-    model: FlatModel
-    rounds: RoundProgress
+    watcher: Watcher
     optimizer: GossipOptimizer
     buffers: Buffers
     matching: "WeightMatching | None"  # the argument `weight_matching` of `wrap`
-    merges: dict[str, Any] = field(default_factory=Counter)
+    merged_bytes: int = 0
     is_held: bool = False
     node_count: int = 0
     _average_count: int = 0
@@ -79,12 +73,16 @@ class ModelAverage:
     _was_alone: bool = False  # at the last average; so a script that comes back warns once, not at each average
     _has_told_of_line: bool = False
     _last: LastAverage | None = None
-    _merged_bytes: int = 0  # sent by this rank in merges
     _merged_at: float = field(default_factory=monotonic)
     _listeners: list[int] = field(default_factory=list)  # whose models the last merge has left out
     _exit: ExitStack = field(default_factory=ExitStack)
     # By id, each buffer that holds an averaged value, and a copy of the node's own value.
     _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.replica = self.watcher.replica
+        self.driver = self.replica.driver
+        self.model = self.replica.model
 
     @contextmanager
     def use(self, patience_s: float, matching: "WeightMatching | None" = None) -> Iterator[nn.Module]:
@@ -102,7 +100,7 @@ class ModelAverage:
         """
         if self.is_held and matching is not None:
             self._leave()
-        if self.rounds.is_suspended:
+        if self.replica.is_suspended:
             yield self.model.module
             return
         is_alone = self._enter(matching)
@@ -117,15 +115,15 @@ class ModelAverage:
                 suppress(ExcludedNodeError, LostMeetingError),  # the node trains on, or comes back
                 self.driver.report_activity(Activity.WAITING, f"{_PLACE}, at its end"),
             ):
-                compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
+                compare_progress(self.driver, self.world.rank, self.replica, self.optimizer, patience_s)
                 rank = self.world.rank
                 replaces_node_0 = self.world.transport.survive and rank > 0 and self.driver.living_nodes[0] == rank
-                self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.rounds.step_count)
+                self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.replica.step_count)
 
     @property
     def position(self) -> Position:
         """How far the script is. The entry into an average and the exit from it count as one average each."""
-        position = Position(self.optimizer.loop.calls, 0 if self.rounds.is_asynchronous else self.rounds.round)
+        position = Position(self.optimizer.loop.calls, 0 if self.replica.is_asynchronous else self.replica.round)
         return self._position if self._position[:2] == position[:2] else position
 
     def _advance_position(self) -> None:
@@ -135,11 +133,11 @@ class ModelAverage:
     @property
     def last(self) -> LastAverage | None:
         """The average of the latest `use`; None unless all living nodes met at its exit and no step has followed."""
-        return self._last if self._last is not None and self._last.step_count == self.rounds.step_count else None
+        return self._last if self._last is not None and self._last.step_count == self.replica.step_count else None
 
     def hold(self) -> None:
         """Make the module hold the average until `keep` is called. The node's own model can still be saved."""
-        if not self.rounds.is_suspended:
+        if not self.replica.is_suspended:
             self._enter(None)
             self.is_held = True
 
@@ -149,7 +147,7 @@ class ModelAverage:
         self.driver.finish_exchanges()  # of a round that has begun, and may be sending the node's own model
         self.model.take_parameters()
         self._own_buffers.clear()
-        self.rounds.node.guard.forget()
+        self.replica.node.guard.forget()
         self._leave()
 
     def read_own_buffers(self) -> dict[str, Tensor]:
@@ -172,10 +170,10 @@ class ModelAverage:
         nodes: tuple[int, ...] | None = ()  # that the average covers: empty if this node is alone, None if no nodes met
         try:
             self.optimizer.loop.finish_left_loop()
-            self.rounds.drain()
+            self.watcher.drain()
             if self.world.transport.survive:
                 self.model.read_parameters()
-                self.rounds.node.guard.check()
+                self.replica.node.guard.check()
             is_alone = self.optimizer.loop.is_behind
             with (
                 self.driver.report_activity(Activity.WAITING, _PLACE),
@@ -195,7 +193,7 @@ class ModelAverage:
         self._count_merge()
         self._exit.enter_context(self.driver.report_activity(Activity.EVALUATING))
         self._exit.enter_context(self.model.use_vector(average.vector))
-        self._exit.enter_context(self.rounds.suspend())
+        self._exit.enter_context(self.replica.suspend())
         with torch.no_grad():
             self._own_buffers = {id(buffer): (buffer, buffer.clone()) for buffer in average.buffers}
             for buffer, value in zip(average.buffers, average.buffer_values, strict=True):
@@ -237,7 +235,9 @@ class ModelAverage:
         self.model.check_unchanged()
         self.model.read_parameters()
         with torch.inference_mode(False), torch.no_grad():
-            summand, weight = self.rounds.averaging_weight()
+            summand, weight = self.replica.weigh_model()
+            if weight is not None and self.watcher.loads.has_loaded_weights():
+                summand = self.model.x * weight  # the method's own models, such as tokens, lack these weights so far
             buffers = self.model.name_shared_buffers()
             values = buffers
             if matching is not None:
@@ -245,25 +245,19 @@ class ModelAverage:
             average = self._merge(summand, weight)
             if self.buffers == "average":
                 # Weight each node by its number of gradients: a hub has seen no sample, and so has no statistics.
-                buffer_weight = max(self.rounds.answer_total, 1e-6) if self.rounds.works_on_request else None
+                buffer_weight = max(self.watcher.optimizer_steps, 1e-6) if self.replica.works_on_request else None
                 floating = {name: value for name, value in values.items() if value.is_floating_point()}
                 values = {name: self._average_buffer(value, buffer_weight) for name, value in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
             return _Average(average, [buffers[name] for name in changed], [values[name] for name in changed])
 
     def _merge(self, summand: Tensor, weight: float | None) -> Tensor:
-        """Return the averaged parameters `(d,)`. If the method ends with a merge, count the time and bytes for it."""
-        dtype = self.model.x.dtype if self.model.is_sharded else self.model.dtype  # as `use_vector` holds them
-        if not self.rounds.node.algorithm.ends_with_merge:
-            return self.compute_mean(summand, weight).to(dtype)
-        node = self.world.rank
-        wide = to_summation_dtype(summand).contiguous()
-        weights = None if weight is None else {node: weight}
-        with self._spare_slow_lines(wide.numel()) as self._listeners:  # a merge sends about a byte for each number
-            model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
+        """Return the averaged parameters `(d,)`. A merge leaves out the models of nodes whose links are too slow."""
+        if not self.replica.algorithm.ends_with_merge:
+            return self.replica.average((summand, weight))
+        with self._spare_slow_lines(summand.numel()) as self._listeners:  # a merge sends about a byte for each number
+            model = self.replica.average((summand, weight))
         self._merged_at = monotonic()
-        self.merges.update(waited_s=seconds)
-        self._merged_bytes += nbytes
         return model
 
     def _spare_slow_lines(self, nbytes: int) -> AbstractContextManager[list[int]]:
@@ -275,13 +269,13 @@ class ModelAverage:
 
     def _count_merge(self) -> None:
         """Count the bytes that all ranks of the node have sent in merges."""
-        bytes_by_rank = self.world.ranks.agree(_PLACE, self._merged_bytes)[0]
-        self.merges["bytes_sent"] = int(sum(bytes_by_rank))
+        bytes_by_rank = self.world.ranks.agree(_PLACE, self.replica.merged_bytes)[0]
+        self.merged_bytes = int(sum(bytes_by_rank))
 
     def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
         """Return the mean of a buffer over all nodes; `weight` is this node's, or None for equal weights."""
         vector = to_summation_dtype(buffer.reshape(-1))
-        return self.compute_mean(vector * (weight or 1), weight).to(buffer.dtype).view(buffer.shape)
+        return self.replica.compute_mean(vector * (weight or 1), weight).to(buffer.dtype).view(buffer.shape)
 
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use`: otherwise sums of training rounds could be added to the average."""
@@ -289,13 +283,3 @@ class ModelAverage:
         timeout_s = self.world.transport.timeout_s
         place = Place(f"average/{self._average_count}", _PLACE, timeout_s, self.position, may_step_on=True)
         self.driver.coordination.require_all(place, self.driver.coordination.meet(place))
-
-    def compute_mean(self, x: Tensor, weight: float | None = None) -> Tensor:
-        """Return the mean of `x` over all nodes, summed in float32 at least. All ranks call this method together.
-
-        With a `weight`, `x` must be multiplied by it already: the result is the sum of all `x` over the sum of all
-        weights.
-        """
-        node = self.world.rank
-        wide = to_summation_dtype(x).contiguous()
-        return average_vectors(self.driver, {node: wide}, None if weight is None else {node: weight}).to(x.dtype)

@@ -61,7 +61,7 @@ def match_summand(
 
     The units are put into the order of the first living node's model. The module itself is not changed.
 
-    All ranks call this function together. `summand` and `weight` are the results of `RoundProgress.averaging_weight`.
+    All ranks call this function together. `summand` and `weight` are the results of `Replica.averaging_weight`.
     If `weight` is None, the summand is the node's model. Otherwise it may differ from the model and is matched
     separately, while the buffers still follow the model's permutation.
     """

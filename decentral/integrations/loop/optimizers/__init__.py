@@ -4,7 +4,4 @@ user_optimizer.py      lets an algorithm take its local steps with the user's op
 inner_optimizers.py    optimizers that hold others, and a list of optimizers as one
 closures.py            repeats the closure of `optimizer.step` at other weights
 schedulers.py          the user's learning rate schedulers
-scaling_watch.py       measures how much the script has clipped its gradients
-step_guard.py          refuses steps of other optimizers on a wrapped model
-lone_parameters.py     warns of parameters that are in no wrapped optimizer
 """

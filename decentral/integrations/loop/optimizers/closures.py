@@ -57,7 +57,7 @@ class RepeatableClosure:
 def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, finish: Callable[[], None]) -> Tensor:
     """Repeat a closure at the model's present weights, write its gradient to `out: (d,)`, and return its loss `()`.
 
-    `steps/rounds.py` calls this for each `RepeatedGradient`, once the parameters hold the weights that the method asks
+    The `Watcher` calls this for each `RepeatedGradient`, once the parameters hold the weights that the method asks
     for. The parameters' `grad` and the module's buffers are the same afterwards as before. The loss is 0 if the closure
     returns None.
 

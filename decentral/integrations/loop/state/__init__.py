@@ -1,9 +1,8 @@
-"""Saving and loading in a wrapped script. Begin with `saved_state.py`, and then read `new_start.py`.
+"""Saving and loading in a wrapped script. Begin with `saved_state.py`.
 
 saved_state.py               the algorithm's state, as `decentral.state_dict` returns it
 distributed_checkpoint.py    the same state within `torch.distributed.checkpoint`, with `checkpoint_planners.py`
-load_detection.py            notices that the script has loaded weights
-new_start.py                 keeps loaded weights, and restarts the algorithm from them after a vote (`votes.py`)
+votes.py                     finds out whether all ranks load or save
 newest_state.py              brings all nodes to the newest checkpoint that any node has loaded
 shared_state.py              what a node that comes back takes from a neighbor besides the trained parameters
 """

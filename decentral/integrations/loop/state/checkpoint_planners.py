@@ -20,11 +20,11 @@ from typing import Any, Protocol
 from weakref import WeakSet
 from zlib import crc32
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.state.saved_state import is_saved_state
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.checkpoint_planners import PlannerExtensions, disable_plan_caching, install_extensions
 from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.launch.world import World
@@ -43,11 +43,10 @@ class Checkpointed(Protocol):
     """What distributed checkpoints need of a `WrappedModel`."""
 
     world: World
-    rounds: RoundProgress
+    watcher: Watcher
 
     def state_dict(self) -> dict[str, Any]: ...
     def load_state_dict(self, saved: Any) -> None: ...
-    def see_load(self, module: nn.Module | None) -> None: ...
 
 
 CHECKPOINTED: WeakSet[Checkpointed] = WeakSet()
@@ -133,7 +132,7 @@ def _look_up_value(world: World, original: Any, planner: Any, index: Any) -> Any
 
 def _save_in_other_process(world: World, original: Any, *arguments: Any, **keywords: Any) -> Any:
     """Refuse to save different models in a separate process, whose planners are not extended."""
-    if world.size > 1 and not all(model.rounds.has_one_model for model in CHECKPOINTED):
+    if world.size > 1 and not all(model.watcher.replica.has_one_model for model in CHECKPOINTED):
         raise ConfigError(
             "found async_save with AsyncCheckpointerType.PROCESS, whose process would mix the models of different "
             "nodes; leave `async_checkpointer_type` out: dcp.async_save(state, checkpoint_id=path)"
@@ -144,7 +143,7 @@ def _save_in_other_process(world: World, original: Any, *arguments: Any, **keywo
 def _plan_reads(world: World, original: Any, planner: Any) -> Any:
     """Plan to read this node's own version of each value, where the checkpoint has such a version."""
     for model in list(CHECKPOINTED):
-        model.see_load(None)
+        model.watcher.loads.see_load(None)
     stored = planner.metadata.state_dict_metadata
     _request_whole_states(world, planner, stored)
     node_names = {name: _name_for_node(world.rank, name) for name in planner.state_dict}

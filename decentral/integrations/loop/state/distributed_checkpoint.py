@@ -1,17 +1,48 @@
 """Puts the algorithm's state into `torch.distributed.checkpoint`, within the state of the wrapped optimizer.
 
-`WrappedModel` registers the two functions as hooks of the user's optimizer. `checkpoint_planners.py` then makes torch
-write and read that state for each node.
+Hooks of the user's optimizer add that state and take it out again. `checkpoint_planners.py` then makes torch write and
+read it for each node.
 """
 
 import warnings
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, find_stack_level
-from decentral.integrations.loop.state.checkpoint_planners import KEY, WRITTEN_BY_PLANNER, Checkpointed, extend_planners
-from decentral.patches.checkpoint_callers import has_state_dict_option, is_called_for_checkpoint
+from decentral.integrations.loop.state.checkpoint_planners import (
+    CHECKPOINTED,
+    KEY,
+    WRITTEN_BY_PLANNER,
+    Checkpointed,
+    extend_planners,
+)
+from decentral.patches.checkpoint_callers import (
+    has_state_dict_option,
+    is_called_for_checkpoint,
+    is_checkpoint_package_imported,
+)
+
+
+class CheckpointHooks:
+    """Lets distributed checkpoints hold the algorithm's state of a model, until `remove` is called."""
+
+    def __init__(self, model: Checkpointed, optimizer: Optimizer) -> None:
+        self._model = model
+        self._handles = [
+            optimizer.register_state_dict_post_hook(partial(add_algorithm_state, model)),
+            optimizer.register_load_state_dict_pre_hook(partial(load_algorithm_state, model)),
+        ]
+        CHECKPOINTED.add(model)
+        if is_checkpoint_package_imported():
+            extend_planners()
+
+    def remove(self) -> None:
+        """Remove the hooks from the optimizer."""
+        for handle in self._handles:
+            handle.remove()
+        CHECKPOINTED.discard(self._model)
 
 
 def add_algorithm_state(model: Checkpointed, _: Optimizer, state: dict[str, Any]) -> None:

@@ -18,12 +18,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, divide_optimizer
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.schedulers import find_schedulers
 from decentral.runtime.coordination.meeting import Absence, Outcome, Place
-from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful
 from decentral.runtime.launch.world import World
@@ -39,20 +37,19 @@ class NewestState:
     """This rank's part in the nodes' agreement on the newest checkpoint of one wrapped model.
 
     Args:
-        optimizer: the optimizer that the user gave to `wrap`.
         graph: the links between the nodes; None if any two nodes may communicate.
     """
 
     world: World
-    driver: RankDriver
-    model: FlatModel
-    optimizer: Optimizer
-    rounds: RoundProgress
+    watcher: Watcher
     graph: nx.Graph | None
 
     def __post_init__(self) -> None:
+        self.replica = self.watcher.replica
+        self.driver = self.replica.driver
+        self.model = self.replica.model
         self._coordination = self.driver.coordination
-        trains_alone = self.world.size == 1 or (self.rounds.is_plain and not self.rounds.has_one_model)
+        trains_alone = self.world.size == 1 or (self.replica.is_plain and not self.replica.has_one_model)
         self._is_due = not (trains_alone or self.world.returns)  # whether `agree` still has work to do
 
     def name_job(self) -> dict[str, str]:
@@ -78,7 +75,7 @@ class NewestState:
         self._is_due = False
         ranks = self.world.ranks
         has_whole_checkpoint = len(set(ranks.agree(FIRST_LOOP, step)[0])) == 1
-        takes_part = ranks.is_first and not self.rounds.step_count
+        takes_part = ranks.is_first and not self.replica.step_count
         own_steps = self._gather_steps(step if has_whole_checkpoint else 0) if takes_part else {}
         steps: dict[int, int] = dict(
             json.loads(ranks.broadcast_bytes(FIRST_LOOP, json.dumps([*own_steps.items()]).encode()))
@@ -123,10 +120,11 @@ class NewestState:
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
         """Take the newest state if this node lacks it, pass the state on, and wait until all nodes have it."""
         node = self.world.rank
-        rounds = self.rounds
+        replica = self.replica
         sources = self._choose_sources(steps)
-        holders: dict[str, Stateful] = {name: holder for name, holder in rounds.shared.items() if name != "steps"}
-        holders |= {UNTRAINED: UntrainedTensors(self.model), OPTIMIZER: divide_optimizer(self.optimizer, self.model)}
+        holders: dict[str, Stateful] = {name: holder for name, holder in replica.shared.items() if name != "steps"}
+        holders[UNTRAINED] = UntrainedTensors(self.model)
+        holders[OPTIMIZER] = divide_optimizer(replica.local.example, self.model)
         holders |= {f"scheduler.{index}": scheduler for index, scheduler in enumerate(schedulers)}
         self.model.check_unchanged()
         self.model.read_parameters()
@@ -146,8 +144,8 @@ class NewestState:
                 self._meet(f"offer/{receiver}", offer, (node, receiver))
             self._meet("has state", "", steps)
         self.model.point_together_at(self.model.x)
-        rounds.restart()
-        rounds.observer.after_return()
+        replica.restart()
+        self.watcher.loads.forget()
 
     def _choose_sources(self, steps: Mapping[int, int]) -> dict[int, int]:
         """Return the source of each node that has to take a state: the node before it on a shortest path.
@@ -156,8 +154,8 @@ class NewestState:
         node that no path reaches takes the state directly from that first node.
         """
         newest_nodes = sorted(node for node, step in steps.items() if step == max(steps.values()))
-        rounds = self.rounds
-        if rounds.needs_one_start or rounds.has_one_model or rounds.works_on_request:
+        replica = self.replica
+        if replica.needs_one_start or replica.has_one_model or replica.works_on_request:
             newest_nodes = newest_nodes[:1]
         graph = nx.complete_graph(steps) if self.graph is None else self.graph.subgraph(steps)
         paths = nx.multi_source_dijkstra_path(graph, newest_nodes, weight=lambda *_: 1)
@@ -165,7 +163,7 @@ class NewestState:
         return {node: paths[node][-2] if node in paths else newest_nodes[0] for node in receivers}
 
     def _hand_over(self, holders: Mapping[str, Stateful]) -> Handover:
-        return Handover.build(self.rounds.state, None, self.rounds.round, self.rounds.origin, 0.0, holders)
+        return Handover.build(self.replica.state, None, self.replica.round, self.replica.origin, 0.0, holders)
 
     def _take(self, source: int, holders: Mapping[str, Stateful]) -> bool:
         """Fetch and load the state of node `source`; return False if that fails and this node will come back later."""
@@ -179,5 +177,5 @@ class NewestState:
             self._give_up(f"got no state from node {source}: {error}")
             return False
         with torch.no_grad():
-            self.rounds.round = state.restore(self.rounds.state, holders)[0]
+            self.replica.round = state.restore(self.replica.state, holders)[0]
         return True

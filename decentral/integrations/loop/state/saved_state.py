@@ -33,8 +33,8 @@ from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop.arguments.method_description import find_difference
 from decentral.integrations.loop.arguments.plans import Plan
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.state.new_start import NewStart
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.replica import Replica
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.method_state import get_own_fields, pack_fields
 
@@ -49,17 +49,19 @@ def is_saved_state(value: object) -> bool:
 
 @dataclass(frozen=True)
 class StateSaver:
-    """Saves and loads the state of one wrapped model's algorithm on this node.
-
-    Args:
-        new_start: restarts the algorithm after a load of other weights.
-    """
+    """Saves and loads the state of one wrapped model's algorithm on this node."""
 
     world: World
-    model: FlatModel
-    rounds: RoundProgress
+    watcher: Watcher
     plan: Plan
-    new_start: NewStart
+
+    @property
+    def replica(self) -> Replica:
+        return self.watcher.replica
+
+    @property
+    def model(self) -> FlatModel:
+        return self.replica.model
 
     def save(self) -> dict[str, Any]:
         """Return a copy of the state in main memory, which `torch.load` reads with `weights_only=True`.
@@ -71,17 +73,17 @@ class StateSaver:
         self._end_begun_round("saved")
         graph = self.plan.node_plan.topology
         ranks = self.world.ranks
+        loads = self.watcher.loads
         return {
             "version": VERSION,
             "node": self.world.rank,
             "nodes": self.world.size,
             "method": self.plan.description,
             "layout": self._compute_layout_checksum(),
-            "weights": self.new_start.loads.list_checksums() if self.new_start.can_be_stale else None,
-            **self.rounds.node.state_dict(),
+            "weights": loads.detector.list_checksums() if loads.can_be_stale else None,
+            **self.watcher.state_dict(),
             **({"rank": ranks.index, "ranks": ranks.size} if ranks.size > 1 else {}),
             **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
-            **({"unrounded": self.model.x.to("cpu", copy=True)} if self.model.is_rounded else {}),
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
@@ -99,19 +101,18 @@ class StateSaver:
             self._load_step(saved, change)
             return
         self.check(saved)
-        fields = get_own_fields(self.rounds.state)
+        fields = get_own_fields(self.replica.state)
         if saved["version"] == 1:
-            packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
+            packed = pack_fields(dict(saved["algorithm"]), self.replica.state)
             tensors = {
                 name: self._widen(tensor, fields.get(name.split(".")[0]))
                 for name, tensor in packed["algorithm"].items()
             }
             saved = {**saved, **packed, "algorithm": tensors}
-        loaded_fields = self.rounds.node.load_state_dict(saved)
-        self.model.load_unrounded(saved.get("unrounded"))
-        if self.new_start.can_be_stale:
+        loaded_fields = self.replica.load_state_dict(saved)
+        if self.watcher.loads.can_be_stale:
             is_partial = len(loaded_fields) < len(fields)
-            self.new_start.see_state(saved.get("weights"), loaded_fields if is_partial else None)
+            self.watcher.loads.see_state(saved.get("weights"), loaded_fields if is_partial else None)
 
     def _describe_other_job(self, saved: Mapping[str, Any]) -> str:
         """Return how the job that saved a state differs from this job, such as "4 nodes" or "another plan".
@@ -134,8 +135,8 @@ class StateSaver:
         """Take only the round from another job's state, and restart the algorithm; `change` is for the notice."""
         self._check_layout(saved)
         self.model.load_unrounded(saved.get("unrounded"))
-        self.rounds.round = int(saved["round"])
-        self.rounds.restart()
+        self.replica.round = int(saved["round"])
+        self.replica.restart()
         if self.world.speaks_for_job:
             line = f"the checkpoint is of a job with {change}, so nodes resume with models and optimizers alone"
             warnings.warn(line, Notice, stacklevel=find_stack_level())
@@ -197,7 +198,7 @@ class StateSaver:
         Args:
             action: "saved" or "loaded", for the error message.
         """
-        if not self.rounds.withdraw():
+        if not self.replica.withdraw():
             raise ConfigError(
                 f"the algorithm's state cannot be {action} within a round, in which {self.plan.description} has "
                 "already exchanged models; do it right after the model's own optimizer.step(), or run passes that do "

@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple
 
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.replica import Replica
 from decentral.patches.collective_count import count_collectives
 from decentral.runtime.coordination.meeting import SPARE_STEPS, Place
 from decentral.runtime.coordination.rank import Coordination
@@ -68,10 +68,10 @@ def vote_between_steps(
 class SaveVotes:
     """Finds out whether all ranks make a call that saves, or only the main process, as a script for DDP may."""
 
-    def __init__(self, world: World, coordination: Coordination, rounds: RoundProgress) -> None:
+    def __init__(self, world: World, coordination: Coordination, replica: Replica) -> None:
         self._world = world
         self._coordination = coordination
-        self._rounds = rounds
+        self._replica = replica
         self._counts = Counter[int]()  # of this rank's calls, by the round
 
     def do_all_come(self, call: str, position: Position) -> bool:
@@ -80,13 +80,13 @@ class SaveVotes:
         Args:
             position: where this rank is in its script.
         """
-        rounds = self._rounds
+        replica = self._replica
         transport = self._world.transport
-        place = Place("save", call, transport.timeout_s, position, rounds.step_count, collectives=count_collectives())
-        if rounds.is_asynchronous:  # in whose steps a rank hardly waits
+        place = Place("save", call, transport.timeout_s, position, replica.step_count, collectives=count_collectives())
+        if replica.is_asynchronous:  # in whose steps a rank hardly waits
             place = replace(place, spare_steps=SPARE_STEPS, is_repeated=True, waiting_s=transport.patience_s)
         else:
-            self._counts[rounds.round] += 1
-            place = replace(place, name=f"save/{rounds.round}/{self._counts[rounds.round]}")
+            self._counts[replica.round] += 1
+            place = replace(place, name=f"save/{replica.round}/{self._counts[replica.round]}")
         outcome = self._coordination.meet(place, call)
         return outcome.is_complete and {*outcome.values.values()} == {call}

@@ -21,23 +21,23 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
         ConfigError: the size is out of range, the method does not support the agreement, or a round has already changed
             or sent something.
     """
-    rounds = wrapped.rounds
+    replica = wrapped.replica
     driver = wrapped.driver
     node = wrapped.world.rank
     if not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
         raise ConfigError(f"found {size!r}; required: a batch size from 1 to {MAX_SIZE}, such as sizes.wanted")
-    algorithm = rounds.node.algorithm
+    algorithm = replica.node.algorithm
     part = Part("agree_on_batch_size", needs=Guarantee.SIZE_AGREEMENT, remedy="let each node keep its own batch size")
     check_parts(part, algorithm.to_part(type(algorithm).__name__))
-    rounds.check_can_begin()
-    if not rounds.withdraw():
+    replica.check_can_begin()
+    if not replica.withdraw():
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")
-    size = int(rounds.ranks.max("decentral.agree_on_batch_size", size))
+    size = int(replica.ranks.max("decentral.agree_on_batch_size", size))
     neighbors = driver.linked_nodes
     row = Row(node, dict.fromkeys(neighbors, 0.0), neighbors)  # only names the neighbors; nothing is mixed
     agreement = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
     began = monotonic()
-    with rounds.wait_since(began):
-        largest = int(driver.communicate(agreement, rounds.round))
-    rounds.waited_s += monotonic() - began
-    return int(rounds.ranks.max("decentral.agree_on_batch_size", largest))
+    with replica.report_wait():
+        largest = int(driver.communicate(agreement, replica.round))
+    replica.waited_s += monotonic() - began
+    return int(replica.ranks.max("decentral.agree_on_batch_size", largest))

@@ -35,9 +35,9 @@ def join(models: Sequence[WrappedModel]) -> None:
     for model in models:
         model.optimizer.loop.check_outside(_CALL)
         model.optimizer.loop.finish_left_loop()
-        model.rounds.start_segment()  # so that a rank without any step serves the others too
-        model.rounds.drain()
-    models = [model for model in models if not model.rounds.is_asynchronous]
+        model.replica.start_segment()  # so that a rank without any step serves the others too
+        model.watcher.drain()
+    models = [model for model in models if not model.replica.is_asynchronous]
     if not models:
         return
     if models[0].world.transport.survive:
@@ -46,7 +46,7 @@ def join(models: Sequence[WrappedModel]) -> None:
             "together by `for step in optimizer.steps(n)`"
         )
     for model in models:
-        model.rounds.abandon_round()
+        model.watcher.abandon_round()
     joined_rounds = _serve_until_all_join(models)
     for index, model in enumerate(models):
         _copy_complete_model(model, {node: rounds[index] for node, rounds in joined_rounds.items()})
@@ -58,7 +58,7 @@ def _serve_until_all_join(models: Sequence[WrappedModel]) -> dict[int, list[int]
     coordination = first.driver.coordination
     first.join_count += 1
     place = Place(f"join/{first.join_count}", _CALL, first.world.transport.timeout_s)
-    meeting = coordination.open_meeting(place, [model.rounds.round for model in models])
+    meeting = coordination.open_meeting(place, [model.replica.round for model in models])
     with coordination.attend(meeting, asks_at_once=True) as while_waiting:
         served_at = monotonic()
         while (outcome := meeting.advance(monotonic(), looks=True)) is None:
@@ -87,10 +87,10 @@ def _take_due_round(models: Sequence[WrappedModel], begun_rounds: Sequence[Seque
         begun_rounds: for each of some nodes, its rounds of each model.
     """
     for index, model in enumerate(models):
-        if any(model.rounds.round < rounds[index] for rounds in begun_rounds):
+        if any(model.replica.round < rounds[index] for rounds in begun_rounds):
             model.optimizer.loop.follow_others()
-            model.rounds.begin()
-            model.rounds.finish_without_gradient()
+            model.watcher.begin()
+            model.watcher.finish_without_gradient()
             model.optimizer.loop.follow_others()
             return True
     return False
@@ -101,7 +101,7 @@ def _copy_complete_model(model: WrappedModel, joined_rounds: dict[int, int]) -> 
 
     The models may differ by now, because a rank that had joined did not run the script's clipping of gradients.
     """
-    if model.rounds.has_one_model and len({*joined_rounds.values()}) > 1:
+    if model.replica.has_one_model and len({*joined_rounds.values()}) > 1:
         model.copy_from(max(joined_rounds, key=joined_rounds.__getitem__))
 
 

@@ -31,13 +31,13 @@ class ScriptProgress:
         wrapped = next((model for model in models if model.run_number == run_number), None)
         if wrapped is None:
             return None
-        begun_rounds = {str(model.run_number): model.rounds.committed for model in models}
+        begun_rounds = {str(model.run_number): model.replica.committed for model in models}
         waits_since = min((since for model in models if (since := _find_wait(model)) is not None), default=None)
         position = wrapped.average.position
         since = _find_wait(wrapped)
-        if since is not None and monotonic() - since > meeting.LOOK_S and not wrapped.rounds.is_asynchronous:
-            position = max(position, position._replace(rounds=wrapped.rounds.committed, averages=0))
-        return Progress(position, wrapped.rounds.step_count, begun_rounds, waits_since)
+        if since is not None and monotonic() - since > meeting.LOOK_S and not wrapped.replica.is_asynchronous:
+            position = max(position, position._replace(rounds=wrapped.replica.committed, averages=0))
+        return Progress(position, wrapped.replica.step_count, begun_rounds, waits_since)
 
     def send_if_awaited(self) -> None:
         """Send the reports for which other ranks wait. Each step calls this before it communicates."""
@@ -47,11 +47,11 @@ class ScriptProgress:
     def explain_lost_collective(self, error: LostNeighborError) -> LostNeighborError | None:
         """Return an error that says why a collective of torch has lost a node; None if no step waits in it."""
         for wrapped in self._list_wrapped():
-            if wrapped.rounds.waits_since is not None:
+            if wrapped.watcher.waits_since is not None:
                 return wrapped.driver.coordination.explain_loss(error, range(wrapped.world.size))
         return None
 
 
 def _find_wait(wrapped: "WrappedModel") -> float | None:
     """Return since when a model's step waits for a neighbor, on the host or on the GPU; None if it does not."""
-    return wrapped.rounds.waits_since or wrapped.driver.watch.waits_since
+    return wrapped.watcher.waits_since or wrapped.driver.watch.waits_since

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Mapping
 
 from decentral.errors import ConfigError, Notice, find_stack_level
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.launch.world import World
 
 
@@ -17,26 +17,24 @@ class SkippedPasses:
     """Takes the step that a pass of `optimizer.steps` has left out, for one wrapped optimizer.
 
     Args:
-        rounds: the rounds of this optimizer.
-        list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
+        watcher: that of this optimizer.
+        list_watchers: returns the watchers of all wrapped optimizers of this rank, by the number of their model.
 
     Attributes:
         is_expected: whether the pass under way is skipped by decentral itself, for lack of a batch.
     """
 
-    def __init__(
-        self, world: World, rounds: RoundProgress, list_rounds: Callable[[], Mapping[int, RoundProgress]]
-    ) -> None:
+    def __init__(self, world: World, watcher: Watcher, list_watchers: Callable[[], Mapping[int, Watcher]]) -> None:
         self._world = world
-        self._rounds = rounds
-        self._list_rounds = list_rounds
-        self._answers_before: dict[int, int] = {}  # each model's `answer_total` before this loop, by its number
+        self._watcher = watcher
+        self._list_watchers = list_watchers
+        self._steps_before: dict[int, int] = {}  # each model's `optimizer_steps` before this loop, by its number
         self._has_warned = False
         self.is_expected = False
 
     def begin_loop(self) -> None:
         """Note how often each wrapped optimizer has been stepped so far. Call this when a loop begins."""
-        self._answers_before = {number: other.answer_total for number, other in self._list_rounds().items()}
+        self._steps_before = {number: other.optimizer_steps for number, other in self._list_watchers().items()}
 
     def take_step(self) -> None:
         """Take the step of a skipped pass, without a gradient of this node; warn the first time.
@@ -45,9 +43,9 @@ class SkippedPasses:
             ConfigError: since it began, the loop has also stepped a second wrapped optimizer whose method is
                 synchronous. The pass may have skipped that step too, and the other nodes would wait for it.
         """
-        for number, other in self._list_rounds().items():
-            is_stepped_too = other is not self._rounds and other.answer_total > self._answers_before.get(number, 0)
-            if is_stepped_too and not other.is_asynchronous and self._world.size > 1:
+        for number, other in self._list_watchers().items():
+            is_stepped_too = other is not self._watcher and other.optimizer_steps > self._steps_before.get(number, 0)
+            if is_stepped_too and not other.replica.is_asynchronous and self._world.size > 1:
                 raise ConfigError(
                     "found an iteration of `optimizer.steps` without optimizer.step() in a loop that steps a second "
                     "wrapped optimizer, for whose step other ranks would wait; draw another minibatch in the iteration"
@@ -63,6 +61,6 @@ class SkippedPasses:
                 stacklevel=find_stack_level(),
             )
         # If the node has several ranks, they average their gradients in each step, so this rank must take part.
-        self._rounds.gradients.finish(is_skipped=True)
-        self._rounds.skip_gradient()
-        self._rounds.gradients.end_step()
+        self._watcher.gradients.finish(is_skipped=True)
+        self._watcher.skip_gradient()
+        self._watcher.gradients.end_step()

@@ -6,7 +6,7 @@ as after a load, are skipped, so a script can always run from its top.
 
 With a synchronous method, the job's step is the number of rounds. With an asynchronous method, each node has its own
 pace, and the job's step is the mean of the nodes' steps, which `JobStep` counts. Such a method runs in segments,
-between which no message is in flight; `rounds.drain()` ends a segment.
+between which no message is in flight; `self._watcher.drain()` ends a segment.
 
 The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
 
@@ -29,13 +29,12 @@ from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.script_collectives import CollectiveWatch
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.coordination.end_request import EndRequest
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd, Reason
-from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.store.errors import StoreError
 
@@ -44,7 +43,7 @@ class StepLoop:
     """Runs the loops of `optimizer.steps` for one wrapped optimizer, and keeps the job's step between them.
 
     Args:
-        list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
+        list_watchers: returns the watchers of all wrapped optimizers of this rank, by the number of their model.
 
     Attributes:
         is_over: whether the job has ended all loops without this node; see `SurvivingLoop`.
@@ -57,26 +56,28 @@ class StepLoop:
     def __init__(
         self,
         world: World,
-        driver: RankDriver,
-        rounds: RoundProgress,
-        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        watcher: Watcher,
+        list_watchers: Callable[[], Mapping[int, Watcher]],
         newest_state: NewestState,
     ) -> None:
+        replica = watcher.replica
+        driver = replica.driver
+        self._watcher = watcher
         self.newest_state = newest_state
         self.convert_step: Callable[[int], int] = int
-        self._collectives = CollectiveWatch(driver) if rounds.has_own_pace and world.size > 1 else None
+        self._collectives = CollectiveWatch(driver) if replica.has_own_pace and world.size > 1 else None
         self._request: EndRequest | None = None  # in a loop that any node may end
-        self._skipped_passes = SkippedPasses(world, rounds, list_rounds)
+        self._skipped_passes = SkippedPasses(world, watcher, list_watchers)
         self._world = world
         self._driver = driver
-        self._rounds = rounds
+        self._replica = replica
         self._coordination = driver.coordination
         self._is_stopped = False  # by `decentral stop`
         self._budget = Budget()
         self._calls = 0  # loops that this process has begun; `_budget.call` is larger if the job is ahead
         self._span: range | None = None  # the steps of the script's whole call, if that is divided into several loops
         self._began = monotonic()
-        self._step_count = 0  # `rounds.step_count` at the end of the last loop
+        self._step_count = 0  # `replica.step_count` at the end of the last loop
         self._finished_steps = 0  # the job's step at the end of the last loop, for an asynchronous method
         self._total: JobStep | None = None  # counts the job's steps within a loop of an asynchronous method
         self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
@@ -96,18 +97,18 @@ class StepLoop:
     @property
     def job_step(self) -> int:
         """The job's step: the number of rounds, or for an asynchronous method the mean number of steps of a node."""
-        if not self._rounds.is_asynchronous:
-            return self._rounds.round
-        if not self._rounds.is_in_loop:
-            return self._finished_steps + self._rounds.step_count - self._step_count
+        if not self._replica.is_asynchronous:
+            return self._replica.round
+        if not self._watcher.is_in_loop:
+            return self._finished_steps + self._replica.step_count - self._step_count
         done = self._budget.done if self._total is None or self._world.ranks.size > 1 else self._total.steps
         step = self._budget.first + done
         return step if self._budget.seconds is not None else min(step, max(self._budget.end, self._budget.first))
 
     @job_step.setter
     def job_step(self, step: int) -> None:
-        # This has an effect only for an asynchronous method. Otherwise the job's step is `rounds.round`.
-        self._finished_steps = step - (self._rounds.step_count - self._step_count)
+        # This has an effect only for an asynchronous method. Otherwise the job's step is `replica.round`.
+        self._finished_steps = step - (self._replica.step_count - self._step_count)
 
     def skip_to(self, step: int) -> None:
         """Let the job begin at `step`, even without a loaded state. Earlier loops are skipped without a warning."""
@@ -116,15 +117,15 @@ class StepLoop:
             self._move_to(step)
 
     def _move_to(self, step: int) -> None:
-        if self._rounds.is_asynchronous:
+        if self._replica.is_asynchronous:
             self.job_step = step
         else:
-            self._rounds.round = step
-            self._rounds.restart()
+            self._replica.round = step
+            self._replica.restart()
 
     def _resume_at(self, step: int) -> None:
         """Take the model for a checkpoint of `step`, which the script has loaded by its own means."""
-        if self._calls or self._rounds.step_count:
+        if self._calls or self._replica.step_count:
             raise ConfigError(
                 f"found start={step} after training has begun, at step {self.job_step}; give `start` to the first loop "
                 "of `optimizer.steps`, which later ones follow"
@@ -157,7 +158,7 @@ class StepLoop:
 
     def check_outside(self, action: str) -> None:
         """Raise ConfigError if `action`, a call of all ranks, is made in a loop whose passes differ by rank."""
-        if self._rounds.is_in_loop and self._rounds.has_own_pace:
+        if self._watcher.is_in_loop and self._replica.has_own_pace:
             raise ConfigError(
                 f"found {action} within `optimizer.steps`, whose iterations differ by rank with this method; "
                 "call it between two loops, or in a function of `every`; after a `break`, delete a variable that holds "
@@ -177,13 +178,13 @@ class StepLoop:
         self._end = None
         self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
         self._finished_steps = step
-        self._step_count = self._rounds.step_count  # the pass that was left does not count as a step of the job
+        self._step_count = self._replica.step_count  # the pass that was left does not count as a step of the job
         if moves_schedulers:
             self._update_schedulers()
 
     def _drain(self) -> None:
         with self._collectives.watch_end() if self._collectives else nullcontext():
-            self._rounds.drain()
+            self._watcher.drain()
 
     def follow_others(self) -> None:
         """If this rank has left its last loop early, bring the schedulers to the job's step; for `finish_steps`."""
@@ -229,8 +230,8 @@ class StepLoop:
             self._warn_of_lost_step(optimizers[0])
 
     def _finish_last_loop(self) -> None:
-        self._rounds.check_can_begin()
-        if self._rounds.is_in_loop:
+        self._replica.check_can_begin()
+        if self._watcher.is_in_loop:
             raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
         self.finish_left_loop()
 
@@ -243,7 +244,7 @@ class StepLoop:
         return self._span
 
     def _find_next_start(self) -> int:
-        steps_between_loops = self._rounds.step_count - self._step_count
+        steps_between_loops = self._replica.step_count - self._step_count
         return self._budget.end + steps_between_loops
 
     def iterate_part(self, steps: int, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> Iterator[int]:
@@ -287,15 +288,15 @@ class StepLoop:
     def _run(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
     ) -> Iterator[int]:
-        rounds = self._rounds
+        replica = self._replica
         self._calls += 1
         if self._is_stopped or self._calls < self._budget.call:  # or the job is in a later loop
             return
         self._open(steps, seconds, scheduler, optimizers)
-        rounds.is_in_loop = True
+        self._watcher.is_in_loop = True
         try:
             while self._has_step():
-                if rounds.begin_once():
+                if self._watcher.begin_once():
                     yield from self._run_pass()
                 else:  # the round has ended without asking this node for a gradient, so it has no pass
                     self._count_step()
@@ -306,7 +307,7 @@ class StepLoop:
             self._close(is_complete=False)
             raise
         self._close(is_complete=True)
-        if not rounds.node.is_in_segment:
+        if not replica.node.is_in_segment:
             self.finish_left_loop()
 
     def _warn_of_lost_step(self, optimizer: Optimizer) -> None:
@@ -344,13 +345,13 @@ class StepLoop:
             )
 
     def _before_passes(self) -> None:
-        self._rounds.observer.before_loop()
+        self._watcher.loads.before_loop()
 
     def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
-        may_jump = self._rounds.has_own_pace or self._may_skip_steps
+        may_jump = self._replica.has_own_pace or self._may_skip_steps
         self._schedulers = LoopSchedulers(named, optimizers, self.convert_step(step), may_jump=may_jump)
         self._has_found_schedulers = True
-        if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
+        if self._schedulers.has_unnamed and self._replica.works_on_request and not self._has_warned:
             self._warn(
                 "with this method a node may have no iteration in a step, so its scheduler may lag; if that is stepped "
                 "in each iteration, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
@@ -363,18 +364,18 @@ class StepLoop:
 
     def _has_step(self) -> bool:
         """Prepare the next step; return False once the job has spent the budget, and nothing is in flight."""
-        if self._rounds.is_running:
+        if self._replica.is_running:
             return True
         self._update_schedulers()
         return self._has_budget()
 
     def _has_budget(self) -> bool:
-        return self._has_asynchronous_step() if self._rounds.is_asynchronous else self._has_round()
+        return self._has_asynchronous_step() if self._replica.is_asynchronous else self._has_round()
 
     def _has_round(self) -> bool:
         """Return whether the budget allows a further round of a synchronous method."""
         budget = self._budget
-        round = self._rounds.round
+        round = self._replica.round
         if (request := self._request) is not None:
             is_due = self._world.ranks.is_first and request.is_due(round)
             budget.end = min(budget.end, round) if self._max_in_node(is_due) else budget.end
@@ -404,11 +405,11 @@ class StepLoop:
         self._is_skipping = self._is_skipping and self._agree_on_skip()
         if self._is_skipping:  # start no segment, since its messages and outer steps would move the model
             budget.first = max(budget.first, budget.end)
-            self._rounds.drain()
+            self._watcher.drain()
             return False
         if self._total is None:
             self._total = self._coordination.count_job_steps(budget.call, budget.done)
-        self._rounds.start_segment()
+        self._replica.start_segment()
         self._agree_on_total(self._total)
         if budget.seconds is None:
             has_budget_left = self.job_step < budget.end
@@ -422,7 +423,7 @@ class StepLoop:
         total = self._total
         self._stop_counting()
         self._agree_on_total(total)
-        if self._announce_end(Reason.STOPPED if is_stopping else Reason.SPENT) or self._rounds.works_on_request:
+        if self._announce_end(Reason.STOPPED if is_stopping else Reason.SPENT) or self._replica.works_on_request:
             self._drain()  # always with a hub, whose other nodes cannot end while they await a job
         return False
 
@@ -450,18 +451,18 @@ class StepLoop:
 
     def _run_pass(self) -> Iterator[int]:
         """Yield once, to run the loop's body; then take the step if the body has not called `optimizer.step()`."""
-        rounds = self._rounds
-        answers_before = rounds.answer_total
-        round_before = rounds.round
+        replica = self._replica
+        answers_before = self._watcher.optimizer_steps
+        round_before = replica.round
         step = self._update_schedulers(is_pass=True)
         with self._collectives.watch_pass() if self._collectives else nullcontext():
             yield step
-        if rounds.answer_total == answers_before:
+        if self._watcher.optimizer_steps == answers_before:
             self._skipped_passes.take_step()
         else:
             self._skipped_passes.is_expected = False
             self._schedulers.see_pass()
-        if rounds.round > round_before:
+        if replica.round > round_before:
             self._count_step()
 
     def _count_step(self) -> None:
@@ -477,13 +478,13 @@ class StepLoop:
         if is_pass and self._budget.seconds is None:  # others may have spent the budget since this step began
             step = min(step, self._budget.end - 1)
         self._schedulers.follow(self.convert_step(step))
-        if self._rounds.is_asynchronous and self._driver.health is not None:
+        if self._replica.is_asynchronous and self._driver.health is not None:
             self._driver.health.reporter.report.job_step = step
         return step
 
     def _leave(self) -> None:
         """End a loop that the script has left before the job has spent the budget."""
-        if self._total is None or self._rounds.has_failed:
+        if self._total is None or self._replica.has_ended:
             self._close(is_complete=False)
             return
         planned_end = self._budget.end
@@ -494,17 +495,17 @@ class StepLoop:
 
     def _close(self, *, is_complete: bool) -> None:
         """Record where the loop has ended; `is_complete` is False after a `break` or an error."""
-        rounds = self._rounds
+        replica = self._replica
         budget = self._budget
         step = self.job_step
         if is_complete:
             self._update_schedulers()
-        elif not rounds.has_failed:
-            rounds.withdraw()
+        elif not replica.has_ended:
+            replica.withdraw()
         if self._calls == budget.call and (budget.seconds is not None or not is_complete):
             budget.end = step
         self._stop_counting()
         self._finished_steps = step
-        self._step_count = rounds.step_count
+        self._step_count = replica.step_count
         self._has_left_loop = not is_complete
-        rounds.is_in_loop = False
+        self._watcher.is_in_loop = False

@@ -27,7 +27,7 @@ def leave_if_early(wrapped: WrappedModel, driver: SurvivingDriver) -> None:
         fate, reason = ending.read_exit(world.job.rank)
         if fate is Fate.TROUBLE:
             _leave(wrapped, driver, reason)
-        elif wrapped.rounds.has_exited or _do_others_train_on(wrapped, driver):
+        elif wrapped.watcher.has_exited or _do_others_train_on(wrapped, driver):
             ending.report_exit(world.job.rank, Fate.EARLY, _REASON)
             _leave(wrapped, driver, _REASON)
 
@@ -38,19 +38,19 @@ def _leave(wrapped: WrappedModel, driver: SurvivingDriver, reason: str) -> None:
 
 
 def _do_others_train_on(wrapped: WrappedModel, driver: SurvivingDriver) -> bool:
-    rounds = wrapped.rounds
+    replica = wrapped.replica
     transport = wrapped.world.transport
     position = wrapped.average.position
-    if rounds.has_failed or driver.leave_together():
+    if replica.has_ended or driver.leave_together():
         return False
-    if rounds.is_asynchronous and not position.loops:  # it counts its own steps, and serves slower nodes to their end
+    if replica.is_asynchronous and not position.loops:  # it counts its own steps, and serves slower nodes to their end
         return False
-    if rounds.node.is_in_segment:  # it has left a loop, in which the others may wait for its messages
+    if replica.node.is_in_segment:  # it has left a loop, in which the others may wait for its messages
         place = Place("end", _CALL, transport.patience_s, position, 0, spare_steps=SPARE_STEPS, is_repeated=True)
         reasons = {Absence.PAST, Absence.SILENT}
     else:
-        if not rounds.is_asynchronous:
-            position = max(position, position._replace(rounds=rounds.committed))
+        if not replica.is_asynchronous:
+            position = max(position, position._replace(rounds=replica.committed))
         place = Place("end", _CALL, transport.timeout_s, position, is_repeated=True)
         reasons = {Absence.PAST}
     outcome = driver.coordination.meet(place)

@@ -29,14 +29,14 @@ class SurvivingNewestState(NewestState):
         self._job = self._coordination.decide("job", token_hex(8))
         self._loaded_step = 0  # of another job's checkpoint
         self._may_be_newer = self.world.returns  # until this node has joined the others
-        self.rounds.before_return = self._refuse_to_lose_state
+        self.watcher.before_return = self._refuse_to_lose_state
 
     def name_job(self) -> dict[str, str]:
         return {"job": self._job}
 
     def see_load(self, step: int, saved: Mapping[str, Any]) -> None:
         is_of_another_job = saved.get("job") != self._job
-        self._loaded_step = step if is_of_another_job and not self.rounds.step_count else 0
+        self._loaded_step = step if is_of_another_job and not self.replica.step_count else 0
 
     def is_newer_than_job(self) -> bool:
         """Whether this node has yet to join the others, and has a newer checkpoint. Its ranks call this together."""
@@ -47,14 +47,14 @@ class SurvivingNewestState(NewestState):
 
     def take_lead(self) -> None:
         """Train on from the checkpoint of a node that `is_newer_than_job`, so that the other nodes follow."""
-        if self.rounds.works_on_request:  # the job's model is in tokens, which this node lacks
+        if self.replica.works_on_request:  # the job's model is in tokens, which this node lacks
             self._refuse_to_lose_state()
         self._may_be_newer = False
         self.model.check_unchanged()
         self.model.read_parameters()
         with torch.no_grad():
-            cast("SurvivingNode", self.rounds.node).take_lead(self._loaded_step)
-        self.rounds.observer.after_return()
+            cast("SurvivingNode", self.replica.node).take_lead(self._loaded_step)
+        self.watcher.loads.forget()
         if self.world.ranks.is_first:
             line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job goes on"
             self.world.open_announcements().post_event(NodeEvent(line, "older_checkpoint", {"node": self.world.rank}))

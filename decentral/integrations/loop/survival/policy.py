@@ -4,18 +4,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import networkx as nx
-from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.failure_policy import FailFast
-from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.survival.crash_report import SurvivingCrashReport
 from decentral.integrations.loop.survival.early_exit import leave_if_early
 from decentral.integrations.loop.survival.last_model import LastModel, keep_last_model, take_last_model
 from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
 from decentral.integrations.loop.survival.step_loop import SurvivingLoop
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED
@@ -44,25 +43,20 @@ class Survival(FailFast):
         raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
 
     def build_loop(
-        self,
-        driver: RankDriver,
-        model: FlatModel,
-        optimizer: Optimizer,
-        rounds: RoundProgress,
-        graph: nx.Graph | None,
-        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        self, watcher: Watcher, graph: nx.Graph | None, list_watchers: Callable[[], Mapping[int, Watcher]]
     ) -> SurvivingLoop:
         world = self.world
-        newest_state = SurvivingNewestState(world, driver, model, optimizer, rounds, graph)
-        take_model = partial(take_last_model, world, model)
-        return SurvivingLoop(world, _narrow(driver), rounds, list_rounds, newest_state, take_model)
+        newest_state = SurvivingNewestState(world, watcher, graph)
+        take_model = partial(take_last_model, world, watcher.replica.model)
+        return SurvivingLoop(world, watcher, list_watchers, newest_state, take_model)
 
-    def share_state(self, model: FlatModel, optimizer: Optimizer, rounds: RoundProgress) -> None:
-        optimizer_part = divide_optimizer(optimizer, model)
+    def share_state(self, replica: Replica) -> None:
+        model = replica.model
+        optimizer_part = divide_optimizer(replica.local.example, model)
         check_shareable(OPTIMIZER, optimizer_part, model.x)
         untrained = UntrainedTensors(model)
         check_shareable(UNTRAINED, untrained, model.x)
-        rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
+        replica.shared.update({UNTRAINED: untrained, OPTIMIZER: optimizer_part})
 
     def add_model(self, wrapped: WrappedModel) -> None:
         self._last_model.health = _narrow(wrapped.driver).health

@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.integrations.loop.steps.budget import Budget
-from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.survival.newest_state import SurvivingNewestState
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
@@ -40,17 +40,16 @@ class SurvivingLoop(StepLoop):
     def __init__(
         self,
         world: World,
-        driver: SurvivingDriver,
-        rounds: RoundProgress,
-        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        watcher: Watcher,
+        list_watchers: Callable[[], Mapping[int, Watcher]],
         newest_state: SurvivingNewestState,
         take_last_model: Callable[[], bool],
     ) -> None:
-        super().__init__(world, driver, rounds, list_rounds, newest_state)
+        super().__init__(world, watcher, list_watchers, newest_state)
         self._take_last_model = take_last_model
         self._is_skipping = not world.returns
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
-        rounds.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
+        self._replica.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
 
     @property
     def is_behind(self) -> bool:
@@ -58,7 +57,7 @@ class SurvivingLoop(StepLoop):
 
         All ranks of the node must read this together: if one of them is left out of the run, the others leave too.
         """
-        return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
+        return self._driver.leave_together() or self._watcher.has_just_returned or self._calls < self._budget.call
 
     def skip_to(self, step: int) -> None:
         super().skip_to(self.job_step if self._world.returns else step)
@@ -68,7 +67,7 @@ class SurvivingLoop(StepLoop):
             super()._warn_of_lost_step(optimizer)
 
     def _warn_if_done(self, step: int) -> None:
-        if not self._rounds.has_just_returned:
+        if not self._watcher.has_just_returned:
             super()._warn_if_done(step)
 
     def _finish_last_loop(self) -> None:
@@ -78,14 +77,14 @@ class SurvivingLoop(StepLoop):
     def _before_passes(self) -> None:
         began = self._began  # the kept states include this loop's own, whose load would set the clock back
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
-            self._rounds.shared[name].load_state_dict(state)
+            self._replica.shared[name].load_state_dict(state)
         self._kept = {}
         self._began = began
         if not self._driver.leave_together():
             super()._before_passes()
 
     def _has_step(self) -> bool:
-        while not self._rounds.is_running:
+        while not self._replica.is_running:
             self._update_schedulers()
             is_timed = self._is_timed()
             if not self._join_job():
@@ -94,15 +93,20 @@ class SurvivingLoop(StepLoop):
                 return self._has_budget()
             except ExcludedNodeError:  # the node comes back in `_join_job`
                 if is_timed:
-                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
+                    self._budget.end += 1  # `_admit_until` lets the node come back only for a round before the end
         return True
 
     def _is_timed(self) -> bool:
         """Whether the loop's last round depends on the clock, so that the end of its budget moves."""
-        return self._budget.seconds is not None and not self._rounds.is_asynchronous
+        return self._budget.seconds is not None and not self._replica.is_asynchronous
 
     def _limit_returns(self) -> None:
-        self._rounds.admit_until(self._budget.end if self._is_timed() else NO_END)
+        self._admit_until(self._budget.end if self._is_timed() else NO_END)
+
+    def _admit_until(self, round: int) -> None:
+        """Let lost nodes, this one too, rejoin only for rounds before `round`; `NO_END` removes the limit."""
+        self._replica.node.last_round = round
+        self._replica.node.is_timed = round != NO_END
 
     def _join_job(self) -> bool:
         """Take the lead or come back if this node is left out; return False if this loop is over for the node."""
@@ -113,7 +117,7 @@ class SurvivingLoop(StepLoop):
             self._is_skipping = False
         self._limit_returns()
         try:
-            has_returned = self._rounds.prepare()
+            has_returned = self._watcher.prepare()
         except ExcludedNodeError:
             self.is_over = self._take_last_model()
             if not self.is_over:
@@ -122,13 +126,13 @@ class SurvivingLoop(StepLoop):
         if not has_returned:
             return True
         if self._calls < self._budget.call:  # `_before_passes` restores the states when the script has caught up
-            self._kept = {name: deepcopy(holder.state_dict()) for name, holder in self._rounds.shared.items()}
+            self._kept = {name: deepcopy(holder.state_dict()) for name, holder in self._replica.shared.items()}
             return False
         self._update_schedulers()
         return True
 
     def _has_round(self) -> bool:
-        return not self._agree_on_stop(self._rounds.round) and super()._has_round()
+        return not self._agree_on_stop(self._replica.round) and super()._has_round()
 
     def _agree_on_stop(self, round: int) -> bool:
         """Return whether the nodes of a synchronous method have agreed to stop before a round, for `decentral stop`."""
@@ -156,7 +160,7 @@ class SurvivingLoop(StepLoop):
 
     def _close(self, *, is_complete: bool) -> None:
         super()._close(is_complete=is_complete)
-        self._rounds.admit_until(NO_END)
+        self._admit_until(NO_END)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the budget, the time spent and the schedulers' states, for a node that comes back."""

@@ -16,7 +16,7 @@ def wrapped_step(session: Session, **options: object) -> float:
     torch.manual_seed(0)
     model = nn.Linear(6, 5)
     _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm=CHOCO | options)
-    algorithm = session.find_wrapped(optimizer).rounds.algorithm
+    algorithm = session.find_wrapped(optimizer).replica.algorithm
     assert isinstance(algorithm, Choco)
     assert isinstance(algorithm.consensus_step, float)
     return algorithm.consensus_step

@@ -145,7 +145,7 @@ def test_a_layer_that_is_added_in_training(has_optimizer: bool, monkeypatch: pyt
             SGD(model[3].parameters()).step()
         in_steps(world, session, model, optimizer)
 
-    monkeypatch.setattr("decentral.integrations.loop.optimizers.lone_parameters.LOOK_STEPS", 4)
+    monkeypatch.setattr("decentral.integrations.loop.watch.lone_parameters.LOOK_STEPS", 4)
     (told,) = set(told_on_ranks(loop))
     assert "3.weight" in told
     assert told.startswith("another optimizer, SGD, trains 1" if has_optimizer else "nodes do not exchange 1")

@@ -75,7 +75,7 @@ def compare_with_the_bare_hook(graph: nx.Graph, transport_name: str) -> None:
     saved = deepcopy([model.state_dict(), optimizer.state_dict(), decentral.state_dict(optimizer)])
     train(model, optimizer, range(3, 5))
     assert torch.equal(flatten(model), expected)
-    assert get_session().find_wrapped(model).rounds.transports == {transport_name}
+    assert get_session().find_wrapped(model).replica.transports == {transport_name}
     decentral.unwrap(model)
 
     model, optimizer = wrap(build(), graph, bits=2)

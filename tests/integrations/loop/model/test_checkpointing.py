@@ -114,6 +114,6 @@ def test_a_round_that_would_begin_in_a_backward_pass(session: Session) -> None:
         optimizer.step()
         return optimizer
 
-    assert session.find_wrapped(first_step("dsgd")).rounds.round == 1
+    assert session.find_wrapped(first_step("dsgd")).replica.round == 1
     with pytest.raises(ConfigError, match=r"Drifting moves the model .* was seen before this backward pass"):
         first_step({"name": Drifting})

@@ -35,7 +35,7 @@ def test_a_parametrized_model_is_copied_without_hooks(session: Session) -> None:
     """Its class has a `__deepcopy__` of its own, which followed the hooks to the store and failed."""
     model = weight_norm(nn.Linear(3, 2))
     session.wrap(model, torch.optim.SGD(model.parameters(), 0.1))
-    rounds, copied = session.find_wrapped(model).rounds, deepcopy(model)
+    rounds, copied = session.find_wrapped(model).replica, deepcopy(model)
     outputs = copied(torch.ones(3))
     assert not rounds.is_running
     assert torch.equal(model(torch.ones(3)), outputs)

@@ -82,7 +82,7 @@ def test_optimizers_around_either_go_on(session: Session) -> None:
         model, optimizer = session.wrap(model, Around(inner) if inside else inner)
         ordinary(model, Around(Around(optimizer)) if outside else optimizer)
         assert all(map(torch.equal, model.parameters(), plain.parameters()))
-        assert session.find_wrapped(optimizer).rounds.round == 6
+        assert session.find_wrapped(optimizer).replica.round == 6
 
 
 @pytest.mark.usefixtures("no_other_model")

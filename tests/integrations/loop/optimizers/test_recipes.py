@@ -124,9 +124,9 @@ def test_a_state_without_an_outer_momentum_gets_one(algorithm: Any) -> None:
         resumed.load_state_dict(model.state_dict())
         wrapped = session.find_wrapped(resumed)
         wrapped.load_state_dict(saved)
-        had_none = wrapped.rounds.state.mixer.momentum is None
+        had_none = wrapped.replica.state.mixer.momentum is None
         step_with_lengths(resumed, optimizer, [1, 2], 9)
-        return [had_none, wrapped.rounds.state.mixer.momentum is None]
+        return [had_none, wrapped.replica.state.mixer.momentum is None]
 
     with pytest.warns(Notice):
         assert in_sessions(work, 2) == [[True, False]] * 2

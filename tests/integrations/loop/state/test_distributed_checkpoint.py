@@ -22,7 +22,7 @@ def test_the_step_that_creates_the_optimizers_state_is_no_round(session: Session
         warnings.simplefilter("error")
         _, state = get_state_dict(model, optimizer)
     assert state["state"]
-    assert session.find_wrapped(model).rounds.round == 0
+    assert session.find_wrapped(model).replica.round == 0
     assert optimizer.state_dict()["param_groups"][0].keys() == {"params", *optimizer.defaults}
 
 

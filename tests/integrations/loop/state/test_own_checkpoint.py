@@ -126,7 +126,7 @@ def test_a_schedule_does_not_warm_up_again_after_a_resume(is_loaded_first: bool)
         _, optimizer = session.wrap(model, inner, algorithm={"name": "streaming", "schedule": {"pass_steps": 1}})
         if not is_loaded_first:
             load()
-            session.find_wrapped(model).accept_partial_load()
+            session.find_wrapped(model).hooks.accept_partial_load()
         for _ in range(20):
             optimizer.step(partial(compute_gradient, model, 1 + session.world.rank / 1000))
         return float((saved.weight - model.weight).detach().mean()) / 0.01

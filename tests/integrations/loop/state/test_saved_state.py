@@ -115,7 +115,7 @@ def test_own_methods_may_have_any_options_and_tuples_as_keys(session: Session) -
     first, second = (Loop.start(session, {"algorithm": {"name": Counting, "transform": lambda x: x}}) for _ in "ab")
     first.train(range(2))
     second.wrapped.load_state_dict(write_and_read(first.wrapped.state_dict()))
-    assert second.wrapped.rounds.state.counts == {(0, 0): 0, (0, 1): 1}  # type: ignore[attr-defined]
+    assert second.wrapped.replica.state.counts == {(0, 0): 0, (0, 1): 1}  # type: ignore[attr-defined]
 
 
 def test_a_field_that_a_checkpoint_lacks_keeps_its_initial_value() -> None:

@@ -84,7 +84,7 @@ def test_several_models_are_joined_together() -> None:
             for _ in range(STEPS[::-1][world.rank]):
                 for model, optimizer in wrapped:
                     take_step(model, optimizer, world.rank)
-        return [session.find_wrapped(model).rounds.round for model, _ in wrapped]
+        return [session.find_wrapped(model).replica.round for model, _ in wrapped]
 
     assert run_on_ranks(loop, WIRE) == [[2 * max(STEPS)] * 2] * len(STEPS)
 

@@ -124,7 +124,7 @@ def test_only_a_method_with_exchanges_gets_links_of_nccl() -> None:
             Loop.start(session, {"algorithm": {"name": "mcgd", "route": "letters"}})
         has_links = []
         for name in ("dsgd", "diloco"):
-            driver = Loop.start(session, {"algorithm": name}).wrapped.rounds.node.driver
+            driver = Loop.start(session, {"algorithm": name}).wrapped.replica.node.driver
             has_links.append(isinstance(driver.neighbors.links[1 - session.world.rank], ProcessGroupLink))
         return has_links
 

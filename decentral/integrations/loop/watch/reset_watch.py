@@ -10,7 +10,7 @@ whenever the model passes between the method and the loop. A write is a reset, u
 Such writes must reach an outer momentum, which would otherwise get nothing in any step.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from decentral.interface import resets
 from decentral.interface.peer import Layout
-from decentral.interface.resets import ResetLog, ResetPhase
+from decentral.interface.resets import ResetPhase
 from decentral.interface.weight_sample import WeightSample
 
 SAMPLED_NUMBERS = 1024
@@ -30,19 +30,18 @@ LEAST_GROWTH = 4
 
 
 class NoWatch:
-    """Stands for the watch of a node whose model nobody else writes, or whose method need not know of it."""
+    """Stands for the watch of a model whose method need not know of resets."""
 
     def take_sample(self) -> None:
         """Remember the model as the method leaves it to the loop."""
 
-    def check(self, round: int, phase: ResetPhase) -> None:
-        """Record the resets since `take_sample`, when the method gets the model back."""
+    def check(self, phase: ResetPhase) -> Tensor | None:  # noqa: ARG002
+        """Return which parameters `(p,)` were reset since `take_sample`; None if none can have been."""
+        return None
 
-    def preview(self, log: ResetLog, round: int) -> None:
-        """Record in another log what `check` would find before a round. The loop may still put its weights back."""
-
-    def forget(self) -> None:
-        """Take the next model as it comes, because the method's state is new."""
+    def preview(self) -> Tensor | None:
+        """Return what `check` would find before a round, and change nothing: the loop may put its weights back."""
+        return None
 
     @contextmanager
     def ignore_changes(self) -> Iterator[None]:
@@ -51,19 +50,26 @@ class NoWatch:
 
 
 class ResetWatch(NoWatch):
-    """Compares samples `(p, k)` of the p parameters in the model `x: (d,)`, and records resets in `log`.
+    """Compares samples `(p, k)` of the p parameters in the model `x: (d,)`. `NoWatch` documents the methods.
 
     Args:
         dtypes: of the parameters, which may hold a rounding of `x`.
+        count_renewals: returns how often the method's state was renewed. A new state takes the next model as it comes.
         has_rounds: whether the method has rounds; then the version of `x` shows what it writes before its gradient.
     """
 
     def __init__(
-        self, x: Tensor, layout: Layout, dtypes: Sequence[torch.dtype], log: ResetLog, has_rounds: bool = False
+        self,
+        x: Tensor,
+        layout: Layout,
+        dtypes: Sequence[torch.dtype],
+        count_renewals: Callable[[], int] = lambda: 0,
+        has_rounds: bool = False,
     ) -> None:
         self._x = x
         self._has_rounds = has_rounds
-        self._log = log
+        self._count_renewals = count_renewals
+        self._renewals = count_renewals()
         self._watched = WeightSample([block.shape for block in layout], SAMPLED_NUMBERS, x.device)
         self._roundings = x.new_tensor([[torch.finfo(dtype).eps] for dtype in dtypes])  # (p, 1), relative
         self._no_writes = x.new_zeros(len(layout))
@@ -71,37 +77,42 @@ class ResetWatch(NoWatch):
         self._left: Tensor | None = None  # the sample that the method has left to the loop
         self._writes: dict[ResetPhase, tuple[Tensor, Tensor]] = {}  # (p,) the largest writes of the last two steps
         self._at_begin: tuple[int, Tensor] | None = None  # the version of x when the round began, and its sample
-        log.may_differ = True
 
     def take_sample(self) -> None:
+        self._forget_if_renewed()
         version, sample = self._at_begin or (None, None)
         self._at_begin = None
         # Only the method has run since the round began. Most do not write x before their gradient.
         self._left = sample if version == self._x._version else self._sample()
 
-    def check(self, round: int, phase: ResetPhase) -> None:
+    def check(self, phase: ResetPhase) -> Tensor | None:
+        self._forget_if_renewed()
         now = self._sample()
+        is_reset = None
         if self._left is None or (resets.is_on_host(now) and torch.equal(now, self._left)):
             self._writes.pop(phase, None)
         else:
-            self._log.record(self._find_resets(self._left, now, phase), phase.of(round))
+            is_reset = self._find_resets(self._left, now, phase)
             self._writes[phase] = self._get_writes(phase)[1], (now - self._left).abs_().amax(1)
         if phase is ResetPhase.BEFORE_STEP:
             self._before_step = now
         elif self._has_rounds:
             self._at_begin = self._x._version, now
+        return is_reset
 
-    def preview(self, log: ResetLog, round: int) -> None:
-        if self._left is not None:
-            phase = ResetPhase.BEFORE_ROUND
-            log.record(self._find_resets(self._left, self._sample(), phase), phase.of(round))
+    def preview(self) -> Tensor | None:
+        self._forget_if_renewed()
+        return None if self._left is None else self._find_resets(self._left, self._sample(), ResetPhase.BEFORE_ROUND)
 
-    def forget(self) -> None:
-        self._before_step = None
-        self._left = None
+    def _forget_if_renewed(self) -> None:
+        if (renewals := self._count_renewals()) != self._renewals:
+            self._renewals = renewals
+            self._before_step = None
+            self._left = None
 
     @contextmanager
     def ignore_changes(self) -> Iterator[None]:
+        self._forget_if_renewed()
         before_step = self._before_step
         left = self._left
         entered = self._sample()

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Iterable
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.module_hooks import watch_inputs
 from decentral.runtime.coordination.meeting import MOST_WATCHED
 from decentral.runtime.coordination.rank import Coordination
@@ -24,16 +24,17 @@ _LOOKS = 10  # of the reporter's thread, a second apart; a node that begins late
 class BatchSizeCheck:
     """Measures this rank's first batches, and lets the reporter's thread compare them with those of the first nodes."""
 
-    def __init__(self, module: nn.Module, rounds: RoundProgress, coordination: Coordination) -> None:
-        self._module = module
-        self._rounds = rounds
+    def __init__(self, watcher: Watcher) -> None:
+        coordination = watcher.replica.driver.coordination
+        self._module = watcher.replica.model.module
+        self._watcher = watcher
         self._reporter = coordination.reporter
         self._numbers = 0
-        self._handle = watch_inputs(module, self._see_inputs)
+        self._handle = watch_inputs(self._module, self._see_inputs)
         self._reporter.periodic_tasks.append(_Comparison(coordination).look)
 
     def _see_inputs(self, inputs: Iterable[object]) -> None:
-        steps = self._rounds.answer_total
+        steps = self._watcher.optimizer_steps
         if steps >= MEASURED_STEPS:
             self._reporter.report.step_inputs = self._numbers // steps
             self.remove()

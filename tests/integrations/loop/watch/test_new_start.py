@@ -39,7 +39,7 @@ def load(loop: Loop, weights: float | Tensor) -> None:
 def exchanges_before_gradient(loop: Loop) -> bool:
     """Whether the next round does; it then cannot be begun again, and leaves out the gradient of a new start."""
     loop.model(torch.zeros(12))
-    return not loop.wrapped.rounds.can_withdraw
+    return not loop.wrapped.replica.can_withdraw
 
 
 @pytest.mark.long_except("sparseloco")  # tests/algorithms/laws loads weights into every method
@@ -52,7 +52,7 @@ def test_loaded_weights_are_the_start_of_every_method(name: str) -> None:
         loop = Loop.start(session, CASES[name], -3.0)
         load(loop, NEAR_BEST)
         assert torch.equal(loop.train(range(7)), expected)
-        if not loop.wrapped.rounds.has_memory:
+        if not loop.wrapped.replica.has_memory:
             return  # the model is all that the next round knows
         load(loop, NEAR_BEST)
         if exchanges_before_gradient(loop):
@@ -78,7 +78,7 @@ def train_after_unequal_loads(name: str, steps_before: int, weights_by_rank: dic
 @cache
 def describe(name: str) -> tuple[bool, bool]:
     """Return whether a method needs equal models, and whether it needs one start."""
-    rounds = in_sessions(lambda session: Loop.start(session, CASES[name]).wrapped.rounds)[0]
+    rounds = in_sessions(lambda session: Loop.start(session, CASES[name]).wrapped.replica)[0]
     return rounds.needs_equal_models, rounds.needs_one_start
 
 
@@ -209,7 +209,7 @@ def test_ordinary_edits_are_no_new_start(session: Session, edit: str, period: in
     for step in range(0, 8, period):
         loop.train(range(step, step + period))
         EDITS[edit](loop)
-    assert loop.wrapped.rounds.origin == 0
+    assert loop.wrapped.replica.origin == 0
 
 
 def test_a_change_by_hand_is_a_new_start_if_it_is_loaded(session: Session) -> None:
@@ -239,7 +239,7 @@ def test_a_load_after_every_step_is_a_new_start_only_once(session: Session) -> N
     loop = Loop.start(session, DILOCO)
     with pytest.warns(UserWarning, match="loaded after consecutive steps"):
         loop.train(range(8), lambda: load(loop, loop.weights.clamp(max=0.001)))
-    assert loop.wrapped.rounds.origin == 1
+    assert loop.wrapped.replica.origin == 1
 
 
 @pytest.mark.parametrize("steps_before", [0, 4])
@@ -302,7 +302,7 @@ def test_a_method_without_memory_keeps_what_is_loaded_after_its_round_has_commun
                 loaded = loop.weights
                 has_kept.append((has_communicated, torch.equal(loop.train([step]), loaded)))
         assert sorted(has_kept) == [(False, False)] * 3 + [(True, False), (True, True), (True, True)]
-        assert loop.wrapped.rounds.origin == 0
+        assert loop.wrapped.replica.origin == 0
         assert loop.wrapped.state_dict()["weights"] is None
 
     with patch.object(new_start, "vote_in_step", None):

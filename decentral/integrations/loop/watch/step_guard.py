@@ -17,7 +17,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import list_nested_optimizers
-from decentral.integrations.loop.optimizers.lone_parameters import LoneParameters
+from decentral.integrations.loop.watch.lone_parameters import LoneParameters
 
 
 class StepGuard:

@@ -22,28 +22,27 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from time import monotonic
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from decentral.errors import ConfigError, ExcludedNodeError, Notice, find_stack_level
-from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.state.load_detection import Load, LoadDetector
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
+from decentral.integrations.loop.replica import Replica
 from decentral.integrations.loop.state.votes import Vote, vote_between_steps, vote_in_step
-from decentral.integrations.loop.steps.first_gradient import fingerprint
-from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
-from decentral.runtime.coordination.rank import Coordination
+from decentral.integrations.loop.watch.first_gradient import fingerprint
+from decentral.integrations.loop.watch.load_detection import Load, LoadDetector
+from decentral.integrations.loop.watch.weight_copies import find_weight_copies
 from decentral.runtime.launch.world import World
 
 
 @dataclass(eq=False)
-class NewStart(RoundObserver):
+class NewStart:
     """Lets the algorithm of one wrapped model on this node go on from weights that the script has loaded.
 
+    The `Watcher` calls the methods that are named for moments of a round.
+
     Args:
-        compute_mean: takes this rank's vector `(d,)` and its weight in the mean, and returns the sum of all ranks'
-            vectors divided by the sum of their weights. All ranks call it together.
+        is_in_loop: returns whether the script is within a loop of `optimizer.steps`.
 
     Attributes:
         can_be_stale: whether the method relies on more than this node's model between two rounds: on a memory, on a
@@ -51,11 +50,9 @@ class NewStart(RoundObserver):
     """
 
     world: World
-    model: FlatModel
-    rounds: RoundProgress
-    coordination: Coordination
-    compute_mean: Callable[[Tensor, float], Tensor]
-    loads: LoadDetector = field(init=False)
+    replica: Replica
+    is_in_loop: Callable[[], bool]
+    detector: LoadDetector = field(init=False)
     can_be_stale: bool = field(init=False)
     _is_first: bool = field(init=False)  # whether the State can be stale, and no step has been taken with it
     _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
@@ -65,44 +62,61 @@ class NewStart(RoundObserver):
     _loaded_fields: Collection[str] | None = None  # the fields of a loaded State, if it lacks some fields
     _after_round: Callable[[], None] | None = None  # a restart that has to wait for the end of the round
     _version_after_round: int = -1  # torch's version of x, which the method's writes raise and the script's do not
+    _is_keeping: bool = False  # within `keep_written_weights`, which leaves a restart to the next step
 
     def __post_init__(self) -> None:
-        self.loads = LoadDetector(self.model)
-        self.can_be_stale = self.rounds.has_memory or self.rounds.needs_one_start or self.rounds.is_asynchronous
+        self.model = self.replica.model
+        self.coordination = self.replica.driver.coordination
+        self.detector = LoadDetector(self.model)
+        self.can_be_stale = self.replica.has_memory or self.replica.needs_one_start or self.replica.is_asynchronous
         self._is_first = self.can_be_stale
         self._fingerprint = fingerprint(self.model.x) if self._is_first else None
         self._forget_loads()
 
     def _forget_loads(self) -> None:
         """Take the present weights for those of the State, as after a round."""
-        self.loads.end_round()
+        self.detector.end_round()
         if self.can_be_stale:
-            self.loads.watch()
+            self.detector.watch()
+
+    def see_load(self, module: nn.Module | None) -> None:
+        """Note that weights are about to be loaded into `module`, or with None into any part of the model.
+
+        Loads are ignored while the model holds the average of all nodes.
+        """
+        if not self.replica.is_suspended:
+            self.detector.see_load(module)
 
     def has_loaded_weights(self) -> bool:
-        if self.rounds.is_suspended:
+        """Return whether the model has weights that were loaded since the last round."""
+        if self.replica.is_suspended:
             return False
         if not self._is_first:
-            return self.loads.has_loaded_weights()
-        self.model.read_parameters()
-        return self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
+            return self.detector.has_loaded_weights()
+        self.replica.read_weights()
+        return self.detector.has_news or fingerprint(self.model.x) != self._fingerprint
 
     def _has_written_weights(self) -> bool:
         """Return whether the script has changed the weights within a segment, by a load or in any other way."""
-        rounds = self.rounds
-        if not rounds.node.is_in_segment or rounds.works_on_request or rounds.is_suspended:
+        replica = self.replica
+        if not replica.node.is_in_segment or replica.works_on_request or replica.is_suspended:
             return False
         # A change of the weights is the script's only if the method has not written x since the last round.
-        return self.model.x._version == self._version_after_round and self.loads.has_other_weights()
+        return self.model.x._version == self._version_after_round and self.detector.has_other_weights()
 
     @contextmanager
     def keep_written_weights(self) -> Iterator[None]:
-        node = self.rounds.node
+        """If the script has loaded or written weights since the last round, restore them at the end of the context.
+
+        Within it, the method may finish its communication, which would overwrite those weights. Within a segment, all
+        ranks of the node must enter together.
+        """
+        node = self.replica.node
         may_overwrite = node.is_in_segment or self.model.held_vector is not self.model.x
         has_loaded = may_overwrite and self.has_loaded_weights()
         has_written = not has_loaded and self._has_written_weights()
         if node.is_in_segment:
-            loaded_by_rank, written_by_rank = self.rounds.ranks.agree("the end of a segment", has_loaded, has_written)
+            loaded_by_rank, written_by_rank = self.replica.ranks.agree("the end of a segment", has_loaded, has_written)
             has_loaded = any(loaded_by_rank)
             has_written = any(written_by_rank)
         if not (has_loaded or has_written):
@@ -111,13 +125,13 @@ class NewStart(RoundObserver):
         weights = self.model.held_vector.to("cpu", copy=True)
         if node.is_in_segment:
             if has_loaded:
-                self.loads.see_outdated_state()
+                self.detector.see_outdated_state()
             node.algorithm.follow_jump(node.state)
-        self.rounds.observer = RoundObserver()  # restarting the algorithm is left to the next step, if there is one
+        self._is_keeping = True
         try:
             yield
         finally:
-            self.rounds.observer = self
+            self._is_keeping = False
             node.driver.finish_exchanges()  # a round that has begun may still be sending x
             self.model.write_weights(weights)
 
@@ -128,15 +142,16 @@ class NewStart(RoundObserver):
             checksums: checksums of the weights that the state belongs to; None if they are unknown.
             loaded_fields: names of the fields that were loaded; None if all fields were.
         """
-        self.loads.see_state(checksums)
-        self._is_first = self.rounds.round == 0
+        self.detector.see_state(checksums)
+        self._is_first = self.replica.round == 0
         self._fingerprint = None
         self._loaded_fields = loaded_fields
         self._load = Load.NOTHING
         self._weights = None
         self._is_stale = False
 
-    def after_return(self) -> None:
+    def forget(self) -> None:
+        """Forget all loads, because the node has just taken its model and state from another node or a restart."""
         self._is_first = False
         self._load = Load.NOTHING
         self._weights = None
@@ -145,36 +160,38 @@ class NewStart(RoundObserver):
         self._forget_loads()
 
     def before_loop(self) -> None:
-        if self.rounds.works_on_request and not self.rounds.is_running:
+        """Handle loads before a loop of `optimizer.steps`, which all ranks begin."""
+        if self.replica.works_on_request and not self.replica.is_running:
             # Agree now: within the loop, there is no point that all nodes are sure to reach.
             self.before_round()
             self.before_gradient()
             self._agree_on_restart()
             self._forget_loads()
-        elif self.rounds.is_asynchronous and self.loads.has_state and self._classify() is Load.SAME:
+        elif self.replica.is_asynchronous and self.detector.has_state and self._classify() is Load.SAME:
             self._forget_loads()  # messages move the weights even in a loop that has no step left
 
     def _classify(self) -> Load:
-        return self.loads.classify_together(self.world.ranks)
+        return self.detector.classify_together(self.world.ranks)
 
     def before_round(self) -> None:
+        """Look for a load, and restart the method at once if no other node has to agree."""
         self._detect_load()
         if self._loaded_fields is not None:
-            self.rounds.restart(keep=self._loaded_fields)
+            self.replica.restart(keep=self._loaded_fields)
             self._loaded_fields = None
         if self._is_stale and (self._is_first or self.world.size == 1):  # no other node depends on this State
-            self.rounds.restart()
+            self.replica.restart()
             self._is_stale = False
         if self._is_first or self._load is Load.NOTHING:
             return
-        if self.rounds.works_on_request:
+        if self.replica.works_on_request:
             self._ignore_load_within_loop()
-        elif self.rounds.is_asynchronous:  # agree before the round sends the loaded weights
+        elif self.replica.is_asynchronous:  # agree before the round sends the loaded weights
             self._agree_on_restart()
 
     def _ignore_load_within_loop(self) -> None:
         """Forget a load within `optimizer.steps`, and warn that the next token or job replaces the weights."""
-        if not self.rounds.is_in_loop:
+        if not self.is_in_loop():
             return
         if self._is_stale:
             warnings.warn(
@@ -187,23 +204,25 @@ class NewStart(RoundObserver):
         self._is_stale = False
 
     def before_gradient(self) -> None:
+        """Note the weights with which a round awaits its gradient."""
         if self._is_first:
             self._fingerprint = fingerprint(self.model.x)
-        if self.rounds.node.effect_count and not self.loads.is_watching:
-            self.loads.watch()
+        if self.replica.node.effect_count and not self.detector.is_watching:
+            self.detector.watch()
 
     def before_step(self) -> bool:
-        return not self.rounds.works_on_request and self._agree_on_restart()
+        """Restart the method if that is due, which withdraws the round; return whether to leave the gradient out."""
+        return not (self._is_keeping or self.replica.works_on_request) and self._agree_on_restart()
 
     def _agree_on_restart(self) -> bool:
         """Agree with the other ranks on a restart, if one may be due; return whether to leave the gradient out."""
         self._detect_load()
         if not self._is_first and self._load is Load.NOTHING:
             return False
-        has_loaded_weights = self._load is not Load.NOTHING and not self.loads.has_state
+        has_loaded_weights = self._load is not Load.NOTHING and not self.detector.has_state
         self._is_first = False
         self._load = Load.NOTHING
-        if self.rounds.is_asynchronous:
+        if self.replica.is_asynchronous:
             return self._agree_asynchronously(has_loaded_weights)
         is_changed = self._weights is not None
         is_stale = self._is_stale
@@ -213,8 +232,8 @@ class NewStart(RoundObserver):
         if not self.can_be_stale:
             return is_stale and self._run_between_rounds(partial(self.model.write_weights, weights), self._can_withdraw)
         vote = Vote(self.world.rank, is_changed, is_stale, self._can_withdraw, repr(fingerprint(weights)))
-        with self.rounds.wait_since(monotonic()), self.rounds.commit():
-            votes = vote_in_step(self.world, self.coordination, self.rounds.step_count, vote)
+        with self.replica.report_wait(), self.replica.commit():
+            votes = vote_in_step(self.world, self.coordination, self.replica.step_count, vote)
         if not self.world.ranks.any("a step", votes is None):
             assert votes is not None
             return self._restart_together(votes, weights)
@@ -230,25 +249,24 @@ class NewStart(RoundObserver):
             return False
         if weights is None:
             weights = self.model.held_vector.clone()
-        self.loads.watch()
+        self.detector.watch()
         restart = partial(self._restart_asynchronous_method, weights, is_stale)
-        can_withdraw = not self.rounds.is_running or self.rounds.can_withdraw
+        can_withdraw = not self.replica.is_running or self.replica.can_withdraw
         return self._run_between_rounds(restart, can_withdraw)
 
     def _restart_asynchronous_method(self, weights: Tensor, is_stale: bool) -> None:
         """Restart an asynchronous method on all nodes if all have loaded weights; otherwise renew this node's state."""
         if is_stale:  # streams go on while this node waits, and must not mistake the load for progress
-            self.model.write_weights(weights)
-            self.rounds.renew_own_model()
-        step = 0 if self.rounds.is_in_loop else self.rounds.step_count  # in a loop, ranks' steps cannot be compared
+            self._follow_alone(weights)
+        step = 0 if self.is_in_loop() else self.replica.step_count  # in a loop, ranks' steps cannot be compared
         call = "its first step after a load"
         stale_nodes = vote_between_steps(self.world, self.coordination, call, step, says_yes=is_stale)
         if stale_nodes:
-            self.rounds.node.guard.forget()
-            with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model
-                self.rounds.drain()
+            self.replica.node.guard.forget()
+            with suppress(ExcludedNodeError, LostMeetingError):  # the node restarts without those that are missing
+                self.replica.drain()
             self.model.write_weights(weights)
-            self.rounds.restart()
+            self.replica.restart()
         elif is_stale and stale_nodes is None:
             warnings.warn(
                 f"node {self.world.rank} has loaded weights without the other nodes, so the method does not start "
@@ -259,6 +277,9 @@ class NewStart(RoundObserver):
             )
 
     def after_round(self) -> None:
+        """Make a restart that had to wait for the end of the round, and watch for new loads."""
+        if self._is_keeping:
+            return
         if self._after_round is not None:
             restart = self._after_round
             self._after_round = None
@@ -270,32 +291,32 @@ class NewStart(RoundObserver):
         """Find out whether the weights were replaced since the last call, and keep a copy of them if so."""
         if self._is_first:
             self.model.check_unchanged()  # also copies in the values assigned by `parameter.data = ...`
-            self.model.read_parameters()
-            is_changed = self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
+            self.replica.read_weights()
+            is_changed = self.detector.has_news or fingerprint(self.model.x) != self._fingerprint
             if self.world.ranks.any("a step", is_changed):
                 self._weights = self.model.held_vector.clone()
                 self._is_stale = True
-        elif self.loads.has_news:
+        elif self.detector.has_news:
             self._load = self._classify()
             self._is_stale = self._load is Load.OTHER
             if self._is_stale:
                 # Otherwise a 16-bit number that the load left unchanged would keep its old float32 remainder.
                 self.model.load_unrounded(None)
             self._weights = self.model.held_vector.clone() if self._is_stale else None
-            if self._is_stale and self.loads.saved_checksums and self.rounds.has_memory:
+            if self._is_stale and self.detector.saved_checksums and self.replica.has_memory:
                 warnings.warn(
                     f"node {self.world.rank} has loaded the algorithm's state of other weights than its model has, so "
                     "the algorithm starts anew from these; to resume, load the weights that were saved with it",
                     stacklevel=find_stack_level(),
                 )
-        self.loads.has_news = False
+        self.detector.has_news = False
 
     def _restart_together(self, votes: list[Vote], weights: Tensor) -> bool:
         """Restart on all nodes if the votes require it; return whether the gradient must be left out."""
         changed = [vote for vote in votes if vote.is_changed]
         weights_differ = self.world.ranks.any("a step", len({vote.fingerprint for vote in votes}) > 1)
-        needs_common_weights = bool(changed) and weights_differ and self.rounds.needs_one_start
-        has_stale_memory = self.rounds.has_memory and any(vote.is_stale for vote in votes)
+        needs_common_weights = bool(changed) and weights_differ and self.replica.needs_one_start
+        has_stale_memory = self.replica.has_memory and any(vote.is_stale for vote in votes)
         if not needs_common_weights and not has_stale_memory:
             return False
 
@@ -303,7 +324,7 @@ class NewStart(RoundObserver):
             self.model.write_weights(
                 self._compute_common_weights(changed, weights) if needs_common_weights else weights
             )
-            self.rounds.restart()
+            self.replica.restart()
 
         can_withdraw = all(vote.can_withdraw for vote in votes)
         return self._run_between_rounds(restart, can_withdraw) or not torch.equal(self.model.x, weights)
@@ -323,40 +344,36 @@ class NewStart(RoundObserver):
                 stacklevel=find_stack_level(),
             )
         is_source = self.world.rank in sources
-        return self.compute_mean(weights if is_source else torch.zeros_like(weights), float(is_source))
+        return self.replica.compute_mean(weights if is_source else torch.zeros_like(weights), float(is_source))
 
     def _restart_alone(self, weights: Tensor) -> bool:
         """Go on from weights that not all nodes know to be new; return whether to leave the gradient out."""
-        if self.rounds.needs_equal_models:
-            self.rounds.end("weights were loaded on some ranks only")
+        if self.replica.needs_equal_models:
+            self.replica.end("weights were loaded on some ranks only")
             raise ConfigError(
                 f"found weights that were loaded on node {self.world.rank} but not on all ranks, in the midst of a "
                 "method whose nodes cannot follow such a jump; load them on every rank, between the same two steps"
             )
-        if self.rounds.needs_one_start:  # the neighbors hold the public copies too, which will follow the model
+        if self.replica.needs_one_start:  # the neighbors hold the public copies too, which will follow the model
             return False
+        return self._run_between_rounds(partial(self._follow_alone, weights), self._can_withdraw)
 
-        def renew() -> None:
-            self.model.write_weights(weights)
-            self.rounds.renew_own_model()
-
-        return self._run_between_rounds(renew, self._can_withdraw)
+    def _follow_alone(self, weights: Tensor) -> None:
+        self.model.write_weights(weights)
+        self.replica.follow_weights(find_weight_copies(self.replica))
 
     @property
     def _can_withdraw(self) -> bool:
-        return self.rounds.can_withdraw or (self.rounds.works_on_request and not self.rounds.is_running)
+        return self.replica.can_withdraw or (self.replica.works_on_request and not self.replica.is_running)
 
     def _run_between_rounds(self, action: Callable[[], None], can_withdraw: bool) -> bool:
         """Run `action` outside of a round; return True if it has to wait until the round under way has ended.
 
-        If `can_withdraw` is True, the round is withdrawn, the action runs now, and the round begins again.
+        If `can_withdraw` is True, the round is withdrawn, and the action runs now.
         """
         if not can_withdraw:
             self._after_round = action
             return True
-        was_running = self.rounds.is_running
-        self.rounds.withdraw()
+        self.replica.withdraw()
         action()
-        if was_running:
-            self.rounds.begin()
         return False

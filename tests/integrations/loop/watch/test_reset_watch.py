@@ -7,11 +7,11 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.shadow import Shadow
+from decentral.integrations.loop.watch.reset_watch import SAMPLED_NUMBERS, ResetWatch
 from decentral.interface.peer import Block
 from decentral.interface.processor import Processor
 from decentral.interface.resets import ResetLog, ResetPhase
 from decentral.interface.weight_sample import WeightSample
-from decentral.runtime.reset_watch import SAMPLED_NUMBERS, ResetWatch
 
 LAYOUT = (Block("written", (64, 64), 0), Block("other", (8,), 4096))
 BOUNDS = (0, 4096, 4104)
@@ -30,13 +30,14 @@ def test_a_write_in_every_step_is_no_reset_and_hides_none(kind: str) -> None:
     torch.manual_seed(0)
     x = torch.randn(BOUNDS[-1])
     log = ResetLog(BOUNDS)
-    watch = ResetWatch(x, LAYOUT, [x.dtype] * 2, log)
+    watch = ResetWatch(x, LAYOUT, [x.dtype] * 2)
     found = []
     for round in range(20):
         IN_EVERY_STEP[kind](LAYOUT[0].of(x))
         if round == 10:
             LAYOUT[0].of(x)[3].normal_()
-        watch.check(round, ResetPhase.BEFORE_STEP)
+        if (is_reset := watch.check(ResetPhase.BEFORE_STEP)) is not None:
+            log.record(is_reset, ResetPhase.BEFORE_STEP.of(round))
         x.add_(torch.randn_like(x), alpha=0.01)
         watch.take_sample()
         if round > 2 and log.find_in_period(round, 1).touches(slice(0, 4096)):
@@ -57,9 +58,9 @@ def test_the_host_reads_no_number_of_another_device() -> None:
     """Reading one from the meta device raises an error."""
     x = torch.zeros(BOUNDS[-1], device="meta")
     log = ResetLog(BOUNDS, x.device)
-    watch = ResetWatch(x, LAYOUT, [x.dtype] * 2, log)
+    watch = ResetWatch(x, LAYOUT, [x.dtype] * 2)
     watch.take_sample()
-    watch.check(0, ResetPhase.BEFORE_STEP)
+    log.record(watch.check(ResetPhase.BEFORE_STEP), ResetPhase.BEFORE_STEP.of(0))
     assert log.times is not None
     log.find(range(1)).move_(x.clone(), x, x.clone())
     log.find_overlapped(0).zero_(x)

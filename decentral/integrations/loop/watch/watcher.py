@@ -1,0 +1,321 @@
+"""`Watcher`: infers what a wrapped script has done to its model, and tells the model's `Replica`.
+
+A script says only two things. Its first forward pass in training after a step calls `begin`, through `script_hooks.py`.
+So whatever the method does before its gradient is done before that pass. And `optimizer.step()` calls `step`. At both
+moments the watcher looks for loads, resets and clipping, and passes on what it finds before it lets the replica go on.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.integrations.loop.arguments.needed_samples import refuse_samples
+from decentral.integrations.loop.measurement.step_log import StepLog
+from decentral.integrations.loop.optimizers.closures import repeat_closure
+from decentral.integrations.loop.optimizers.user_optimizer import Closure
+from decentral.integrations.loop.replica import Replica
+from decentral.integrations.loop.watch.first_gradient import FirstGradientCheck
+from decentral.integrations.loop.watch.new_start import NewStart
+from decentral.integrations.loop.watch.reset_watch import NoWatch, ResetWatch
+from decentral.integrations.loop.watch.scaling_watch import ScalingWatch
+from decentral.interface.peer import Gradient, LossAndGradient, RepeatedGradient
+from decentral.interface.resets import ResetPhase
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.world import World
+
+T = TypeVar("T")
+MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
+"""Consecutive rounds without a request for a gradient, after which a method is taken to be in an endless loop."""
+
+
+class GradientHooks:
+    """Hooks that average the gradients over the ranks of a node. The defaults do nothing; see `NodeGradients`."""
+
+    def see_forward(self, *, may_be_last: bool) -> None:
+        """Prepare for a backward pass; `may_be_last` says whether the step may follow without a further pass."""
+
+    def finish(self, *, is_skipped: bool = False) -> None:
+        """Complete the average of the gradients before a step; `is_skipped` if the loop has left the step out."""
+
+    def end_step(self) -> None:
+        """Forget the forward and backward passes of the step that has just ended."""
+
+    def close(self) -> None:
+        """Remove all hooks from the parameters."""
+
+
+class Watcher:
+    """Runs the rounds of one wrapped model for the script. An error within a round ends all further rounds.
+
+    Args:
+        neighbors: the nodes with which this node exchanges messages.
+
+    Attributes:
+        loads: follows the script's loads of weights.
+        scaling: measures the script's clipping, if the method follows that.
+        gradients: averages the gradients over the node's ranks, unless FSDP does that.
+        log: times the steps if `decentral compare` started this rank; otherwise None.
+        optimizer_steps: how often the script has called `optimizer.step()`.
+        is_in_loop: True within a loop of `optimizer.steps`.
+        is_in_no_sync: whether the latest forward pass was within `model.no_sync()`.
+        has_exited: True if the script has called `sys.exit` within a round, as the handler of a signal may.
+        has_just_returned: True from the node's return to the job until it begins a round with the others.
+        before_return: called before the node may give up its state for a neighbor's, to come back to the job.
+    """
+
+    def __init__(self, world: World, replica: Replica, neighbors: Sequence[int]) -> None:
+        self.replica = replica
+        model = replica.model
+        method = replica.algorithm.stepping_method
+        coordination = replica.driver.coordination
+        self.loads = NewStart(world, replica, lambda: self.is_in_loop)
+        follows_clipping = method.follows_clipping and world.size > 1 and not model.is_sharded
+        self.scaling = ScalingWatch(model.parameters if follows_clipping and not replica.is_plain else ())
+        self.gradients = GradientHooks()
+        self.log: StepLog | None = None
+        self.optimizer_steps = 0
+        self.is_in_loop = False
+        self.is_in_no_sync = False
+        self.has_exited = False
+        self.has_just_returned = False
+        self.before_return: Callable[[], None] = lambda: None
+        self._resets = NoWatch()
+        if method.follows_resets and len(model.x) and not replica.is_plain:
+            replica.expect_resets()
+            dtypes = [parameter.dtype for parameter in model.parameters]
+            has_rounds = not replica.is_asynchronous
+            self._resets = ResetWatch(model.x, model.layout, dtypes, lambda: replica.node.renewals, has_rounds)
+        self._first_gradient = FirstGradientCheck(coordination.reporter, neighbors if world.speaks_for_job else ())
+        self._explain_loss = partial(coordination.explain_loss, neighbors=neighbors)
+        replica.driver.watch.explain = self._explain_loss
+
+    @property
+    def waits_since(self) -> float | None:
+        """`monotonic()` when the node began to communicate; None while it does not communicate."""
+        return self.replica.node.waits_since
+
+    @property
+    def keeps_gradients(self) -> bool:
+        """True if the parameters' gradients are being accumulated for a later step, and must not be zeroed."""
+        return False
+
+    def see_forward(self) -> None:
+        """Prepare for the gradients of a forward pass in a round that has begun."""
+        self.gradients.see_forward(may_be_last=not self.is_in_no_sync)
+
+    def begin(self) -> None:
+        """Begin a round, if none is under way. Rounds that request no gradient are run until one does.
+
+        Raises:
+            ConfigError: the model or the optimizer changed since it was wrapped, or the run has ended or is suspended.
+            LostNeighborError: a neighbor failed or timed out.
+        """
+        if self.replica.is_suspended or not self.replica.is_running:
+            self._check_and_prepare()
+            self._begin_until_request()
+
+    def begin_once(self) -> bool:
+        """Begin one round, if none is under way; return False if it has ended without a request for a gradient.
+
+        Unlike `begin`, this lets `optimizer.steps` check its budget between any two rounds.
+        """
+        if not self.replica.is_running:
+            self._check_model()
+            self.loads.before_round()
+            self._begin_round()
+        return self.replica.is_running
+
+    def begin_late(self, action: str = "step") -> None:
+        """Begin a round, if none is under way, although its loss has been computed already.
+
+        Args:
+            action: what the script is doing now, for the error message.
+
+        Raises:
+            ConfigError: the method changes the model before its gradient, or as for `begin`.
+        """
+        replica = self.replica
+        if replica.is_running and not replica.is_suspended:
+            return
+        self._check_and_prepare()
+        x = replica.model.x
+        version_before = x._version
+        self._begin_until_request()
+        if replica.request is None or replica.request.at is not x or x._version != version_before:
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(replica.algorithm).__name__} moves the model before its gradient, but no forward pass of the "
+                f"model in training mode (model.train(), gradients enabled) was seen before this {action}; call the "
+                "model itself (compile it before it is wrapped), or optimizer.begin_round() before the loss is computed"
+            )
+
+    def _check_model(self) -> None:
+        """Check that a round can begin and that the model is as it was wrapped; bring the flat vector up to date."""
+        self.replica.check_can_begin()
+        self.replica.model.check_unchanged()
+        self.replica.read_weights()
+
+    def _check_and_prepare(self) -> None:
+        replica = self.replica
+        self._check_model()
+        if replica.works_on_request and not self.is_in_loop:
+            raise ConfigError(
+                f"with {type(replica.algorithm).__name__} a node computes when a token or a job reaches it, which a "
+                "loop of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
+                "model.eval() or torch.no_grad()"
+            )
+        if not replica.node.is_prepared:
+            self._prepare_replica()
+        self.loads.before_round()
+
+    def prepare(self) -> bool:
+        """Get ready for a round; return whether the node has come back to the job, with another state."""
+        self._check_model()
+        return self._prepare_replica()
+
+    def _prepare_replica(self) -> bool:
+        self.before_return()
+        has_returned = self._run(self.replica.prepare)
+        if has_returned:
+            self.has_just_returned = True
+            self.loads.forget()
+        return has_returned
+
+    def _begin_until_request(self) -> None:
+        for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
+            if self._begin_round():
+                return
+        name = type(self.replica.algorithm).__name__
+        raise RuntimeError(f"{name} requested no gradient in {MAX_ROUNDS_WITHOUT_GRADIENT} rounds")
+
+    def _begin_round(self) -> bool:
+        """Run one round up to its first request or to its end; return whether it awaits a gradient."""
+        self.has_just_returned = False  # the others count on this node from the beginning of its first round
+        self._find_resets(ResetPhase.BEFORE_ROUND)
+        is_running = self._run(self.replica.begin)
+        self._take_model_back()
+        if is_running:
+            self.loads.before_gradient()
+        return is_running
+
+    def step(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        """Give the round under way the parameters' `grad`; see `Replica.step` for the arguments."""
+        replica = self.replica
+        replica.model.adopt_moved()  # by the forward pass
+        skip |= self.loads.before_step()
+        if not replica.is_running:  # the method has just restarted from loaded weights
+            self.begin()
+        replica.read_weights()  # the forward pass may have changed the parameters, as `max_norm` does
+        if not skip:
+            self._first_gradient.record(replica.model.iterate_gradients())
+        self._find_resets(ResetPhase.BEFORE_STEP)
+        self._run(partial(replica.step, loss, closure, skip=skip, clipped=self.scaling.pop()))
+        while isinstance(replica.request, RepeatedGradient):
+            self._run(partial(replica.answer, self._repeat_gradient(closure)))
+        self._take_model_back()
+        self._first_gradient.compare()
+        self._log_round()
+
+    def _find_resets(self, phase: ResetPhase) -> None:
+        if (is_reset := self._resets.check(phase)) is not None:
+            self.replica.mark_reset(is_reset)
+
+    def _take_model_back(self) -> None:
+        """Note the model as the method leaves it to the script, at a request or at the end of a round."""
+        request = self.replica.request
+        self._resets.take_sample()
+        if request is None:
+            self.loads.after_round()
+        elif not isinstance(request, Gradient):
+            self.end("an earlier step failed")
+            refuse_samples(self.replica.algorithm, type(request).__name__)  # the trial in `wrap` ended before this
+
+    def _repeat_gradient(self, closure: Closure | None) -> LossAndGradient:
+        """Return the loss and the gradient of the last minibatch at the model's present weights, by the closure."""
+        replica = self.replica
+        gradient = torch.zeros_like(replica.model.x)
+        if replica.local.answer is not None and replica.local.answer.has_overflowed:
+            return LossAndGradient(gradient.new_zeros(()), gradient)
+        if closure is None:
+            replica.model.point_at(replica.model.x)
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(replica.algorithm).__name__} needs a second gradient of each minibatch, at other weights; "
+                "compute loss and gradients in a function, and call optimizer.step(closure)"
+            )
+        return LossAndGradient(repeat_closure(closure, replica.model, gradient, self.gradients.finish), gradient)
+
+    def _log_round(self) -> None:
+        """Record a round that has ended for `decentral compare`; raise SystemExit if the measurement is complete."""
+        replica = self.replica
+        if self.log is not None and not replica.is_running:
+            bytes_sent = replica.driver.bytes_sent[replica.node.peer.node]
+            self.log.end_step(replica.waited_s, bytes_sent, replica.model.x.device)
+
+    def skip_gradient(self) -> None:
+        """Answer the round's next request without a gradient, because the loop has skipped its minibatch."""
+        self.begin()
+        self.step(None, None, skip=True)
+
+    def finish_without_gradient(self) -> None:
+        """Run the round under way to its end. This node communicates in it, but contributes no gradient."""
+        while self.replica.is_running:
+            self.step(None, None, skip=True)
+
+    def abandon_round(self) -> None:
+        """Withdraw a round that has begun; if it has sent anything, finish it without a gradient."""
+        if not self.replica.withdraw():
+            self.finish_without_gradient()
+
+    def pause(self) -> None:
+        """End the round under way, but not its segment, so that this rank can save alone. Newly loaded weights stay."""
+        if self.replica.is_running:
+            with self.loads.keep_written_weights():
+                self.abandon_round()
+
+    def drain(self) -> None:
+        """End the segment under way, if any; all ranks call this together. Newly loaded weights stay."""
+        replica = self.replica
+        if replica.has_ended:
+            return
+        if not replica.node.is_in_segment:
+            with self.loads.keep_written_weights():  # which brings them to x, if the parameters hold another vector
+                return
+        replica.read_weights()
+        with self._resets.ignore_changes(), self.loads.keep_written_weights():
+            self.abandon_round()
+            try:
+                self._run(replica.drain, ExcludedNodeError, LostMeetingError)
+            except LostMeetingError as error:
+                log_event(logging.WARNING, "not_measured", str(error))
+            self.has_just_returned = False
+        replica.model.point_together_at(replica.model.held_vector)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the replica's state. It counts the resets that the next round would find."""
+        return self.replica.state_dict(self._resets.preview())
+
+    def end(self, why: str) -> None:
+        """Refuse all further rounds, with the reason `why`, and remove the hooks from the parameters."""
+        self.scaling.remove()
+        self.gradients.close()
+        self.gradients = GradientHooks()
+        self.replica.end(why)
+
+    def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
+        """Call a method of the replica. An error ends all rounds, unless its class is among `passing`."""
+        try:
+            return action()
+        except passing:
+            raise
+        except BaseException as error:
+            self.has_exited = isinstance(error, SystemExit)
+            self.end(f"round {self.replica.round} failed ({type(error).__name__})")
+            if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
+                raise self._explain_loss(error) from error
+            raise

@@ -1,0 +1,1 @@
+"""What the watcher infers about a script."""
