@@ -21,41 +21,35 @@ if TYPE_CHECKING:
     from decentral.config.data import (
         CIFAR10,
         CIFAR100,
-        CNN,
         GCIDE,
-        GPT,
-        GRU,
-        IID,
-        MLP,
         MNIST,
-        AffineShift,
         Augment,
         Data,
         DataFolder,
         Digits,
-        Dirichlet,
         FashionMNIST,
-        GroupedDirichlet,
-        ImageShift,
         LibSVM,
-        Linear,
-        Logistic,
         MNIST5k,
-        Model,
-        Natural,
-        Partition,
-        PowerLaw,
-        Pretrained,
         PydocTopics,
         Quadratics,
-        Quantity,
-        ResNet20,
-        Shards,
-        Shift,
         TableFile,
     )
     from decentral.config.experiment import Checkpoint, Experiment, Method, Metric, Transport, Tune
+    from decentral.config.models import CNN, GPT, GRU, MLP, Linear, Logistic, Model, Pretrained, ResNet20
     from decentral.config.options import MethodSection
+    from decentral.config.partitions import (
+        IID,
+        AffineShift,
+        Dirichlet,
+        GroupedDirichlet,
+        ImageShift,
+        Natural,
+        Partition,
+        PowerLaw,
+        Quantity,
+        Shards,
+        Shift,
+    )
     from decentral.config.section import (
         DATA_FOLDER,
         OWN_CODE,
@@ -69,7 +63,18 @@ if TYPE_CHECKING:
     )
     from decentral.config.topology import Matcha, Matchings, RandomMatchings, Schedule, Static, Topology
 
-_MODULES = ("section", "options", "clock", "topology", "data", "compression", "algorithms", "experiment")
+_MODULES = (
+    "section",
+    "options",
+    "clock",
+    "topology",
+    "data",
+    "partitions",
+    "models",
+    "compression",
+    "algorithms",
+    "experiment",
+)
 """Those that define the names; where two have one, the first is meant."""
 
 

@@ -8,10 +8,12 @@ from pydantic import Field, PrivateAttr, model_validator
 from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
-from decentral.config.data import Augment, Data, Models, Partition, Shift
+from decentral.config.data import Augment, Data
+from decentral.config.models import Models
 from decentral.config.networks import NetworkOrName, NetworkShorthand
 from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
+from decentral.config.partitions import Partition, Shift
 from decentral.config.regularizers import Regularizers
 from decentral.config.section import OWN_CODE_PATTERN, NameShorthand, OwnCode, Section
 from decentral.config.sparsity import SparsitySection

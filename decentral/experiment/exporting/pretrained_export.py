@@ -5,7 +5,7 @@ import warnings
 from pathlib import Path
 
 from decentral.config import PRETRAINED, Experiment, Pretrained
-from decentral.config.data import get_model_tag
+from decentral.config.models import get_model_tag
 from decentral.errors import ConfigError
 from decentral.experiment.results.recorded_experiment import restore_experiment
 from decentral.experiment.training.pretrained import save_pretrained

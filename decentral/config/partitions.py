@@ -1,0 +1,112 @@
+"""The sections by which the nodes' data differ: `partition:` deals the samples, and `shift:` changes their features."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from decentral.config.section import ByName, NameShorthand, Section
+
+
+class IID(Section):
+    """A random split into parts of equal size (to one sample)."""
+
+    name: Literal["iid"]
+
+
+class Dirichlet(Section):
+    """Each class is spread over the nodes by its own draw from Dirichlet(alpha)."""
+
+    name: Literal["dirichlet"]
+    alpha: float = Field(1.0, gt=0, le=1e6)
+    """Small alpha: few classes on each node. Large alpha: nearly iid."""
+    min_samples: int = Field(2, ge=1)
+    """Draw again until every node holds at least this many samples."""
+
+
+class Shards(Section):
+    """Samples sorted by label and cut into equal shards, which are dealt to the nodes (McMahan et al. 2017)."""
+
+    name: Literal["shards"]
+    per_node: int = Field(2, ge=1)
+    """Shards per node: about the number of classes on it."""
+
+
+class GroupedDirichlet(Section):
+    """The Dirichlet split in the code of the quasi-global momentum paper (Lin et al. 2021), with bounded sizes.
+
+    Each group of `group` nodes gets a random part of the samples, in proportion to its size. Within a group, a draw
+    from Dirichlet(alpha) spreads each class over the nodes that have less than an equal share so far.
+    """
+
+    name: Literal["dirichlet-grouped"]
+    alpha: float = Field(1.0, gt=0, le=1e6)
+    """Small alpha: few classes on each node. Large alpha: nearly iid."""
+    group: int = Field(10, ge=1)
+    """Nodes per group; the last group has the rest."""
+    min_share: float = Field(0.5, ge=0, lt=1)
+    """Draw again until every node holds at least this part of an equal share."""
+
+
+class Quantity(Section):
+    """Quantity skew: the nodes' sizes are drawn from Dirichlet(alpha), the classes are iid (Li et al. 2022)."""
+
+    name: Literal["quantity"]
+    alpha: float = Field(1.0, gt=0, le=1e6)
+    """Small alpha: few nodes hold nearly everything. Large alpha: equal sizes."""
+    min_samples: int = Field(2, ge=1)
+    """Draw again until every node holds at least this many samples."""
+
+
+class PowerLaw(Section):
+    """Quantity skew: the k-th largest node holds a share in proportion to k^-exponent, the classes are iid."""
+
+    name: Literal["power-law"]
+    exponent: float = Field(1.0, ge=0, le=10)
+    """0: equal sizes. 1: the second node holds half of what the first holds."""
+    min_samples: int = Field(2, ge=1)
+    """Minimum samples of the smallest node; a split with fewer is refused."""
+
+
+class Natural(Section):
+    """All samples of one origin (a topic, a writer) on one node, with nodes of about equal size."""
+
+    name: Literal["natural"]
+    column: str | int | None = None
+    """Column of a table that names each row's origin, such as its site; it is no input. Each node is then tested on
+    the rows of its own origins."""
+
+
+Partition = Annotated[
+    IID | Dirichlet | GroupedDirichlet | Shards | Quantity | PowerLaw | Natural, ByName, NameShorthand
+]
+
+
+class ImageShift(Section):
+    """Images with a rotation, contrast, brightness and noise of their own on each node, fixed for the run."""
+
+    name: Literal["images"]
+    rotation: float = Field(0.0, ge=0, le=180)
+    """Degrees; each node's angle is drawn from -rotation to rotation."""
+    contrast: float = Field(0.0, ge=0, lt=1)
+    """Each node's pixels are multiplied by a factor from 1 - contrast to 1 + contrast."""
+    brightness: float = Field(0.0, ge=0, le=10)
+    """Each node's pixels are shifted by a number from -brightness to brightness, in standard deviations."""
+    noise: float = Field(0.0, ge=0, le=10)
+    """Each image gets normal noise, with a standard deviation that is drawn for each node from 0 to noise."""
+    test: bool = False
+    """Whether each node's own model is tested on shifted test samples; the averaged model never is."""
+
+
+class AffineShift(Section):
+    """Features with a scale and an offset of their own on each node, fixed for the run: x <- exp(s) x + t."""
+
+    name: Literal["affine"]
+    scale: float = Field(0.0, ge=0, le=5)
+    """Standard deviation of s, drawn for each node and feature."""
+    offset: float = Field(0.0, ge=0, le=100)
+    """Standard deviation of t, drawn for each node and feature."""
+    test: bool = False
+    """Whether each node's own model is tested on shifted test samples; the averaged model never is."""
+
+
+Shift = Annotated[ImageShift | AffineShift, ByName, NameShorthand]
