@@ -5,8 +5,9 @@ import sys
 from functools import cache
 
 from decentral.algorithms.federated import server_method
-from decentral.config.reference import Key, Sections, find_shared_keys, format_keys, format_shared_table
+from decentral.config.reference import find_shared_keys, format_keys, format_shared_table
 from decentral.config.registry import METHODS, MIXERS, class_of
+from decentral.config.schema_sections import Key, Sections
 
 FAMILIES = {  # by package
     "gossip": "Gossip, momentum and local steps",
