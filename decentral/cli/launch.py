@@ -1,25 +1,13 @@
 """`decentral launch FILE --with LAUNCHER`: write the script or manifest that runs an experiment on a cluster."""
 
-import os
 import warnings
-from datetime import UTC, datetime
 from pathlib import Path
-from secrets import token_hex
-from shlex import quote
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides, Simulated, Tune, Vary, add_override, add_swept_keys
-from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.report.console import stdout
-
-if TYPE_CHECKING:
-    from decentral.config import Experiment
-    from decentral.config.loading import LoadedExperiment
-    from decentral.runtime.launch.scripts.job_script import Job, RenderedJob
 
 With = Annotated[
     str,
@@ -131,7 +119,16 @@ def launch(
     interrupted, the same script goes on from its newest checkpoint, or with the runs that have not finished. A sweep
     becomes a Slurm array with a task for each cell.
     """
+    from decentral.cli.launch_files import choose_run_folder, make_relative, make_secret, print_job, write_files
     from decentral.config.loading import find_experiment, load_experiment
+    from decentral.experiment.jobs.cluster_tasks import (
+        RankCounts,
+        choose_command,
+        count_ranks,
+        list_experiments,
+        warn_of_dropped_runs,
+        warn_without_checkpoints,
+    )
     from decentral.runtime.launch.scripts.job_script import (
         CARRIES_FILE,
         LAUNCHERS,
@@ -157,20 +154,20 @@ def launch(
             problem = f"--with {launcher} starts no MPI; use --with {', '.join(sorted(STARTS_MPI))}, or transport: auto"
             raise ConfigError(problem, (*experiment.transport.path, "name"))
     options = ("--simulated",) * simulated + ("--tune",) * tune
-    command = _choose_command(command, experiment, options)
+    command = choose_command(command, experiment, options)
     if command == "sweep" and nodes is not None and "nodes" in experiment.sweep:
         raise ConfigError(f"found --nodes {nodes} for a sweep over nodes; give their numbers by --vary nodes=A,B,...")
-    cells = _list_experiments(loaded, command, tune)
+    cells = list_experiments(loaded, command, tune)
     if simulated and ranks_per_host is not None:
         raise ConfigError("--ranks-per-host with --simulated, which takes one process; leave one of them out")
     with loaded.document.locate_errors():
-        counts = [_count_ranks(cell, ranks_per_host) if not simulated else _Ranks(1, 1, 1) for cell in cells]
+        counts = [count_ranks(cell, ranks_per_host) if not simulated else RankCounts(1, 1, 1) for cell in cells]
     total, node_ranks, ranks_per_host = max(counts)
     threads = max(cell.threads for cell in cells)
     suffix = next(iter(LAUNCHERS[launcher].files.values()))
     target = output or Path(f"{experiment.name}.{suffix}")
     carried = launcher in CARRIES_FILE
-    named = str(file) if source != file else _relative_path(target.parent, file)  # a shipped one keeps its name
+    named = str(file) if source != file else make_relative(target.parent, file)  # a shipped one keeps its name
     own = collect_own_files(experiment) if carried else OwnFiles()
     if own.absent:
         warnings.warn(
@@ -187,7 +184,7 @@ def launch(
         ranks_per_node=node_ranks,
         ranks_per_host=ranks_per_host,
         threads=threads,
-        folder=_run_folder(experiment, out, None if carried else target.parent),
+        folder=choose_run_folder(experiment, out, None if carried else target.parent),
         here=str(target.parent.resolve()),
         host_names=tuple(name.strip() for name in hosts.split(",")) if hosts else (),
         image=image,
@@ -212,130 +209,11 @@ def launch(
         cell_ranks=tuple(count.total for count in counts) if command == "sweep" else (),
     )
     rendered = render(launcher, job, target.name)
-    _warn_of_dropped_runs(experiment, command)
+    warn_of_dropped_runs(experiment, command)
     if command == "train":
-        _warn_without_checkpoints(experiment)
+        warn_without_checkpoints(experiment)
     if not dry_run:
-        _write_files(rendered, target.parent, force)
+        write_files(rendered, target.parent, force)
         if rendered.secret_file:
-            _make_secret(target.parent / rendered.secret_file, launcher, job)
-    _print_job(rendered, job, target.parent, dry_run, json)
-
-
-def _choose_command(given: str, experiment: "Experiment", options: tuple[str, ...]) -> str:
-    """Return the command of the job, given the flags that only comparisons take."""
-    if given not in ("", "train", "speedup", "sweep"):
-        raise ConfigError(f"found --command {given}; required: train, speedup or sweep")
-    if given == "train" and options:
-        raise ConfigError(f"{options[0]} is for speedup and sweep; leave it out, or give --command speedup")
-    return given or ("sweep" if experiment.sweep else "speedup" if options else "train")
-
-
-def _list_experiments(loaded: "LoadedExperiment", command: str, tune: bool) -> "list[Experiment]":
-    """Return the experiment of each task of the job."""
-    from decentral.experiment.sweep.cells import list_cells
-
-    experiments = [cell.experiment for cell in list_cells(loaded)] if command == "sweep" else [loaded.experiment]
-    if tune and any(experiment.tune is None for experiment in experiments):
-        raise ConfigError("found --tune without `tune:` in the file; add it, such as `tune: {trials: 8}`")
-    return experiments
-
-
-def _warn_of_dropped_runs(experiment: "Experiment", command: str) -> None:
-    """Name what the file asks for, and the job does not run."""
-    if experiment.sweep and command != "sweep":
-        warnings.warn("the job leaves the file's sweep out; --command sweep runs it", Notice, stacklevel=2)
-    further = {
-        "the methods in compare": experiment.compare,
-        "the baselines": "baselines" in experiment.model_fields_set and experiment.baselines,
-        f"seeds {', '.join(map(str, experiment.seeds[1:]))}": experiment.seeds[1:],
-    }
-    if command == "train" and (dropped := [words for words, given in further.items() if given]):
-        text = f"the job trains one method at seed {experiment.seeds[0]}; --command speedup also runs "
-        warnings.warn(text + " and ".join(dropped), Notice, stacklevel=2)
-
-
-class _Ranks(NamedTuple):
-    total: int
-    of_node: int
-    of_host: int
-
-
-def _count_ranks(experiment: "Experiment", ranks_per_host: int | None) -> _Ranks:
-    """Return the ranks that start with the job, and those of a node and of a host."""
-    nodes = len(experiment.transport.list_starting_nodes(experiment.nodes))
-    if experiment.ranks_per_node == "host":
-        if ranks_per_host is None:
-            raise ConfigError("found ranks_per_node: host without --ranks-per-host; give that, such as 8 for 8 GPUs")
-        return _Ranks(nodes * ranks_per_host, ranks_per_host, ranks_per_host)
-    count = experiment.ranks_per_node
-    if ranks_per_host is not None and ranks_per_host % count:
-        raise ConfigError(f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple")
-    return _Ranks(nodes * count, count, ranks_per_host or count)
-
-
-def _warn_without_checkpoints(experiment: "Experiment") -> None:
-    from decentral.config import MethodSection
-
-    method = experiment.algorithm
-    checkpoint = experiment.checkpoint
-    if isinstance(method, MethodSection) and method.is_asynchronous and not (checkpoint.every or checkpoint.every_s):
-        key = "every" if experiment.duration_s is None else "every_s"
-        warnings.warn(
-            f"{method.name} is asynchronous and writes checkpoints only on a signal, so after a crash it would begin "
-            f"anew; set `checkpoint.{key}`",
-            Notice,
-            stacklevel=2,
-        )
-
-
-def _relative_path(folder: Path, file: Path) -> str:
-    """Return the path of a file relative to a folder, in a form that commands do not mistake for an option."""
-    if file.is_absolute():
-        return str(file)
-    path = os.path.relpath(file, folder)
-    return f"./{path}" if path.startswith("-") else path
-
-
-def _run_folder(experiment: "Experiment", out: Path | None, folder: Path | None) -> str:
-    if out is None:
-        return f"runs/{experiment.name}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
-    return str(out) if folder is None else _relative_path(folder, out)
-
-
-def _write_files(rendered: "RenderedJob", folder: Path, force: bool) -> None:
-    from decentral.runtime.atomic_write import write_atomically
-
-    existing = [folder / name for name in rendered.files if (folder / name).exists()]
-    if existing and not force:
-        raise ConfigError(f"{existing[0]} exists; write over it with --force, or elsewhere with -o")
-    if not folder.is_dir():
-        raise ConfigError(f"{folder} is no folder; make it first")
-    for name, text in rendered.files.items():
-        write_atomically(folder / name, text.encode())
-
-
-def _make_secret(path: Path, launcher: str, job: "Job") -> None:
-    from decentral.runtime.launch.rendezvous.job_secret import write_secret
-
-    if not path.exists():  # hosts may have copies of it
-        write_secret(path, token_hex(32))
-    advice = "each host needs it beside the script"
-    if launcher == "kubernetes":
-        advice = f"first run `kubectl create secret generic {job.label} --from-file=secret={quote(str(path))}`"
-    print_stderr(f"{path} has the job's secret, so do not publish it; {advice}")
-
-
-def _print_job(rendered: "RenderedJob", job: "Job", folder: Path, dry_run: bool, json: bool) -> None:
-    submit = rendered.submit if folder == Path() else f"cd {quote(str(folder))} && {rendered.submit}"
-    if json:
-        print_json({"files": rendered.files, "submit": submit, "hosts": job.hosts, "written": not dry_run})
-        return
-    out = stdout()
-    for name, text in rendered.files.items() if dry_run else ():
-        if len(rendered.files) > 1:
-            out.print(f"# {name}")
-        out.print(text, end="", soft_wrap=True)
-    if not dry_run:
-        out.print(f"wrote {', '.join(str(folder / name) for name in rendered.files)}; start it with:")
-        out.print(f"  {submit}", soft_wrap=True)
+            make_secret(target.parent / rendered.secret_file, launcher, job)
+    print_job(rendered, job, target.parent, dry_run, json)

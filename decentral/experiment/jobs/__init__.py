@@ -7,4 +7,5 @@ whether a process starts the ranks, supervises a rank, or trains.
 - `resuming.py` chooses the run folder and the checkpoint, and `netlab.py` runs the ranks on an emulated network.
 - `supervised.py` and `running_job.py` serve jobs that survive failures, and `status.py` tells how a job is doing.
 - `status_file.py` publishes the status of any other job.
+- `cluster_tasks.py` says what the job scripts of `decentral launch` run.
 """
