@@ -74,6 +74,12 @@ class MixingMatrix:
         W = self.sparse
         return csr_array((np.ones(W.nnz, bool), W.indices, W.indptr), shape=W.shape)
 
+    def list_one_way_links(self) -> list[tuple[int, int]]:
+        """Return the links that lack the opposite direction, as (sender, receiver), in the order of their receivers."""
+        pattern = self.pattern
+        receivers, senders = (pattern > pattern.T).nonzero()
+        return list(zip(senders.tolist(), receivers.tolist(), strict=True))
+
     @cached_property
     def kind(self) -> MatrixKind:
         """Kind of the matrix.

@@ -65,12 +65,10 @@ def check_relay_sum(graph: Topology, trees: int | None = None) -> None:
 
 
 def _check_tree(matrix: MixingMatrix, where: str) -> None:
+    if one_way_links := matrix.list_one_way_links():
+        sender, receiver = one_way_links[0]
+        raise ConfigError(f"RelaySum needs undirected links, found {sender} -> {receiver} alone in {where}; try tree")
     arcs = matrix.pattern
-    receivers, senders = (arcs > arcs.T).nonzero()
-    if len(senders):
-        raise ConfigError(
-            f"RelaySum needs undirected links, found {senders[0]} -> {receivers[0]} alone in {where}; try tree"
-        )
     components, _ = connected_components(arcs, directed=False)
     if components > 1:
         raise ConfigError(f"RelaySum needs a tree, and {where} does not connect all nodes; try tree")

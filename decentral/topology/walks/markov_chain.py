@@ -112,10 +112,9 @@ def build_walk_graph(topology: Topology, kernel: str) -> nx.Graph:
             )
         return topology.graph
     matrix = topology.schedule.matrix(0)
-    links = matrix.pattern
-    senders, receivers = (links != links.T).nonzero()
-    if len(senders):
-        edge = f"{senders[0]}-{receivers[0]}"
+    if one_way_links := matrix.list_one_way_links():
+        low, high = min(sorted(link) for link in one_way_links)
+        edge = f"{low}-{high}"
         raise ConfigError(f"{name} is directed, with the edge {edge} one way only; walks need an undirected graph")
     if not weighted:
         return topology.graph
