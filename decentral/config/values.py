@@ -1,5 +1,8 @@
 """The values of settings, and their form in error messages. Settings from Python need these, but no parser."""
 
+from collections.abc import Iterator, Mapping
+from typing import Any
+
 Position = tuple[int, int]
 """Line and column, both from 1."""
 
@@ -62,3 +65,12 @@ def format_value(value: object) -> str:
     if value is None or isinstance(value, bool):
         return "null" if value is None else str(value).lower()
     return one_line(repr(value))
+
+
+def flatten_settings(section: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield each value of nested mappings with the keys that lead to it. An empty mapping within counts as a value."""
+    for key, value in section.items():
+        if isinstance(value, Mapping) and value:
+            yield from (((key, *keys), inner) for keys, inner in flatten_settings(value))
+        else:
+            yield (key,), value

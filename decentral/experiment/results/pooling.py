@@ -1,12 +1,13 @@
 """Pools the seeds of several comparisons, and finds the keys in which the comparisons differ."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from decentral.config.topology import hide_edges
+from decentral.config.values import flatten_settings
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import summarize_again
@@ -42,15 +43,8 @@ def read_settings(folder: Path, comparison: Comparison) -> dict[str, Any]:
         recorded = {"nodes": comparison.nodes, "rounds": comparison.rounds}
     network = comparison.network.model_dump(mode="json") if comparison.network else None
     kept = {key: hide_edges(value) for key, value in recorded.items() if key not in _NO_SETTINGS}
-    return dict(_flatten(kept | {"time": comparison.clock, "network": network}))
-
-
-def _flatten(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in section.items():
-        if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{key}.")
-        elif value is not None:
-            yield f"{prefix}{key}", value
+    settings = flatten_settings(kept | {"time": comparison.clock, "network": network})
+    return {".".join(keys): value for keys, value in settings if value not in (None, {})}
 
 
 def find_differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -7,10 +7,11 @@ The experiment's settings are compared earlier, when a process is admitted to th
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from zlib import crc32
 
 from decentral.config import Experiment
+from decentral.config.values import flatten_settings
 from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.events import NodeEvent
@@ -67,15 +68,8 @@ def _describe_other_layers(node: int, differences: Mapping[str, str]) -> str:
 
 def list_settings(experiment: Experiment) -> dict[str, str]:
     """Return each setting of an experiment as a JSON text, under a dotted key such as `optimizer.lr`."""
-    return dict(_flatten(experiment.model_dump(mode="json"), ""))
-
-
-def _flatten(section: dict[str, object], prefix: str) -> Iterator[tuple[str, str]]:
-    for key, value in section.items():
-        if isinstance(value, dict):
-            yield from _flatten(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", json.dumps(value)
+    settings = flatten_settings(experiment.model_dump(mode="json"))
+    return {".".join(keys): json.dumps(value) for keys, value in settings if value != {}}
 
 
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from itertools import product
@@ -10,10 +10,10 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
-from decentral.config import Experiment, KeyPath
+from decentral.config import Experiment
 from decentral.config.loading import LoadedExperiment, validate_document
 from decentral.config.topology import hide_edges
-from decentral.config.values import format_value
+from decentral.config.values import flatten_settings, format_value
 from decentral.errors import ConfigError
 
 MAX_CELLS = 1000
@@ -85,8 +85,9 @@ def list_cells(loaded: LoadedExperiment) -> list[Cell]:
 def _read_swept_values(experiment: Experiment) -> dict[str, list[Any]]:
     """Return the values of each swept key, by its dotted name."""
     swept: dict[str, list[Any]] = {}
-    for path, values in _flatten(experiment.sweep, ("sweep",)):
-        key = ".".join(map(str, path[1:]))
+    for keys, values in flatten_settings(experiment.sweep):
+        path = ("sweep", *keys)
+        key = ".".join(map(str, keys))
         if not isinstance(values, list) or not values:
             raise ConfigError(f"found {format_value(values)}; required: a list of values, such as [1, 2, 4]", path)
         if repeated := [value for index, value in enumerate(values) if value in values[:index]]:
@@ -105,14 +106,6 @@ def _read_swept_values(experiment: Experiment) -> dict[str, list[Any]]:
         factors = " x ".join(str(len(values)) for values in swept.values())
         raise ConfigError(f"found {count:,} cells ({factors}); required: at most {MAX_CELLS:,}; split it", ("sweep",))
     return swept
-
-
-def _flatten(section: Mapping[str, Any], path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
-    for key, value in section.items():
-        if isinstance(value, Mapping) and value:
-            yield from _flatten(value, (*path, key))
-        else:
-            yield (*path, key), value
 
 
 def _build_cell(loaded: LoadedExperiment, values: Mapping[str, Any], counts: dict[str, int]) -> Cell:
