@@ -88,6 +88,7 @@ RENAMED = {
     "own_script": "experiment.scripts",
     "wrapping": "integrations.loop",
     "integrations.loop.model.recomputation": "patches.backward_pass",
+    "runtime.launch.rendezvous.tls": "runtime.transport.media.gloo",
     "runtime.transport.courier": "runtime.transport.control_links",
     "runtime.transport.losses": "runtime.survival.protocol.membership",
     "runtime.transport.survival": "runtime.survival.protocol",

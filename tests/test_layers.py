@@ -77,7 +77,7 @@ NOT_FOR_DSGD = (
     *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
     *SURVIVAL,
     "decentral.runtime.launch.supervision",
-    *("decentral.runtime.launch.rendezvous.tls", "cryptography", "decentral.data", "decentral.experiment"),
+    *("cryptography", "decentral.data", "decentral.experiment"),
 )
 """What a script with `dsgd` does not load: other families, the simulator, readers of files, survival, and TLS."""
 TORCH_FREE = (TOP, "config", "topology")

@@ -43,9 +43,9 @@ from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device, select_own_device
 from decentral.runtime.launch.process_settings import end_with_parent
 from decentral.runtime.launch.rendezvous.job_secret import provide_secret
-from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator
+from decentral.runtime.transport.media.gloo import check_tls
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment

@@ -48,7 +48,6 @@ from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, provide_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
-from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.independent_ranks import Disturb, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
@@ -56,6 +55,7 @@ from decentral.runtime.launch.supervision.newcomers import find_job
 from decentral.runtime.launch.supervision.supervise import Command, Joining, Program, supervise
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.media.gloo import check_tls
 from decentral.runtime.transport.tcp.addresses import is_loopback
 
 

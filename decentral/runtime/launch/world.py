@@ -53,7 +53,7 @@ from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.runtime.transport.links import Link
-from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device, loopback_interface
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, check_tls, create_gloo_device, loopback_interface
 from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.media.mpi import TAG_STRIDE, MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
@@ -168,7 +168,7 @@ class World:
             MissingEnvironmentError: the store, the network interface or a required NCCL is not available.
         """
         raise_file_limit()
-        _check_gloo_transport()
+        check_tls()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
             end_with_parent()
         if nodes is not None:
@@ -221,7 +221,7 @@ class World:
     @classmethod
     def single_rank(cls, transport: Transport) -> "World":
         """Build the world of a process that no launcher started: one rank."""
-        _check_gloo_transport()
+        check_tls()
         store = HashStore()
         device = create_gloo_device(transport.interface, one_machine=True)
         port = OwnPort(Place(LOOPBACK), store)
@@ -483,11 +483,3 @@ class World:
         """
         if not self.is_left_out(self.rank):
             self.open_ending(epoch).decide(Cause(error.exit_code, str(error), self.job.rank))
-
-
-def _check_gloo_transport() -> None:
-    """Raise MissingEnvironmentError if the user has asked for gloo's TLS, and it cannot be used."""
-    if "GLOO_DEVICE_TRANSPORT" in os.environ:
-        from decentral.runtime.launch.rendezvous.tls import check_tls
-
-        check_tls()

@@ -63,7 +63,7 @@ def gloo_probe() -> Facts:
 
 def tls_probe() -> Facts:
     """Return whether gloo has TLS, and whether it is asked for."""
-    from decentral.runtime.launch.rendezvous.tls import probe_tls
+    from decentral.runtime.transport.media.gloo import probe_tls
 
     return probe_tls()
 

@@ -6,7 +6,7 @@ before sends, and the receives of exchanges a round ahead. This is 1.7 times fas
 a posted receive would otherwise queue behind outgoing data. A direction is posted ahead only after its first message,
 so an unused direction takes no memory.
 
-The module also creates gloo's devices and groups for other users.
+The module also creates gloo's devices and groups for other users, and checks whether a device can use TLS.
 """
 
 import os
@@ -19,9 +19,11 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
+from decentral.errors import MissingEnvironmentError
 from decentral.patches.gloo_groups import UNUSED_TAG, build_gloo_options, receive_nothing
 from decentral.patches.gloo_waits import ConnectionWatch
 from decentral.runtime.transport.frame_bound import FrameBound
@@ -39,6 +41,9 @@ from decentral.runtime.transport.links import (
 from decentral.runtime.transport.media.interfaces import check_interface
 
 _ASIDE_TAG = UNUSED_TAG - 1  # of `send_aside`; the tags of frames are lower
+_TRANSPORT_VARIABLE = "GLOO_DEVICE_TRANSPORT"
+_TLS = "TCP_TLS"
+_NO_TLS = "unsupported gloo device"  # in the error of a build of torch without TLS
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 GLOO_AT_ADDRESS = "gloo_at_address"
 """Backend of torch's own groups where gloo must listen at another address than its interface's first."""
@@ -212,3 +217,41 @@ def create_gloo_device(interface: str | None, one_machine: bool, address: str = 
 def loopback_interface() -> str | None:
     """Return the name of this machine's loopback interface, or None."""
     return next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
+
+
+def check_tls() -> None:
+    """Raise MissingEnvironmentError if TLS is asked for and gloo cannot use it."""
+    if os.environ.get(_TRANSPORT_VARIABLE) != _TLS:
+        return
+    fault = _try_device()
+    if not fault:
+        return
+    setting = f"{_TRANSPORT_VARIABLE}={_TLS}"
+    if _NO_TLS in fault:
+        raise MissingEnvironmentError(
+            f"{setting}, but the gloo of torch {torch.__version__} has no TLS; install a torch built with "
+            "USE_GLOO_WITH_OPENSSL=1, or unset it and connect the hosts by a VPN"
+        )
+    raise MissingEnvironmentError(
+        f"{setting}, but gloo cannot start it ({fault}); name its files in {_TRANSPORT_VARIABLE}_{_TLS}_PKEY, _CERT "
+        "and _CA_FILE"
+    )
+
+
+def probe_tls() -> dict[str, bool]:
+    """Return whether gloo has TLS, and whether the user has asked for it.
+
+    Call this in a new process: it changes the variable, which torch reads only once.
+    """
+    requested = os.environ.get(_TRANSPORT_VARIABLE) == _TLS
+    os.environ[_TRANSPORT_VARIABLE] = _TLS
+    return {"available": _NO_TLS not in _try_device(), "requested": requested}
+
+
+def _try_device() -> str:
+    """Create a gloo device, and return the first line of the error; an empty text if there is none."""
+    try:
+        create_gloo_device(None, one_machine=True)
+    except RuntimeError as error:
+        return str(error).splitlines()[0][:160]
+    return ""
