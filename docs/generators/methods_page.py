@@ -129,8 +129,13 @@ def build_family(family: str) -> str:
         lines += [*map(build_row, members.values()), "", "[Methods](../methods.md) explains these columns."]
     if family == "federated":
         lines += ["", "## The symbols of `server_method`", "", server_method.__doc__.strip()]
+    first_names: dict[str, str] = {}  # by module, the method under which its docstring stands
     for title, name in members.items():
-        text = sys.modules[class_of(name).__module__].__doc__.strip()
+        method = class_of(name)
+        first = first_names.setdefault(method.__module__, name)
+        text = sys.modules[method.__module__].__doc__.strip()
+        if first != name:
+            text = f"{method.__doc__.splitlines()[0]} See [`{first}`](#{first})."
         text = re.sub(r"arXiv:(\d{4}\.\d{5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
         lines += ["", f"## `{name}`", "", text, *format_keys(list_options("../")[title], links)]
     if shared:
