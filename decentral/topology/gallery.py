@@ -16,7 +16,6 @@ An option that is annotated as a Path is relative to the experiment. If each nod
 import ast
 import inspect
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
@@ -44,9 +43,8 @@ from decentral.topology.auto.request import AUTO, Request
 from decentral.topology.builder import build_topology
 from decentral.topology.files.file_graph import FileGraph
 from decentral.topology.files.formats import FORMATS, FORMATS_WITH_DIRECTED, find_format
-from decentral.topology.graph_validation import validate_graph
 from decentral.topology.link_keys import take_link_keys
-from decentral.topology.raw_topology import RawTopology, simplify_graphs
+from decentral.topology.raw_topology import RawTopology, prepare_graphs
 from decentral.topology.topology import Topology
 
 SUFFIXES = (".py", *FORMATS)
@@ -133,11 +131,7 @@ def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.G
         if raw is not None:
             link_keys = {**raw.link_keys, **link_keys}
             raw = RawTopology(raw.graphs[:1], "the graph of auto", file=raw.file, link_keys=link_keys)
-            raw = simplify_graphs(raw, nodes)
-            for notice in raw.warnings:
-                warnings.warn(notice, stacklevel=2)
-            graph = raw.graphs[0]
-            validate_graph(graph, nodes, "the graph of auto")
+            (graph,) = prepare_graphs(raw, nodes)
         file, network = options.pop("file", None), Network(**options)
         network._path = section.path
         return Request.read(nodes, graph, network, file, folder)

@@ -9,14 +9,14 @@ from pydantic import ValidationError
 
 from decentral import config
 from decentral.config.networks import ALL_PAIRS, GRAPH, Link, LinkSettings, LinkTable
-from decentral.errors import ConfigError, find_stack_level, locate_at
+from decentral.errors import ConfigError, locate_at
 from decentral.topology import gallery
 from decentral.topology.auto.request import AUTO
 from decentral.topology.builder import merge_links
 from decentral.topology.edge_links import FAULT, read_edge_links
-from decentral.topology.graph_validation import validate_graph, validate_turn
+from decentral.topology.graph_validation import validate_graph
 from decentral.topology.link_keys import BANDWIDTH
-from decentral.topology.raw_topology import simplify_graphs
+from decentral.topology.raw_topology import prepare_graphs
 
 MAX_NODES = 2000
 """Routing keeps a few numbers for each pair."""
@@ -113,15 +113,10 @@ def _load_topology(topology: config.Topology, nodes: int, folder: Path) -> nx.Gr
             if graph is None:
                 raise ConfigError("found auto without a `graph`, which could be the network; give it one")
             return graph
-        raw = simplify_graphs(gallery.load_graphs(topology, nodes, folder), nodes, keeps_partial_links=True)
-        if raw.turn_graph is not None or len(raw.graphs) == 1:
-            links = merge_links([validate_graph(raw.graphs[0], nodes, raw.source)])
-        else:
-            turns = merge_links(validate_turn(graph, nodes, raw.source) for graph in raw.graphs)
-            links = validate_graph(turns, nodes, raw.source)
-    for notice in raw.warnings:
-        warnings.warn(notice, stacklevel=find_stack_level())
-    return links
+        raw = gallery.load_graphs(topology, nodes, folder)
+        graphs = prepare_graphs(raw, nodes, keeps_partial_links=True)
+        links = merge_links(graphs)
+        return links if len(graphs) == 1 else validate_graph(links, nodes, raw.source)
 
 
 def list_edge_links(section: LinkSettings, graph: nx.Graph) -> dict[tuple[int, int], Link]:

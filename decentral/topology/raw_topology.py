@@ -1,13 +1,15 @@
 """The graphs that a topology's name or file gives, before they are validated and get mixing weights."""
 
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import networkx as nx
 
-from decentral.errors import Notice
+from decentral.errors import Notice, find_stack_level
 from decentral.topology.edge_links import FAULT, LINK_ATTRIBUTES
 from decentral.topology.files.file_graph import FileGraph, list_attributes, merge_parallel_edges
+from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.link_keys import LinkKeys
 from decentral.topology.node_labels import number_graphs, number_turn
 
@@ -66,6 +68,32 @@ def simplify_graphs(
         graphs.append(graph)
     remarks += [Notice(f"{raw.source}: {link_note}")] if link_note else []
     return replace(raw, graphs=graphs, warnings=remarks)
+
+
+def prepare_graphs(
+    raw: RawTopology, nodes: int, *, keeps_partial_links: bool = False, warns: bool = True
+) -> list[nx.Graph]:
+    """Simplify and validate graphs that need no mixing weights, and then issue the notices of what has changed.
+
+    Args:
+        keeps_partial_links: as for `simplify_graphs`.
+        warns: False to issue no notices.
+
+    Returns:
+        One connected graph, or the turns of a cycle, which need not be connected. With a `turn_graph`, the result is
+        the one graph that has all links.
+
+    Raises:
+        ConfigError: a graph is invalid, or the keys `bandwidth` or `latency` do not fit it.
+    """
+    raw = simplify_graphs(raw, nodes, keeps_partial_links=keeps_partial_links)
+    if raw.turn_graph is not None or len(raw.graphs) == 1:
+        graphs = [validate_graph(raw.graphs[0], nodes, raw.source)]
+    else:
+        graphs = [validate_turn(graph, nodes, raw.source) for graph in raw.graphs]
+    for notice in raw.warnings if warns else ():
+        warnings.warn(notice, stacklevel=find_stack_level())
+    return graphs
 
 
 def _attach_links(graph: nx.Graph, raw: RawTopology, keeps_partial: bool) -> tuple[nx.Graph, str, frozenset[str]]:

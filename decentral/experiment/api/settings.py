@@ -22,10 +22,9 @@ from decentral.config.topology import LISTED_EDGES
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
 from decentral.topology.edge_links import FAULT
-from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.link_keys import BANDWIDTH, LATENCY, LinkKeys, take_link_keys
 from decentral.topology.node_labels import GIVEN, count_nodes, list_turns
-from decentral.topology.raw_topology import RawTopology, simplify_graphs
+from decentral.topology.raw_topology import RawTopology, prepare_graphs
 
 ExperimentSource = str | PathLike[str] | Mapping[str, Any] | LoadedExperiment
 """An experiment file, a mapping with its keys, or what `load` returned."""
@@ -94,13 +93,11 @@ def to_plain(value: Any, *, is_swept: bool = False) -> Any:
 
 def _list_edges(turns: Sequence[nx.Graph], link_keys: LinkKeys | None = None) -> dict[str, Any]:
     """Return the topology section of a networkx graph, or of several that apply in turn."""
-    nodes = count_nodes(turns)
-    raw = simplify_graphs(RawTopology(turns, GIVEN, link_keys=link_keys or {}), nodes, keeps_partial_links=True)
-    validate = validate_graph if len(turns) == 1 else validate_turn
-    graphs = [validate(graph, nodes, GIVEN) for graph in raw.graphs]
-    faults = [Notice(graph.graph[FAULT]) for graph in graphs if FAULT in graph.graph]
-    for notice in (*raw.warnings, *faults):
-        warnings.warn(notice, stacklevel=2)
+    raw = RawTopology(turns, GIVEN, link_keys=link_keys or {})
+    graphs = prepare_graphs(raw, count_nodes(turns), keeps_partial_links=True)
+    for graph in graphs:
+        if FAULT in graph.graph:
+            warnings.warn(graph.graph[FAULT], Notice, stacklevel=2)
     section: dict[str, Any] = {"name": LISTED_EDGES}
     if any(graph.is_directed() for graph in graphs):
         section["directed"] = True

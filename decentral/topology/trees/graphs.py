@@ -1,15 +1,13 @@
 """Reads the routes of a tree all-reduce from graphs, with the bandwidths and latencies that their edges carry."""
 
-import warnings
 from collections.abc import Sequence
 
 import networkx as nx
 
-from decentral.errors import ConfigError, find_stack_level
+from decentral.errors import ConfigError
 from decentral.topology.edge_links import read_edge_links
-from decentral.topology.graph_validation import validate_graph
 from decentral.topology.node_labels import GIVEN
-from decentral.topology.raw_topology import RawTopology, simplify_graphs
+from decentral.topology.raw_topology import RawTopology, prepare_graphs
 from decentral.topology.trees.routes import Routes
 
 
@@ -33,9 +31,7 @@ def read_graphs(graphs: RawTopology | Sequence[nx.Graph], nodes: int, *, warns: 
         raise ConfigError(
             f"{raw.source} is directed; spanning trees use each edge in both directions: give an undirected graph"
         )
-    raw = simplify_graphs(raw, nodes)
-    routes = Routes.of_graph(validate_graph(raw.graphs[0], nodes, raw.source))
-    for notice in raw.warnings if warns else ():
-        warnings.warn(notice, stacklevel=find_stack_level())
-    links = read_edge_links(raw.graphs[0])  # the validated graph has lost these attributes
+    (graph,) = prepare_graphs(raw, nodes, warns=warns)
+    routes = Routes.of_graph(graph)
+    links = read_edge_links(graph)
     return routes if links is None else routes.with_links(*links)
