@@ -22,6 +22,42 @@ MAX_NODES = 2000
 """Routing keeps a few numbers for each pair."""
 
 
+class RatedGraphs:
+    """Loads the graphs whose edges have bandwidths, each at most once.
+
+    Args:
+        nodes: required number of nodes.
+        folder: base of relative paths.
+    """
+
+    def __init__(self, nodes: int, folder: Path) -> None:
+        self._nodes = nodes
+        self._folder = folder
+        self._loaded: list[tuple[config.Topology, nx.Graph | None]] = []  # sections cannot be hashed
+
+    def load(self, topology: config.Topology | None) -> nx.Graph | None:
+        """Return a topology's graph if it is fixed, and any edge has a bandwidth, valid or not; otherwise None.
+
+        Its errors and notices are left to the method that uses the graph.
+        """
+        if topology is None or (topology.name in gallery.list_names() and BANDWIDTH not in topology.options):
+            return None
+        for known, graph in self._loaded:
+            if known == topology:
+                return graph
+        graph = self._read(topology)
+        self._loaded.append((topology, graph))
+        return graph
+
+    def _read(self, topology: config.Topology) -> nx.Graph | None:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                graph = _load_topology(topology, self._nodes, self._folder)
+        except ConfigError:
+            return None
+        return graph if nx.get_edge_attributes(graph, "rate") or FAULT in graph.graph else None
+
+
 def read_links(section: LinkSettings, nodes: int, folder: Path = Path()) -> LinkTable:
     """Return the links of a section: the edges of its graph, or else all pairs. Raises as `read_graph_links`."""
     return read_graph_links(section, nodes, folder) or section.read(nodes, folder)
@@ -37,12 +73,18 @@ def read_graph_links(section: LinkSettings, nodes: int, folder: Path = Path()) -
     return None if graph is None else section.read(nodes, folder, list_edge_links(section, graph))
 
 
-def find_network_graph(section: LinkSettings, nodes: int, folder: Path) -> nx.Graph | None:
-    """Return the graph that is a section's network; None if all pairs are links. Raises as `read_graph_links`."""
+def find_network_graph(
+    section: LinkSettings, nodes: int, folder: Path, rated: RatedGraphs | None = None
+) -> nx.Graph | None:
+    """Return the graph that is a section's network; None if all pairs are links. Raises as `read_graph_links`.
+
+    Args:
+        rated: the graphs that the caller may have loaded already.
+    """
     if section.network == ALL_PAIRS or nodes == 1 or (section.network is None and section.has_own_links):
         return None
     if section.network is None:
-        graph = load_rated_graph(section.topology, nodes, folder)
+        graph = (rated or RatedGraphs(nodes, folder)).load(section.topology)
         if graph is None or not _is_fully_rated(graph):
             return None
     else:
@@ -61,21 +103,6 @@ def find_network_graph(section: LinkSettings, nodes: int, folder: Path) -> nx.Gr
 def name_network(section: LinkSettings) -> str:
     """Return the name in tables of the graph that is a section's network."""
     return _select_topology(section).short_name
-
-
-def load_rated_graph(topology: config.Topology | None, nodes: int, folder: Path) -> nx.Graph | None:
-    """Return a topology's graph if it is fixed, and any edge has a bandwidth, valid or not; otherwise None.
-
-    Its errors and notices are left to the method that uses the graph.
-    """
-    if topology is None or (topology.name in gallery.list_names() and BANDWIDTH not in topology.options):
-        return None
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            graph = _load_topology(topology, nodes, folder)
-    except ConfigError:
-        return None
-    return graph if nx.get_edge_attributes(graph, "rate") or FAULT in graph.graph else None
 
 
 def _is_fully_rated(graph: nx.Graph) -> bool:

@@ -15,7 +15,7 @@ from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.setup.graph_baselines import select_network
 from decentral.topology.edge_links import read_edge_links
-from decentral.topology.network_graph import find_network_graph, load_rated_graph
+from decentral.topology.network_graph import RatedGraphs, find_network_graph
 
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
 
@@ -30,11 +30,12 @@ def warn_unused_settings(
         compared: whether the command compares several methods, as `speedup` does.
         tunes: whether the command was given `--tune`.
     """
+    graphs = RatedGraphs(experiment.nodes, experiment.folder)
     lines = [*_unused_checkpoints(experiment, compared), *_unused_elsewhere(experiment, simulated)]
-    lines += _unused_topologies(experiment, compared, simulated)
-    lines += _unused_bandwidths(experiment, simulated)
+    lines += _unused_topologies(experiment, compared, simulated, graphs)
+    lines += _unused_bandwidths(experiment, simulated, graphs)
     if compared and simulated:
-        lines += _unused_in_simulated_comparison(experiment)
+        lines += _unused_in_simulated_comparison(experiment, graphs)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
     if compared and not simulated and experiment.transport.survive and experiment.transport.restarts:
@@ -117,7 +118,7 @@ def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
         yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
 
 
-def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool) -> Iterator[str]:
+def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool, graphs: RatedGraphs) -> Iterator[str]:
     """Yield a notice for each topology that no method uses. `compare` and `baselines` get them only in `speedup`."""
     methods = resolve_methods(experiment)
     for section in {id(method.topology): method.topology for method in methods}.values():
@@ -126,27 +127,27 @@ def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool) 
         # A plain name may be the default, or left from a method that has a graph: the user expects no effect.
         is_plain = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_plain and (compared or section is experiment.topology):
-            if section is experiment.topology and _is_network(experiment, simulated):
+            if section is experiment.topology and _is_network(experiment, simulated, graphs):
                 continue
             where = format_key_path(section.path)
             why = "nodes share one model, without a graph" if class_of(names[0]).communicates else "nodes send nothing"
             yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
 
 
-def _is_network(experiment: Experiment, simulated: bool) -> bool:
+def _is_network(experiment: Experiment, simulated: bool, graphs: RatedGraphs) -> bool:
     """Whether the experiment's own topology is the network of the run."""
     section = select_network(experiment, simulated=simulated)
     if section is None or section.network is not None:
         return section is not None and section.network == GRAPH
-    return find_network_graph(section, experiment.nodes, experiment.folder) is not None
+    return find_network_graph(section, experiment.nodes, experiment.folder, graphs) is not None
 
 
-def _unused_bandwidths(experiment: Experiment, simulated: bool) -> Iterator[str]:
+def _unused_bandwidths(experiment: Experiment, simulated: bool, graphs: RatedGraphs) -> Iterator[str]:
     """Yield a notice if the edges of the experiment's graph have bandwidths, and the run has another network."""
     section = select_network(experiment, simulated=simulated)
     if (section is None and not simulated) or (section is not None and section.network is not None):
         return
-    graph = load_rated_graph(experiment.topology, experiment.nodes, experiment.folder)
+    graph = graphs.load(experiment.topology)
     if graph is None:
         return
     unused = f"the bandwidths of {experiment.topology.short_name} set no times"
@@ -163,13 +164,13 @@ def _unused_bandwidths(experiment: Experiment, simulated: bool) -> Iterator[str]
             yield f"{unused}: {error}"
 
 
-def _unused_in_simulated_comparison(experiment: Experiment) -> Iterator[str]:
+def _unused_in_simulated_comparison(experiment: Experiment, graphs: RatedGraphs) -> Iterator[str]:
     """Yield notices of compared graphs whose bandwidths set no times, and of a baseline that nothing stands for."""
     clock = experiment.clock
-    is_all_pairs = clock is not None and find_network_graph(clock, experiment.nodes, experiment.folder) is None
+    is_all_pairs = clock is not None and find_network_graph(clock, experiment.nodes, experiment.folder, graphs) is None
     for topology in filter(None, (entry.topology for entry in experiment.compare)):
         is_other = topology.name != experiment.topology.name
-        if is_all_pairs and is_other and load_rated_graph(topology, experiment.nodes, experiment.folder) is not None:
+        if is_all_pairs and is_other and graphs.load(topology) is not None:
             yield (
                 f"the bandwidths of {topology.short_name} set no times, since all methods have one network; "
                 f"`clock.network: {topology.name}` makes it that graph"

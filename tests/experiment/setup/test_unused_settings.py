@@ -2,11 +2,13 @@
 
 import warnings
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.experiment.setup.unused_settings import warn_unused_settings
+from decentral.topology import gallery
 from tests.cli.conftest import SMALL
 
 
@@ -55,3 +57,12 @@ def test_no_notice_of_what_is_used(tmp_path: Path, simulated: bool) -> None:
     assert notices(tmp_path, ordinary, simulated=simulated) == []
     assert notices(tmp_path, ["algorithm=fedavg"], simulated=simulated) == []  # topology is a required key
     assert notices(tmp_path, [REAL_SIZE, "algorithm=streaming"], simulated=simulated) == []
+
+
+def test_the_checks_load_a_graph_once(tmp_path: Path) -> None:
+    """Three checks ask whether the graph is the network, and a large file takes seconds to read."""
+    (tmp_path / "rated.csv").write_text("source,target,rate\n0,1,1e6\n1,2,1e6\n2,3,1e6\n")
+    overrides = ["nodes=4", "topology={name: ./rated.csv, weights: metropolis}", "algorithm=allreduce", "clock={}"]
+    with patch.object(gallery, "load_graphs", wraps=gallery.load_graphs) as load_graphs:
+        assert notices(tmp_path, overrides, simulated=True, compared=True) == []
+    assert load_graphs.call_count == 1
