@@ -23,7 +23,7 @@ def join(
 
     The node takes the model of a neighbor.
     """
-    from decentral.experiment.jobs.supervised import join_job
+    from decentral.experiment.jobs.newcomer import join_job
 
     joined, folder = join_job(run, node)
     if json:
