@@ -58,6 +58,11 @@ class MethodSection(Section):
         return not self.method.centralized or bool(self.method.sums_along_trees)
 
     @property
+    def needs_real_processes(self) -> bool:
+        """True if no simulator can run the method."""
+        return bool(self.method.needs_real_processes)
+
+    @property
     def mixing_class(self) -> type[Any]:
         """The class of the mixer, if the section names one, or else that of the method."""
         return (getattr(self, "mixer", None) or self).method

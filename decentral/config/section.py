@@ -69,6 +69,7 @@ class OwnCode(OpenSection):
 
     centralized: ClassVar[bool] = False
     has_topology: ClassVar[bool] = True
+    needs_real_processes: ClassVar[bool] = False
 
     name: str = Field(pattern=OWN_CODE_PATTERN)
     """`module:function`, importable from the experiment's folder or the current one."""

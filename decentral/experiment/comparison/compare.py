@@ -196,7 +196,7 @@ def compare_simulated(
 
 def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMethod]:
     """Return the methods that the simulator can run: all but DDP."""
-    return [method for method in candidates if method.algorithm.name != "ddp"]
+    return [method for method in candidates if not method.algorithm.needs_real_processes]
 
 
 def _compare_methods(

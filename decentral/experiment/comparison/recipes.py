@@ -2,11 +2,9 @@
 
 from statistics import mean
 
+from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.recipe import Recipe
 from decentral.experiment.setup.preparation import PreparedRun
-
-_ACCUMULATING = ("allreduce", "ddp", "powersgd", "tree-allreduce")
-"""Methods whose `every` counts the minibatches of one step."""
 
 
 def read_recipe(prepared: PreparedRun) -> Recipe:
@@ -16,7 +14,7 @@ def read_recipe(prepared: PreparedRun) -> Recipe:
     optimizer_momentum = group.get("momentum") or group.get("betas", [0.0])[0] or 0.0
     momentum, outer_momentum = prepared.algorithm.stepping_method.read_momenta(float(optimizer_momentum))
     sizes = prepared.experiment.batch_size
-    minibatches = getattr(section, "every", 1) if section.name in _ACCUMULATING else 1
+    minibatches = getattr(section, "every", 1) if _accumulates_gradients(section) else 1
     return Recipe(
         optimizer=prepared.method.optimizer.name.rpartition(".")[2],
         lr=prepared.method.optimizer.lr,
@@ -25,3 +23,11 @@ def read_recipe(prepared: PreparedRun) -> Recipe:
         batch_size=minibatches * (mean(sizes) if isinstance(sizes, list) else sizes),
         grows_batch=prepared.task.batch_policy is not None,
     )
+
+
+def _accumulates_gradients(section: Algorithm) -> bool:
+    """Whether a method averages gradients, so that its `every` counts the minibatches of one step."""
+    if not isinstance(section, MethodSection):
+        return False
+    method = section.method
+    return bool(method.uses_torch_ddp or getattr(method, "averages_gradients", False))
