@@ -43,11 +43,13 @@ class BatchOrder:
     def __init__(self, samples: int, batch_size: int, seed: int, node: int, device: torch.device = CPU) -> None:
         assert samples > 0
         self._device = device
-        self._samples, self._batch_size = samples, min(batch_size, samples)
-        self._seed, self._node = seed, node
-        self._epoch, self._order = -1, torch.empty(0, dtype=torch.int64, device="cpu")
-        self._drawn_epoch = -1
-        self._drawn = np.empty(0, dtype=np.int64)
+        self._samples = samples
+        self._batch_size = min(batch_size, samples)
+        self._seed = seed
+        self._node = node
+        self._epoch = -1
+        self._drawn = np.empty(0, dtype=np.int64)  # the permutation of that epoch
+        self._on_device: Tensor | None = None  # the same as a tensor, once one is needed; on the CPU a view
 
     @property
     def batch_size(self) -> int:
@@ -66,31 +68,36 @@ class BatchOrder:
 
     def choose(self, number: int) -> Tensor:
         """Return the indices `(b,)` of a batch among the node's samples."""
-        epoch, position = divmod(number, self.per_epoch)
         if self.is_full:
             return torch.arange(self._samples, device=self._device)
-        start = position * self._batch_size
-        return self._permutation(epoch)[start : start + self._batch_size]
+        epoch, positions = self._locate(number)
+        return self._permutation(epoch)[positions]
 
     def choose_on_host(self, number: int) -> NDArray[np.int64]:
         """Return what `choose` does as an array, which takes a tenth of the time."""
         if self.is_full:
             return np.arange(self._samples)
+        epoch, positions = self._locate(number)
+        return self._draw_permutation(epoch)[positions]
+
+    def _locate(self, number: int) -> tuple[int, slice]:
+        """Return the epoch of a batch, and its positions in that epoch's permutation."""
         epoch, position = divmod(number, self.per_epoch)
         start = position * self._batch_size
-        return self._draw_permutation(epoch)[start : start + self._batch_size]
+        return epoch, slice(start, start + self._batch_size)
 
     def _draw_permutation(self, epoch: int) -> NDArray[np.int64]:
-        if epoch != self._drawn_epoch:
+        if epoch != self._epoch:
             self._drawn = build_generator(self._seed, self._node, f"epoch {epoch}").permutation(self._samples)
-            self._drawn_epoch = epoch
+            self._on_device = None
+            self._epoch = epoch
         return self._drawn
 
     def _permutation(self, epoch: int) -> Tensor:
-        if epoch != self._epoch:
-            self._order = torch.from_numpy(self._draw_permutation(epoch)).to(self._device)
-            self._epoch = epoch
-        return self._order
+        drawn = self._draw_permutation(epoch)
+        if self._on_device is None:
+            self._on_device = torch.from_numpy(drawn).to(self._device)
+        return self._on_device
 
 
 class Batches:
@@ -103,15 +110,21 @@ class Batches:
         seed: seed of the run.
         node: this node.
         order: another order than the default.
+
+    Attributes:
+        inputs, targets: the samples, which may be replaced by equal tensors, as `JointBatches` does.
+        order: chooses the samples of each batch.
     """
 
     def __init__(
         self, inputs: Tensor, targets: Tensor, batch_size: int, seed: int, node: int, order: BatchOrder | None = None
     ) -> None:
         assert len(inputs) == len(targets), (len(inputs), len(targets))
-        self._inputs, self._targets = inputs, targets
-        self._order = order or BatchOrder(len(inputs), batch_size, seed, node, inputs.device)
-        self._seed, self._node = seed, node
+        self.inputs = inputs
+        self.targets = targets
+        self.order = order or BatchOrder(len(inputs), batch_size, seed, node, inputs.device)
+        self._seed = seed
+        self._node = node
         self.taken = 0
 
     def integer_seed(self, purpose: str) -> int:
@@ -123,14 +136,14 @@ class Batches:
 
     def gather(self, number: int) -> Pair:
         """Return the batch of this number, without counting it as taken."""
-        if self._order.is_full:
-            return self._inputs, self._targets
-        chosen = self._order.choose(number)
-        return self._inputs.index_select(0, chosen), self._targets.index_select(0, chosen)
+        if self.order.is_full:
+            return self.inputs, self.targets
+        chosen = self.order.choose(number)
+        return self.inputs.index_select(0, chosen), self.targets.index_select(0, chosen)
 
     def load_in_parts(self) -> Iterator[Pair]:
         """Yield all samples in their own order."""
-        yield self._inputs, self._targets
+        yield self.inputs, self.targets
 
 
 class JointBatches:
@@ -141,13 +154,13 @@ class JointBatches:
     """
 
     def __init__(self, batches: Sequence[Batches]) -> None:
-        self._orders = [own._order for own in batches]
-        self._inputs = torch.cat([own._inputs for own in batches])
-        self._targets = torch.cat([own._targets for own in batches])
-        self._starts = np.cumsum([0, *(len(own._inputs) for own in batches)])
+        self._orders = [own.order for own in batches]
+        self._inputs = torch.cat([own.inputs for own in batches])
+        self._targets = torch.cat([own.targets for own in batches])
+        self._starts = np.cumsum([0, *(len(own.inputs) for own in batches)])
         for own, start, end in zip(batches, self._starts, self._starts[1:], strict=False):
-            own._inputs = self._inputs[start:end]
-            own._targets = self._targets[start:end]
+            own.inputs = self._inputs[start:end]
+            own.targets = self._targets[start:end]
 
     def get_batch_size(self, node: int) -> int:
         """Return the number of samples in a node's minibatches."""

@@ -108,7 +108,7 @@ def test_a_shift_goes_with_every_partition(tmp_path, partition):
         inputs, targets = plain.samples(node)
         assert torch.equal(shifted.samples(node)[0], shifted.shift.transform_training(inputs, node))
         assert torch.equal(shifted.samples(node)[1], targets)
-        assert torch.equal(shifted.build_batches(node)._inputs, shifted.samples(node)[0])
+        assert torch.equal(shifted.build_batches(node).inputs, shifted.samples(node)[0])
         chosen = torch.tensor([3, 1])
         assert torch.equal(shifted.samples(node, chosen)[0], shifted.samples(node)[0][chosen])
         assert shifted.test_inputs(node) is None
