@@ -6,12 +6,14 @@ save, at the end of an epoch, and when a callback of any rank has asked for one 
 epochs only keep its loop running. `job_events.py` gives the callbacks the job's events in their place.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator
 from math import ceil
 from typing import Any, cast
 
 from transformers import DefaultFlowCallback
 
+from decentral.integrations.loop.data.epochs import Standing
 from decentral.integrations.loop.data.feed import UNKNOWN_LENGTH
 from decentral.integrations.loop.wrapped_model import WrappedModel
 
@@ -19,8 +21,8 @@ MOST_LAG = 3
 """Steps by which a rank's `global_step` may trail the job's. So a fast rank leaves out none, and a slow one jumps."""
 
 
-class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
-    """Takes the place of the callback that decides when to log, evaluate, save and stop.
+class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
+    """Takes the place of the callback that decides when to log, evaluate, save and stop; see `build_job_steps`.
 
     Args:
         loader: has the rank's batches.
@@ -37,8 +39,6 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._feed = self._epochs.feed
         self._loader = loader
         self._epoch_steps = epoch_steps
-        self._counts_batches = not wrapped.replica.works_on_request
-        self._endless_batches = self._feed.iterate_endlessly()
         self._part: Generator[int, None, None] | None = None
         self._nodes = len(wrapped.world.starting_nodes)  # as many as make one step of the Trainer
         self._step_batches = self._nodes
@@ -69,16 +69,13 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._step_batches = self._nodes * args.gradient_accumulation_steps
         if step and not (feed.position.is_restored or (has_position if feed.is_common else feed.has_loaded)):
             self._guess_position(step, args.gradient_accumulation_steps)
-        standing = self._epochs.meet()
-        if self._counts_batches:
-            start = max(step - standing.used // self._step_batches, 0)
-            # Nodes use a few batches more than a step stands for. With another number of nodes, steps count anew.
-            self._begin_epoch(standing.epoch, saved_start if 0 <= saved_start - start <= MOST_LAG else start)
-        else:
-            epoch, steps = divmod(step, self._epoch_steps or UNKNOWN_LENGTH)
-            self._begin_epoch(epoch, step - steps)
+        self._begin_first_epoch(step, saved_start, self._epochs.meet())
         self._step = self._met_step = self._logged_step = self._first_step = state.global_step = step
         self._loop.convert_step = self._estimate_step
+
+    @abstractmethod
+    def _begin_first_epoch(self, step: int, saved_start: int, standing: Standing) -> None:
+        """Begin the epoch of the step at which training starts; by a checkpoint, that epoch began at `saved_start`."""
 
     def _guess_position(self, step: int, accumulation: int) -> None:
         """Go to where DDP is in its data at a step, for a checkpoint that has no position."""
@@ -91,14 +88,11 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         if self._part is None and not self._loop.has_ended:
             self._part = cast("Generator[int, None, None]", self._begin_part(args, state))
             self._advance()
-        if self._part is None:
-            return []
-        if not self._counts_batches:
-            return [next(self._endless_batches) for _ in range(count)]
-        if not (batches := self._feed.take(count)):  # another node was quicker to take the last one
-            self._loop.expect_skipped_pass()
-        self._own_steps += bool(batches)
-        return batches
+        return [] if self._part is None else self._take_from_feed(count)
+
+    @abstractmethod
+    def _take_from_feed(self, count: int) -> list[Any]:
+        """Return up to `count` batches for a step within a part."""
 
     def _begin_part(self, args: Any, state: Any) -> Iterator[int]:
         """Return the passes up to the next step at which the Trainer evaluates, saves, ends an epoch or stops."""
@@ -106,17 +100,11 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         periods = [steps for kind, steps in strategies if kind == "steps" and steps > 0]
         planned = [(self._met_step // period + 1) * period for period in periods]
         self._end = int(min(state.max_steps, self._epoch_end, *planned))
-        optimizers: list[Any] = [self._wrapped.optimizer]
-        if not self._counts_batches:
-            end = self._met_job_step + self._end - self._met_step
-            return self._loop.iterate_open_part(end, self._scheduler, optimizers)
-        standing = self._epochs.standing
-        assert standing is not None
-        batches = (self._end - self._epoch_start) * self._step_batches - standing.used
-        steps = max(ceil(batches / (standing.nodes * args.gradient_accumulation_steps)), 1)
-        if self._end == self._epoch_end and self._wrapped.replica.is_asynchronous:
-            steps = UNKNOWN_LENGTH  # until the batches are used up
-        return self._epochs.iterate_passes(steps, self._scheduler, optimizers)
+        return self._iterate_to_end(args.gradient_accumulation_steps, [self._wrapped.optimizer])
+
+    @abstractmethod
+    def _iterate_to_end(self, accumulation: int, optimizers: list[Any]) -> Iterator[int]:
+        """Return the passes up to the next planned meeting, for steps of `accumulation` batches."""
 
     @property
     def _epoch_end(self) -> int:
@@ -134,14 +122,15 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
 
     def _estimate_step(self, job_step: int) -> int:
         """Return the Trainer's step for a step of the method. Only a meeting can tell that it has reached the end."""
-        standing = self._epochs.standing
-        pace = standing.nodes / self._nodes if standing is not None and self._counts_batches else 1
-        step = self._met_step + int(max(job_step - self._met_job_step, 0) * pace)
+        step = self._met_step + int(max(job_step - self._met_job_step, 0) * self._pace)
         return max(min(step, self._end - 1), self._met_step)
 
+    @property
+    @abstractmethod
+    def _pace(self) -> float:
+        """Steps of the Trainer for one step of the method."""
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if not self._counts_batches:
-            self._own_steps += self.is_in_part
         self._advance()
         before = self._step
         self.has_ended_epoch = False
@@ -161,13 +150,7 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         rows = self._epochs.gather("steps", [self._step, self._loop.job_step])
         shown_step = max(step for step, _ in rows)
         job_step = min(step for _, step in rows)  # a node may come back for a later round
-        if self._counts_batches:
-            standing = self._epochs.meet()
-            self.has_ended_epoch = not standing.left
-            step = self._count_step(standing.used)
-        else:
-            step = min(self._met_step + job_step - self._met_job_step, self._end)
-            self.has_ended_epoch = step == self._epoch_end
+        step = self._count_step(job_step)
         is_new = max(step, shown_step) > self._met_step
         self._step = self._met_step = state.global_step = max(step, shown_step)
         self._met_job_step = job_step
@@ -182,20 +165,13 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
             control.should_training_stop = True
             control.should_save |= is_new and args.save_strategy == "steps"
 
-    def _count_step(self, used: int) -> int:
-        """Return the step at a meeting at which the nodes have used so many batches of the epoch."""
-        if not self.has_ended_epoch:
-            return min(self._epoch_start + used // self._step_batches, self._end, self._epoch_end - 1)
-        step = self._epoch_end if self._epoch_steps else self._epoch_start + ceil(used / self._step_batches)
-        if step > self._end:  # a planned meeting comes first, in a part without batches
-            self.has_ended_epoch = False
-        return min(step, self._end)
+    @abstractmethod
+    def _count_step(self, job_step: int) -> int:
+        """Return the Trainer's step at a meeting, given the method's step, and set `has_ended_epoch`."""
 
     def begin_next_epoch(self) -> None:
         """Go on to the next epoch, at a meeting. A checkpoint of this step then resumes there."""
         self._begin_epoch(self._epoch + 1, self._step)
-        if self._counts_batches:
-            self._epochs.begin_epoch(self._epoch)
 
     def _begin_epoch(self, epoch: int, start: int) -> None:
         self._epoch = epoch
@@ -219,3 +195,85 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
             self._part.close()
             self._part = None
         self._loop.convert_step = int
+
+
+class _StepsByBatches(JobSteps):
+    """A step of the Trainer stands for as many batches as under DDP, whichever nodes have used them."""
+
+    def _begin_first_epoch(self, step: int, saved_start: int, standing: Standing) -> None:
+        start = max(step - standing.used // self._step_batches, 0)
+        # Nodes use a few batches more than a step stands for. With another number of nodes, steps count anew.
+        self._begin_epoch(standing.epoch, saved_start if 0 <= saved_start - start <= MOST_LAG else start)
+
+    def _take_from_feed(self, count: int) -> list[Any]:
+        if not (batches := self._feed.take(count)):  # another node was quicker to take the last one
+            self._loop.expect_skipped_pass()
+        self._own_steps += bool(batches)
+        return batches
+
+    def _iterate_to_end(self, accumulation: int, optimizers: list[Any]) -> Iterator[int]:
+        standing = self._epochs.standing
+        assert standing is not None
+        batches = (self._end - self._epoch_start) * self._step_batches - standing.used
+        steps = max(ceil(batches / (standing.nodes * accumulation)), 1)
+        if self._end == self._epoch_end and self._wrapped.replica.is_asynchronous:
+            steps = UNKNOWN_LENGTH  # until the batches are used up
+        return self._epochs.iterate_passes(steps, self._scheduler, optimizers)
+
+    @property
+    def _pace(self) -> float:
+        standing = self._epochs.standing
+        return 1 if standing is None else standing.nodes / self._nodes
+
+    def _count_step(self, job_step: int) -> int:  # noqa: ARG002
+        standing = self._epochs.meet()
+        used = standing.used
+        self.has_ended_epoch = not standing.left
+        if not self.has_ended_epoch:
+            return min(self._epoch_start + used // self._step_batches, self._end, self._epoch_end - 1)
+        step = self._epoch_end if self._epoch_steps else self._epoch_start + ceil(used / self._step_batches)
+        if step > self._end:  # a planned meeting comes first, in a part without batches
+            self.has_ended_epoch = False
+        return min(step, self._end)
+
+    def begin_next_epoch(self) -> None:
+        super().begin_next_epoch()
+        self._epochs.begin_epoch(self._epoch)
+
+
+class _StepsOfMethod(JobSteps):
+    """A step of the Trainer is the method's own step, since a node works only when a job or a token reaches it."""
+
+    def __init__(self, wrapped: WrappedModel, loader: Any, epoch_steps: int | None) -> None:
+        super().__init__(wrapped, loader, epoch_steps)
+        self._endless_batches = self._feed.iterate_endlessly()
+
+    def _begin_first_epoch(self, step: int, saved_start: int, standing: Standing) -> None:  # noqa: ARG002
+        epoch, steps = divmod(step, self._epoch_steps or UNKNOWN_LENGTH)
+        self._begin_epoch(epoch, step - steps)
+
+    def _take_from_feed(self, count: int) -> list[Any]:
+        return [next(self._endless_batches) for _ in range(count)]
+
+    def _iterate_to_end(self, accumulation: int, optimizers: list[Any]) -> Iterator[int]:  # noqa: ARG002
+        end = self._met_job_step + self._end - self._met_step
+        return self._loop.iterate_open_part(end, self._scheduler, optimizers)
+
+    @property
+    def _pace(self) -> float:
+        return 1
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._own_steps += self.is_in_part
+        super().on_step_end(args, state, control)
+
+    def _count_step(self, job_step: int) -> int:
+        step = min(self._met_step + job_step - self._met_job_step, self._end)
+        self.has_ended_epoch = step == self._epoch_end
+        return step
+
+
+def build_job_steps(wrapped: WrappedModel, loader: Any, epoch_steps: int | None) -> JobSteps:
+    """Return the callback that counts steps in the way that suits the method; the arguments are those of `JobSteps`."""
+    kind = _StepsOfMethod if wrapped.replica.works_on_request else _StepsByBatches
+    return kind(wrapped, loader, epoch_steps)

@@ -12,7 +12,7 @@ from transformers.trainer_utils import has_length
 from decentral.integrations.loop import job
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.integrations.trainers.job_events import JobEvents
-from decentral.integrations.trainers.job_steps import JobSteps
+from decentral.integrations.trainers.job_steps import JobSteps, build_job_steps
 from decentral.integrations.trainers.shuffles import divide_as_nodes_go, seed_sampler
 from decentral.patches.trainer_methods import wrap_method
 
@@ -65,7 +65,7 @@ class OwnPace:
         if wrapped is not None and (wrapped.replica.has_own_pace or job.survives()):
             callbacks = self._trainer.callback_handler.callbacks
             place = next(place for place, callback in enumerate(callbacks) if isinstance(callback, DefaultFlowCallback))
-            callbacks[place] = self.steps = JobSteps(wrapped, self._loader, self._epoch_steps)
+            callbacks[place] = self.steps = build_job_steps(wrapped, self._loader, self._epoch_steps)
             self._events = JobEvents(self._trainer, wrapped, self.steps)
 
     def end(self) -> None:
