@@ -98,6 +98,8 @@ RENAMED = {
     "integrations.loop.steps.rounds": "integrations.loop.replica",
     "integrations.loop.steps.round_progress": "integrations.loop.replica",
     "integrations.loop.ddp.plain_rounds": "integrations.loop.ddp.ddp_replica",
+    "experiment.training.hosted_stack": "experiment.training.simulated_nodes",
+    "experiment.training.module_passes": "experiment.training.hosted_rank",
     "training.data": "data.dataset",
     "experiment.training.deferred_evaluation": "experiment.training.asynchronous_evaluation",
     "simulator.surviving": "runtime.simulator.surviving_rounds",

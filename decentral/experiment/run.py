@@ -5,7 +5,7 @@ objectives, and then share `_train_and_evaluate`. The callers record the results
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -50,13 +50,14 @@ from decentral.experiment.tracing.recording import TraceSettings, record_timelin
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.ddp import HostedDDP, ddp_group
 from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.hosted_rank import HostedRank
 from decentral.experiment.training.hosted_share import host_share
-from decentral.experiment.training.hosted_stack import HostedStack
 from decentral.experiment.training.loop import EvaluateFunction, align_clocks_before, train
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
 from decentral.experiment.training.segments import read_progress
 from decentral.experiment.training.shared_faults import share_faults
+from decentral.experiment.training.simulated_nodes import SimulatedNodes, StackedNodes
 from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
@@ -106,7 +107,7 @@ def simulate(
         with wrap_user_errors(prepared):
             peers = {node: prepared.build_peer(node) for node in objectives}
             pass_nodes = choose_pass_nodes(prepared)
-            host = HostedNodes if pass_nodes == 1 else partial(HostedStack, pass_nodes=pass_nodes)
+            host = SimulatedNodes if pass_nodes == 1 else partial(StackedNodes, pass_nodes=pass_nodes)
             hosted = host(prepared.algorithm, driver, peers, objectives)
             return _train_and_evaluate(prepared, hosted, observe, policy)
 
@@ -227,35 +228,32 @@ def wrap_user_errors(prepared: PreparedRun) -> Iterator[None]:
 @contextmanager
 def _host_node(
     world: World, epoch: int, prepared: PreparedRun, driver: RankDriver, objective: Objective, timeline: Timeline | None
-) -> Iterator[HostedNodes]:
+) -> Iterator[HostedRank]:
     """Yield this process's node, ready to train: traced if there is a timeline, slowed down if it is a straggler."""
-    node = world.rank
-    tracer = None
     straggler = prepared.build_straggler(world.rank)
     algorithm = prepared.algorithm
     if timeline is not None:
         algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
-        tracer = StepTracer(timeline)
-    peers = {node: prepared.build_peer(node)}
-    objectives = {node: objective}
-    if prepared.is_ddp:
-        communication = prepared.build_communication(world, epoch)
-        with ddp_group(world.job, epoch, has_averager=communication.takes_averager) as averager, closing(communication):
-            communication.averager = averager
+    peer = prepared.build_peer(world.rank)
+    with ExitStack() as stack:
+        if prepared.is_ddp:
+            communication = prepared.build_communication(world, epoch)
+            group = ddp_group(world.job, epoch, has_averager=communication.takes_averager)
+            communication.averager = stack.enter_context(group)
             communication.straggler = straggler
-            yield HostedDDP(
-                algorithm, driver, peers, objectives, tracer=tracer, communication=communication, timeline=timeline
-            )
-        return
-    hosting: AbstractContextManager[HostedNodes] = nullcontext(HostedNodes(algorithm, driver, peers, objectives))
-    if world.ranks.size > 1:
-        hosting = host_share(world, epoch, algorithm, driver, peers[node], objective)
-    with wrap_user_errors(prepared), hosting as hosted:
-        gradient = hosted.gradient or objective.gradient
+            stack.callback(communication.close)
+            hosted: HostedRank = HostedDDP(algorithm, driver, peer, objective, communication)
+        else:
+            stack.enter_context(wrap_user_errors(prepared))
+            if world.ranks.size > 1:
+                hosted = stack.enter_context(host_share(world, epoch, algorithm, driver, peer, objective))
+            else:
+                hosted = HostedRank(algorithm, driver, peer, objective)
         if timeline is not None:
-            gradient = TracedGradient(objective, timeline, gradient)
-        hosted.gradient = gradient if straggler is None else straggler.slow_gradient(gradient)
-        hosted.tracer = tracer
+            hosted.gradient = TracedGradient(objective, timeline, hosted.gradient)
+            hosted.tracer = StepTracer(timeline)
+        if straggler is not None and not prepared.is_ddp:
+            hosted.gradient = straggler.slow_gradient(hosted.gradient)
         yield hosted
 
 

@@ -29,7 +29,7 @@ from decentral.interface.peer import Computation, Effect, LossAndGradient, Mix, 
 from decentral.interface.resets import NEVER, ResetLog, ResetPhase
 from decentral.runtime import pieces
 from decentral.runtime.coordination.reports import Activity
-from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
+from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
@@ -74,7 +74,6 @@ class Node:
         waits_since: `monotonic()` when the node began to communicate; None while it does not communicate.
         waited_s: seconds spent in communication so far.
         is_prepared: whether `prepare` has been called for the next step.
-        after_change: called when `run_step` or `drain` may have changed the model.
     """
 
     is_guarded = True
@@ -106,7 +105,6 @@ class Node:
         self.is_prepared = False
         self.is_in_segment = False
         self.is_timed = False
-        self.after_change: Callable[[], None] = lambda: None
         self._must_resume = False  # whether the method's `resume` is due before the next segment
         self.ranks = NodeRanks()
         self.guard = NoGuard()
@@ -183,19 +181,6 @@ class Node:
         if isinstance(result, LossAndGradient):
             self.guard.check_gradient(result.gradient)
         return self._advance(result)
-
-    def run_step(self, gradient: GradientFunction) -> Tensor:
-        """Take a whole step with a function that answers its requests; return the loss `()`."""
-        try:
-            request = self.begin()
-            while request is not None:
-                request = self.answer(request.ask(gradient))
-        except BaseException as error:
-            self.abort(error)
-            raise
-        self.after_change()
-        assert self.loss is not None
-        return self.loss
 
     def withdraw(self) -> None:
         """Give up the step under way; the next `begin` starts it again."""
@@ -297,7 +282,6 @@ class Node:
             self._end_segment()
             self._count_segment()
             self.guard.watch()
-        self.after_change()
 
     def _end_segment(self) -> None:
         assert not self.is_running

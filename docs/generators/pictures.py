@@ -95,16 +95,15 @@ def draw_fine_tuning(path: Path, _: Path) -> None:
 
 def draw_step(path: Path, _: Path) -> None:
     boxes: dict[str, Any] = {
-        "loop": (0, 1, "integrations/", "your loop:\noptimizer.step()"),
-        "experiment": (0, 0, "experiment/", "a YAML file,\nwith data/"),
-        "node": (1, 0.5, "runtime/node", "begin, answer"),
-        "method": (2, 0.5, "algorithms/", "step: update rule,\nmixer, compression/"),
-        "driver": (3, 0.5, "runtime/drivers", "weights from\ntopology/"),
-        "transport": (4, 1, "runtime/transport", "shared memory, TCP,\ngloo, MPI, NCCL"),
-        "simulator": (4, 0, "runtime/simulator", "virtual time"),
+        "watcher": (0, 1, "Watcher", "your loop:\noptimizer.step()"),
+        "experiment": (0, 0, "HostedRank", "the loop of\nan experiment"),
+        "replica": (1, 0.5, "Replica", "one model\non one rank"),
+        "node": (2, 0.5, "Node", "runs the method's\nupdate rule, mixer"),
+        "driver": (3, 0.5, "RankDriver", "exchanges with\nthe neighbors"),
+        "links": (4, 0.5, "links", "shared memory, TCP,\ngloo, MPI, NCCL"),
     }
-    arrows = [("loop", "node", "gradient"), ("experiment", "node", ""), ("node", "method", "runs")]
-    arrows += [("method", "driver", "awaits"), ("driver", "transport", ""), ("driver", "simulator", "")]
+    arrows = [("watcher", "replica", "step"), ("experiment", "replica", ""), ("replica", "node", "gradient")]
+    arrows += [("node", "driver", "Mix"), ("driver", "links", "model")]
     figure = Figure(figsize=(8.6, 2), layout="constrained")
     axes = figure.add_subplot(xlim=(-0.42, 4.45), ylim=(-0.5, 1.5))
     style = {"ha": "center", "va": "center", "fontsize": 8}

@@ -117,7 +117,8 @@ def test_traced_and_slowed_ranks_answer_them(
 
 def test_the_spans_of_a_computation_without_a_loss_are_in_order(tmp_path: Path) -> None:
     task, timeline = prepare(tmp_path).task, Timeline(0)
-    traced = TracedGradient(task.build_objective(0), timeline)
+    objective = task.build_objective(0)
+    traced = TracedGradient(objective, timeline, objective.gradient)
     traced(task.initial_vector())
     CountSamples(task.initial_vector()).ask(traced)
     assert [span.category for span in timeline.spans()] == ["forward", "backward"] * 2

@@ -13,10 +13,9 @@ from torch.optim import Optimizer
 
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import HostedDDP
-from decentral.experiment.training.module_passes import ModulePasses
 from decentral.experiment.training.objective import Objective
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.rank import RankDriver
 
 Step = Callable[[int], object]
 """Runs one step; the argument is its round."""
@@ -37,20 +36,30 @@ def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: An
     model = DistributedDataParallel(objective.module, **settings)
     if hook is not None:
         model.register_comm_hook(None, hook)
-    passes = ModulePasses(objective, local.constructor(model.parameters(), **local.options))
-    return lambda _round: passes.run(model).step_optimizer(), do_nothing
+    optimizer = local.constructor(model.parameters(), **local.options)
+
+    def step(_round: int) -> None:
+        inputs, targets = objective.batches.next()
+        with objective.precision.autocast(inputs.device):
+            loss = objective.loss(model(inputs), targets)
+        objective.precision.run_backward(loss)
+        objective.finish_gradients()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return step, do_nothing
 
 
 def build_ddp_method(
-    prepared: PreparedRun, driver: Driver, communication: DDPCommunication
+    prepared: PreparedRun, driver: RankDriver, communication: DDPCommunication
 ) -> tuple[StepAndFinish, str | None]:
     """Build the step of an experiment's method that runs by DDP; return it with the transport of its gradients."""
     (node,) = driver.hosted_nodes
-    peers = {node: prepared.build_peer(node)}
-    objectives = {node: _build_objective(prepared, node)}
-    hosted = HostedDDP(prepared.algorithm, driver, peers, objectives, communication=communication)
-    timed = hosted.build({node: prepared.task.initial_vector()})[node]
-    return (lambda _round: hosted.run_step(timed), do_nothing), communication.transport
+    hosted = HostedDDP(
+        prepared.algorithm, driver, prepared.build_peer(node), _build_objective(prepared, node), communication
+    )
+    hosted.build({node: prepared.task.initial_vector()})
+    return (lambda _round: hosted.run_step(), do_nothing), communication.transport
 
 
 def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndFinish:

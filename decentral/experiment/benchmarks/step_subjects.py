@@ -21,10 +21,11 @@ from decentral.experiment.prediction.plan import bytes_per_round
 from decentral.experiment.run import build_driver
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import ddp_group
-from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.hosted_rank import HostedRank
 from decentral.integrations.loop.session import Session
 from decentral.runtime.ddp.ddp_communication import describe_torch_backend
-from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
+from decentral.runtime.drivers.driver import all_reduce_bytes
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 
 BARE = "bare computation"
@@ -41,7 +42,7 @@ class Subject:
     finish: Callable[[], None] = do_nothing
     bytes_per_step: float | None = None
     transport: str | None = None  # what carries its messages, if the driver does not know it
-    driver: Driver | None = None
+    driver: RankDriver | None = None
 
 
 def select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only: Collection[str]) -> list[str]:
@@ -89,7 +90,7 @@ def build_subjects(
     for method in ddp_methods:
         communication = stack.enter_context(closing(method.build_communication(world, 2 + prepared.index(method))))
         communication.averager = averager
-        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), communication)
+        step_and_finish, transport = build_ddp_method(method, cast(RankDriver, subjects[BARE].driver), communication)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend(world.compute_device) if baselines else None
     for name in baselines:
@@ -132,11 +133,11 @@ def _build_method_subject(stack: ExitStack, world: World, prepared: PreparedRun,
     node = world.rank
     objective = replace(prepared.task, batch_policy=None).build_objective(world.rank)
     driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
-    hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})
+    hosted = HostedRank(prepared.algorithm, driver, prepared.build_peer(node), objective)
     (timed,) = hosted.build({node: prepared.task.initial_vector()}).values()
 
     def step(round: int) -> None:
         timed.round = round
-        hosted.run_step(timed)
+        hosted.run_step()
 
     return Subject(step, driver.synchronize, bytes_per_round(prepared, prepared.busiest_node), driver=driver)

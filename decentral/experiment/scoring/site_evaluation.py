@@ -21,9 +21,9 @@ from decentral.experiment.local_training.unused_parameters import skip_unused_pa
 from decentral.experiment.results.comparison import Scores, SiteResult
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import TrainingSchedule, train
 from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
+from decentral.experiment.training.simulated_nodes import SimulatedNodes
 from decentral.experiment.training.task import Task
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
@@ -83,7 +83,7 @@ class SiteEvaluator:
         algorithm = skip_unused_parameters(Alone(local=prepared.optimizer_factory), task)
         objective = task.build_objective(node)
         peer = replace(prepared.plan, algorithm=algorithm, topology=None, nodes=1).build_peer(0, task.layout, 1.0)
-        hosted = HostedNodes(algorithm, LockstepDriver([objective.gradient]), {0: peer}, {0: objective})
+        hosted = SimulatedNodes(algorithm, LockstepDriver([objective.gradient]), {0: peer}, {0: objective})
         try:
             models = train(hosted, task.initial_vector(), TrainingSchedule(rounds, rounds), lambda *_: None, None)
         except DivergedError:

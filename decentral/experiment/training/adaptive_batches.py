@@ -17,7 +17,7 @@ from decentral.data.minibatches import Minibatches
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.local_problem import LossFunction
-from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
+from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Computation, Gradient, Peer, RepeatedGradient
 from decentral.optim.batch_scaling import compute_lr_factor
 from decentral.optim.batch_sizes import BatchSizeController, DiveBatch, NormTest
@@ -161,8 +161,8 @@ class AdaptiveBatches:
             agreed = await agree(algorithm, peer.row(turn), peer.nodes, self.wanted, state.x.device)
         self.resize(agreed)
         if self.policy.lr_rule is not None:
-            assert isinstance(state.local, FlatOptimizer)
-            self.set_learning_rate(state.local.factory, state.local.optimizer, peer.round)
+            local: Any = state.local  # a `FlatOptimizer` or a `ModuleOptimizer`
+            self.set_learning_rate(local.factory, local.optimizer, peer.round)
         return await open_step(algorithm, state, peer)
 
     def state_dict(self) -> dict[str, Tensor]:

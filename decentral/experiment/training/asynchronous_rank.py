@@ -18,6 +18,7 @@ from typing import Any
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.experiment.training.asynchronous_evaluation import AsynchronousEvaluation, ModelSnapshot
 from decentral.experiment.training.asynchronous_training import AsynchronousTraining
+from decentral.experiment.training.hosted_rank import HostedRank
 from decentral.experiment.training.kept_snapshots import KeptSnapshots
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.segments import SegmentPolicy
@@ -40,6 +41,7 @@ class RankTraining(AsynchronousTraining):
     """
 
     _driver: RankDriver
+    _hosted: HostedRank
 
     def __init__(
         self,
@@ -96,7 +98,7 @@ class RankTraining(AsynchronousTraining):
     def _prepare_step(self) -> None:
         """Rejoin, start a segment and take snapshots, as far as that is due before a step."""
         node = self._node
-        if node.prepare():  # the node has come back, with a neighbor's progress
+        if self._hosted.prepare(node):  # the node has come back, with a neighbor's progress
             self._segments.number = node.segment
             self._ended_s[self._number] = node.elapsed_s
         if not node.is_in_segment:
@@ -118,7 +120,7 @@ class RankTraining(AsynchronousTraining):
         with suppress(TimeOverError):
             while decide(self._has_step(node, self._driver.now_s()) and not self._stop_for_meeting()):
                 self._schedule.on_round(node.round)
-                loss = self._hosted.run_step(node)
+                loss = self._hosted.run_step()
                 self._record_step(self._number, loss, decide(self._driver.now_s()))  # the rate may follow this time
                 self._prepare_step()
 
@@ -127,7 +129,7 @@ class RankTraining(AsynchronousTraining):
         if self._node.ranks.size > 1 and self._node.ranks.is_first and self._has_rows_left:
             self._idle_snapshot = self._copy_node()
         with suppress(ExcludedNodeError):
-            self._node.drain()
+            self._hosted.replica.drain()
 
     def _stop_for_meeting(self) -> bool:
         """Call a meeting or answer a call, if there is a reason; return whether the node stops for it now."""
@@ -175,7 +177,7 @@ class RankTraining(AsynchronousTraining):
             yield
             return
         hosted = self._hosted
-        gradient = hosted.gradient or hosted.objectives[self._number].gradient
+        gradient = hosted.gradient
 
         def compute(*arguments: Any) -> object:
             answer = gradient(*arguments)

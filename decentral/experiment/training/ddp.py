@@ -1,95 +1,94 @@
 """Runs the methods `ddp` and `tree-allreduce` of experiments on real processes, by PyTorch's DDP.
 
-`ddp_group` opens torch's process group, and `HostedDDP` lets the usual training loop step a `DDPNode`. When that node
-asks for a gradient, `ModulePasses` runs the forward and backward pass.
+`ddp_group` opens torch's process group, and `HostedDDP` runs the forward and backward passes through torch's DDP.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass, replace
 from typing import ClassVar
 
-import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.experiment.training.hosted_nodes import HostedNodes
-from decentral.experiment.training.module_passes import ModulePasses
-from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.hosted_rank import HostedRank
+from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.snapshot import Snapshot
-from decentral.experiment.training.traced_objective import TracedGradient
-from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.local_problem import Batch
+from decentral.interface.peer import Peer
 from decentral.patches.error_texts import is_about_unused_parameters
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.groups.run_group import get_timeout_s, open_run_group
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
-from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.link_errors import describe_connection_error
 from decentral.runtime.transport.links import BrokenLinkError
 
 
-@dataclass(kw_only=True)
-class HostedDDP(HostedNodes):
-    """Hosts the one `DDPNode` of this process.
+class HostedDDP(HostedRank):
+    """Hosts the `DDPReplica` of this process. In a node of several ranks, DDP averages over all ranks of the job."""
 
-    DDP trains the parameters of the objective's module directly. The node's flat vector `x` is only a copy of them,
-    which `read_models` refreshes. In a node of several ranks, DDP averages over all ranks of the job.
-    """
-
-    communication: DDPCommunication
-    timeline: Timeline | None = None
+    replica: DDPReplica
     mixes: ClassVar[bool] = False
 
-    @property
-    def transports(self) -> frozenset[str]:
-        return frozenset({str(self.communication.transport)})
+    def __init__(
+        self,
+        algorithm: Algorithm,
+        driver: RankDriver,
+        peer: Peer,
+        objective: Objective,
+        communication: DDPCommunication,
+    ) -> None:
+        super().__init__(algorithm, driver, peer, objective)
+        self._communication = communication
 
-    def _build_node(self, number: int, start: Tensor) -> Node:
-        objective = self.objectives[number]
-        local = self.algorithm.local
-        assert isinstance(local, TorchOptimizerFactory)
-        module = objective.module
-        optimizer = local.constructor(module.parameters(), **local.options)
-        # Give the node the module's optimizer, whose learning rates it sets, in place of a new optimizer for `x`.
-        algorithm = replace(self.algorithm, local=replace(local, constructor=lambda *_, **__: optimizer))
-        trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
-        node.connect(self.communication, module)
-        passes = ModulePasses(objective, optimizer, self.ranks)
-        node.tracer = self.tracer
-        if objective.adaptive_batches is not None:
-            node.register_step_hook(objective.adaptive_batches.step)
+    def _list_optimized(self) -> list[nn.Parameter]:
+        return [*self._objective.module.parameters()]  # checkpoints count the frozen ones too
 
-        def run_passes(*_: object) -> BackwardPass:
-            with node.accumulate():
-                return passes.run(node.model)
+    def _build_replica(self, algorithm: Algorithm, peer: Peer) -> DDPReplica:
+        peer.layout = self._local.model.layout
+        replica = DDPReplica(algorithm, self._local, peer, self.driver, self._communication)
+        replica.node.connect(self._communication, self._objective.module)
+        self._local.rounds_per_step = self._communication.every
+        self._local.before_update = self._objective.finish_gradients  # which clips the mean of all minibatches
+        return replica
 
-        self.gradient = run_passes if self.timeline is None else TracedGradient(objective, self.timeline, run_passes)
-        return node
+    def _open_steps(self, node: Node, objective: Objective) -> None:
+        """Register no hook, with which a step would cost more than with torch's DDP alone."""
 
-    def run_step(self, node: Node) -> Tensor:
-        straggler = self.communication.straggler
+    def run_step(self) -> Tensor:
+        self._objective.begin_step(self.replica.round // self._communication.every)
+        straggler = self._communication.straggler
         with nullcontext() if straggler is None else straggler.slow_step():
-            return super().run_step(node)
+            return super().run_step()
 
-    def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
-        return {n: node.x.copy_(flat_parameters(self.objectives[n].module)) for n, node in nodes.items()}
+    def _backpropagate(self, at: Tensor, batch: Batch, *, is_extra: bool) -> Tensor:
+        objective = self._objective
+        replica = self.replica
+        own_batch, weight = self._slice(batch)
+        if objective.sparsity is not None:  # it derives the weights of this step from `at`
+            replica.read_weights()
+        with replica.node.accumulate():
+            loss = objective.backpropagate(at, own_batch, is_extra=is_extra, weight=weight, wrapper=replica.node.model)
+        objective.observe_batch()
+        if objective.sparsity is not None:
+            replica.model.point_at(at)
+        return loss
+
+    def _clear_gradients(self) -> None:
+        if not self.replica.keeps_gradients:
+            super()._clear_gradients()
+
+    def read_model(self, node: Node) -> Tensor:
+        self.replica.read_weights()  # DDP steps the parameters, and not the vector
+        return node.x
 
     def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
-        self.read_models({node.peer.node: node})
+        self.replica.read_weights()
         return super().capture(node, round, seconds, progress)
-
-    @torch.no_grad()
-    def _restore_state(self, node: Node, snapshot: Snapshot) -> None:
-        super()._restore_state(node, snapshot)
-        objective = self.objectives[node.peer.node]
-        for block in objective.layout:
-            objective.module.get_parameter(block.name).copy_(block.of(node.x))
-        assert isinstance(node, DDPNode)
-        node.restore_gradients()
 
 
 @contextmanager

@@ -1,9 +1,9 @@
 """Builds, steps, reads and saves the nodes that one process trains, on behalf of the training loops.
 
-A real process hosts one node, and a simulator hosts all. `HostedDDP` and `HostedShare` are the variants for the DDP
-baseline and for a node of several ranks.
+A real process hosts one node (`hosted_rank.py`), and a simulator hosts all (`simulated_nodes.py`).
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -14,28 +14,23 @@ from torch import Tensor
 from decentral.experiment.training.first_rank import FirstRank
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.snapshot import SharedObjective, Snapshot, capture, restore
-from decentral.interface.absence import NO_LOSS
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.alignment import clone_vector
 from decentral.interface.peer import Peer
-from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator, Step
+from decentral.runtime.drivers.driver import Driver, Step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.node import Node, OpenStep
-from decentral.runtime.node_building import build_node
 from decentral.runtime.stored_vectors import page_out
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 @dataclass
-class HostedNodes:
+class HostedNodes(ABC):
     """Builds and steps the nodes of this process; the training loop keeps the `Node` objects that `build` returns.
 
     Args:
         peers: by node, the method's view of the graph.
         objectives: by node, the module and minibatches from which gradients are computed.
-        gradient: replaces the objective's `gradient` in a real process, for example to time it. A simulator has its own
-            gradient functions.
         tracer: records the steps on a timeline.
     """
 
@@ -43,7 +38,6 @@ class HostedNodes:
     driver: Driver
     peers: Mapping[int, Peer]
     objectives: Mapping[int, Objective]
-    gradient: GradientFunction | None = None
     tracer: StepTracer | None = None
     nodes: Mapping[int, Node] = field(default_factory=dict, init=False, repr=False)  # once they are built
     mixes: ClassVar[bool] = True  # whether the nodes mix models, and so use the compiled sums of `interface/fused.py`
@@ -76,43 +70,40 @@ class HostedNodes:
         node = next(iter(self.nodes.values()), None)
         return {} if node is None else self.algorithm.read_statistics(node.state, node.peer)
 
+    @abstractmethod
     def _create_node(self, number: int, start: Tensor) -> Node:
-        """Construct a `Node` with its own copy of the initial model."""
-        peer = self.peers[number]
-        return build_node(self.algorithm, clone_vector(start, peer.layout), peer, self.driver)
+        """Return a node with its own copy of the initial model `start: (d,)`."""
 
     def _build_node(self, number: int, start: Tensor) -> Node:
         """Create a node, and connect it to its objective and the tracer."""
         node = self._create_node(number, start)
         objective = self.objectives[number]
+        if objective.adaptive_batches is not None:
+            node.register_step_hook(objective.adaptive_batches.step)
+        self._open_steps(node, objective)
+        if objective.sparsity is not None:
+            node.peer.resets.pruning = objective.sparsity.plan_pruning(start)
+        objective.keeps_clipped = self.algorithm.stepping_method.follows_clipping
+        node.tracer = self.tracer
+        node.shared["objective"] = SharedObjective(objective)
+        return node
+
+    def _open_steps(self, node: Node, objective: Objective) -> None:
+        """Let each step of a node begin by telling the objective its number."""
 
         def begin_objective_step(open_step: OpenStep, algorithm: Algorithm, state: State, peer: Peer) -> Step:
             objective.begin_step(peer.round)
             return open_step(algorithm, state, peer)
 
-        if objective.adaptive_batches is not None:
-            node.register_step_hook(objective.adaptive_batches.step)
         node.register_step_hook(begin_objective_step)
-        if objective.sparsity is not None:
-            node.peer.resets.pruning = objective.sparsity.plan_pruning(start)
-        objective.keeps_clipped = self.algorithm.stepping_method.follows_clipping
-        node.peer.pop_scaled_gradient = objective.pop_clipped
-        node.tracer = self.tracer
-        node.shared["objective"] = SharedObjective(objective)
-        return node
 
-    def run_step(self, node: Node) -> Tensor:
-        """Take a step of a real process's node; return its loss `()`."""
-        return node.run_step(self.gradient or self.objectives[node.peer.node].gradient)
+    def prepare(self, node: Node) -> bool:
+        """Get a node ready for its next step; return whether it has come back to the run, with another state."""
+        return node.prepare()
 
+    @abstractmethod
     def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
         """Take a step of each node; return the loss `()` of each node that is still alive afterwards."""
-        if not isinstance(self.driver, Simulator):
-            return {number: self.run_step(node) for number, node in nodes.items()}
-        losses = self.driver.advance({number: node.next_step() for number, node in nodes.items()}, round)
-        for number, node in nodes.items():
-            node.end_step(losses.get(number, NO_LOSS))
-        return losses
 
     def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
         """Return the model `(d,)` of each node."""

@@ -126,7 +126,7 @@ def train(
     while first_node.round < schedule.rounds:
         # Preparing makes nodes forget lost neighbors. That must happen before a checkpoint, which does not record
         # the neighbors that are still to be forgotten.
-        has_returned = _prepare_all(driver, nodes)
+        has_returned = _prepare_all(hosted, nodes)
         if is_initial_evaluation_due and not has_returned:
             evaluate({})
         round = first_node.round
@@ -166,10 +166,10 @@ def align_clocks_before(measure: EvaluateFunction, hosted: HostedNodes) -> Evalu
     return align if hosted.algorithm.passes_tokens and not hosted.algorithm.is_asynchronous else measure
 
 
-def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
+def _prepare_all(hosted: HostedNodes, nodes: Mapping[int, Node]) -> bool:
     """Bring back nodes that were left out, and prepare the next step; return whether this process has come back."""
-    driver.restore_nodes(nodes)
-    have_returned = [node.prepare() for node in nodes.values()]  # a list, so that `any` skips no node
+    hosted.driver.restore_nodes(nodes)
+    have_returned = [hosted.prepare(node) for node in nodes.values()]  # a list, so that `any` skips no node
     return any(have_returned)
 
 

@@ -1,10 +1,12 @@
 """Presents a node's module and minibatches as a function of one flat vector of parameters.
 
 Methods work on such vectors and never see the module. When a method awaits a gradient or another computation, the
-driver gets the answer from `Objective.gradient`.
+simulator gets the answer from `Objective.gradient`. A real rank leaves a minibatch's gradient in the parameters, by
+`Objective.backpropagate`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -17,6 +19,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.adaptive_batches import AdaptiveBatches
 from decentral.experiment.training.precision import FULL_PRECISION, Precision
 from decentral.experiment.training.sparsity import NodeSparsity, deploy_vector
+from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.interface.local_problem import Batch, LossFunction, ScaledGradient, UnlabeledSamples, use_evaluation_mode
 from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.interface.sample_weights import MAX_PASS_SIZE
@@ -45,6 +48,15 @@ def flat_parameters(module: nn.Module) -> Tensor:
 def find_clipping_factor(norm: Tensor, max_norm: float) -> Tensor:
     """Return the factor by which torch's `clip_grad_norm_` multiplies a gradient, for each of some norms."""
     return (max_norm / (norm + 1e-6)).clamp_(max=1)
+
+
+@contextmanager
+def explain_model_errors() -> Iterator[None]:
+    """Turn an error of the model or the loss within the context into a ConfigError of one line."""
+    try:
+        yield
+    except Exception as error:
+        raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
 
 
 class Objective:
@@ -87,6 +99,7 @@ class Objective:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._forward_seed = batches.integer_seed("forward") >> 1
         self._views = ParameterViews(self._parameters, self.layout)
+        self._flat_model: FlatModel | None = None  # takes the place of these views on a real rank
         self._addresses: list[int] = []  # of the parameters, when they last got a vector
         # Memory for the first, second, ... gradient of a step: the flat vector, and a view of it for each parameter.
         self._gradients: list[tuple[Tensor, list[Tensor]]] = []
@@ -113,18 +126,48 @@ class Objective:
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         """Return the loss `()` and gradient `(d,)` of the next minibatch at `at`, or the answer to `computation`."""
         answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
-        if self.adaptive_batches is not None:
-            self.adaptive_batches.observe(self.module)
+        self.observe_batch()
         if isinstance(answer, LossAndGradient):
-            factor = None
             if self.max_grad_norm is not None:
-                factor = find_clipping_factor(torch.linalg.vector_norm(answer.gradient), self.max_grad_norm)
-                answer.gradient.mul_(factor)
-            self.record_gradient(answer.gradient, factor)
+                self._clip_([block.of(answer.gradient) for block in self.layout], self.max_grad_norm)
+            self.record_gradient(answer.gradient, None)
         return answer
 
+    def observe_batch(self) -> None:
+        """Let adaptive batch sizes measure the last minibatch, while the module has the weights of its gradient."""
+        if self.adaptive_batches is not None:
+            self.adaptive_batches.observe(self.module)
+
+    def finish_gradients(self, unused: Collection[str] | None = None) -> None:
+        """Do to the parameters' `grad` after `backpropagate` what `gradient` does to its vector: unscale and clip it.
+
+        Args:
+            unused: if given, the parameters that have no gradient and are not named here get zeros.
+        """
+        self.observe_batch()
+        if unused is not None:
+            for parameter, block in zip(self._parameters, self.layout, strict=True):
+                if parameter.grad is None and block.name not in unused:
+                    parameter.grad = torch.zeros_like(parameter)
+        if self.max_grad_norm is None and self.precision.loss_scale == 1:
+            return
+        parts = [
+            parameter.new_zeros(()) if parameter.grad is None else parameter.grad for parameter in self._parameters
+        ]
+        self.precision.unscale_(parts)
+        if self.max_grad_norm is not None:
+            self._clip_(parts, self.max_grad_norm)
+
+    def _clip_(self, parts: list[Tensor], max_norm: float) -> None:
+        """Clip the gradients of all parameters, as torch's `clip_grad_norm_` does."""
+        norm = torch.nn.utils.get_total_norm([part.contiguous() for part in parts])
+        factor = find_clipping_factor(norm, max_norm)
+        torch._foreach_mul_(parts, factor)
+        if self.keeps_clipped:
+            self._clipped = ScaledGradient(parts, 1 / factor)
+
     def record_gradient(self, gradient: Tensor, factor: Tensor | None) -> None:
-        """Take note of a gradient `(d,)` that the method gets, which clipping has multiplied by `factor: ()`."""
+        """Take note of a gradient `(d,)` that the method gets; `factor: ()` is that of the caller's own clipping."""
         if factor is not None and self.keeps_clipped:
             self._clipped = ScaledGradient([gradient], 1 / factor)
         if self.on_gradient is not None:
@@ -176,35 +219,56 @@ class Objective:
     def differentiate(
         self, at: Tensor, batch: Batch, loss: LossFunction | None = None, *, is_extra: bool = False
     ) -> LossAndGradient:
-        penalty = None
-        if self.penalty and loss is None:
-            self._point_at(at)  # the dense weights: a pruned one stays 0, however far a penalty pushes it
-            penalty = self.penalty()
-        module = self.module_at(at)
-        keeps_statistics = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
-        statistics = copy_buffers(module) if keeps_statistics else {}
+        self._point_at(at)
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
         # Autograd accumulates straight into the flat vector. A parameter that is not contiguous needs a gradient with
         # its own strides, which autograd allocates and which is added to the vector below.
         for parameter, block in zip(self._parameters, blocks, strict=True):
             parameter.grad = block if parameter.is_contiguous() else None
-        # Dropout draws from torch's global generator, which other nodes use too: seed it by this node and batch.
-        with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
-            seed_generators(at.device, batch.seed)
-        try:
-            with self.precision.autocast(at.device):
-                value = (loss or self.loss)(module(batch.inputs), batch.targets)
-            self.precision.run_backward(value if penalty is None else value + penalty)
-        except Exception as error:
-            raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
+        with explain_model_errors():
+            value = self.backpropagate(at, batch, loss, is_extra=is_extra)
         for parameter, block in zip(self._parameters, blocks, strict=True):
             if parameter.grad is not None and not parameter.is_contiguous():
                 block.add_(parameter.grad)
         self.precision.unscale_([gradient])
+        return LossAndGradient(value, gradient)
+
+    def backpropagate(
+        self,
+        at: Tensor,
+        batch: Batch,
+        loss: LossFunction | None = None,
+        *,
+        is_extra: bool = False,
+        weight: float = 1,
+        wrapper: nn.Module | None = None,
+    ) -> Tensor:
+        """Add the gradient of a minibatch to the parameters' `grad`, times the `loss_scale`; return its loss `()`.
+
+        Args:
+            at: `(d,)`, the weights, which the parameters must hold. With sparsity they hold this step's afterwards.
+            loss: replaces the objective's loss and its regularizers.
+            is_extra: whether the module's running statistics stay as they are.
+            weight: multiplies the loss.
+            wrapper: runs the forward pass of the module, as torch's DDP does.
+        """
+        # At the dense weights: a pruned one stays 0, however far a penalty pushes it.
+        penalty = self.penalty() if self.penalty and loss is None else None
+        module = self.module if self.sparsity is None else self.module_at(at)
+        keeps_statistics = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
+        statistics = copy_buffers(module) if keeps_statistics else {}
+        # Dropout draws from torch's global generator, which other nodes use too: seed it by this node and batch.
+        with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
+            seed_generators(at.device, batch.seed)
+        with self.precision.autocast(at.device):
+            value = (loss or self.loss)((module if wrapper is None else wrapper)(batch.inputs), batch.targets)
+        if weight != 1:
+            value = value * weight
+        self.precision.run_backward(value if penalty is None else value + penalty)
         if statistics:
             restore_buffers(module, statistics)
-        return LossAndGradient(value.detach(), gradient)
+        return value.detach()
 
     def _allocate_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:
         """Return a new vector for a gradient, and a view of it for each parameter."""
@@ -216,8 +280,16 @@ class Objective:
         self._point_at(at if self.sparsity is None else self.sparsity.substitute(at, self.step))
         return self.module
 
+    def hold_parameters_by(self, model: FlatModel) -> None:
+        """From now on, give the parameters their values through the flat model of a `Replica`."""
+        self._flat_model = model
+
     def _point_at(self, vector: Tensor) -> None:
         """Make the parameters hold `vector: (d,)`, even if a forward pass has moved them, as an LSTM's may."""
+        if self._flat_model is not None:
+            self._flat_model.adopt_moved()
+            self._flat_model.point_at(vector)
+            return
         if self._addresses != self._list_addresses():
             self._views.release()
         self._views.point_at(vector)

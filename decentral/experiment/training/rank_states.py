@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.experiment.training.snapshot import RANK_PREFIX, Snapshot
-from decentral.runtime.node import Node
+from decentral.integrations.loop.replica import Replica
 from decentral.runtime.state_serialization import read_bytes, write_bytes
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
@@ -19,10 +19,10 @@ _SAVE = "a checkpoint"
 _LOAD = "the load of a checkpoint"
 
 
-def gather_states(node: Node) -> dict[str, Tensor]:
+def gather_states(replica: Replica) -> dict[str, Tensor]:
     """Return the state of each rank as a tensor of bytes on the first rank, and nothing on the others."""
-    ranks = node.ranks
-    saved = node.state_dict()
+    ranks = replica.ranks
+    saved = replica.state_dict()
     contents = [write_bytes({key: value for key, value in saved.items() if key != "algorithm"}, saved["algorithm"])]
     if not ranks.is_first:
         ranks.select((0, ranks.index)).gather_bytes(_SAVE, contents[0])
@@ -58,12 +58,12 @@ def scatter_snapshot(ranks: NodeRanks, snapshot: Snapshot | None) -> Snapshot | 
     return replace(received, tensors=received.tensors | {f"{RANK_PREFIX}{ranks.index}": own_state})
 
 
-def load_own_state(node: Node, snapshot: Snapshot) -> None:
-    """Give a rank's node its state of the method, if the snapshot has more than model and optimizer."""
-    state = snapshot.tensors.get(f"{RANK_PREFIX}{node.ranks.index}")
+def load_own_state(replica: Replica, snapshot: Snapshot) -> None:
+    """Give a rank its state of the method, if the snapshot has more than model and optimizer."""
+    state = snapshot.tensors.get(f"{RANK_PREFIX}{replica.ranks.index}")
     if state is not None:
         document, tensors = read_bytes(state.numpy().tobytes())
-        node.load_state_dict({**document, "algorithm": tensors})
+        replica.load_state_dict({**document, "algorithm": tensors})
 
 
 def _to_tensor(content: bytes) -> Tensor:

@@ -1,7 +1,7 @@
 """Record on a timeline how long a node's forward passes, backward passes and optimizer steps take.
 
-`run.py` wraps a node's gradient function and local optimizer in these when a run is traced, and `ddp.py` the passes of
-DDP. No result changes. The times are the host's: nothing here waits for a GPU to finish its work.
+`run.py` wraps a node's gradient function and local optimizer in these when a run is traced. No result changes.
+The times are the host's: nothing here waits for a GPU to finish its work.
 """
 
 from dataclasses import replace
@@ -40,15 +40,12 @@ class TracedGradient:
     The forward pass includes drawing the minibatch. The constructor replaces `objective.loss` by a `TimedLoss`.
     If a computation calls the loss several times, all up to the last call counts as forward. If it never does, all
     counts as backward.
-
-    Args:
-        gradient: the function to time, by default `objective.gradient`. DDP and nodes of several ranks have their own.
     """
 
-    def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction | None = None) -> None:
+    def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction) -> None:
         self._loss = TimedLoss(objective.loss)
         self._timeline = timeline
-        self._gradient = gradient or objective.gradient
+        self._gradient = gradient
         objective.loss = self._loss
 
     def __call__(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:

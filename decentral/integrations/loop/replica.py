@@ -180,21 +180,17 @@ class Replica:
             self._has_any_rank_acted = self.ranks.any("a step", not self._is_untouched)
         return self.is_running
 
-    def step(
-        self,
-        loss: Tensor | None = None,
-        closure: Closure | None = None,
-        *,
-        skip: bool = False,
-        clipped: ScaledGradient | None = None,
-    ) -> None:
+    def mark_clipped(self, clipped: ScaledGradient | None) -> None:
+        """Say by what the loop has divided the gradients of the next `step`; None if it has not clipped them."""
+        self._clipped = clipped
+
+    def step(self, loss: Tensor | None = None, closure: Closure | None = None, *, skip: bool = False) -> None:
         """Give the round the parameters' `grad`, and run it to its end or to its next request.
 
         Args:
             loss: `()`, the loss of the minibatch.
             closure: evaluates the loss again, for an optimizer such as LBFGS.
             skip: communicate, but leave this node's gradient out. If one rank of the node skips it, all do.
-            clipped: the gradients and what they were divided by, if the loop has clipped them.
 
         Raises:
             LostNeighborError: a neighbor failed or timed out.
@@ -208,7 +204,6 @@ class Replica:
         elif self._reads_gradient:
             self.model.write_gradient(gradient)
         loss = torch.zeros((), dtype=gradient.dtype, device="cpu") if loss is None else loss.detach()
-        self._clipped = clipped
         self.local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
         self.answer(LossAndGradient(loss, gradient))
 

@@ -2,7 +2,7 @@
 
 Training is not divided here: ranks that have the same parameters all keep the same optimizer state for them. The state
 is divided only when it is saved in a checkpoint or sent to another node, such as one that comes back to the job.
-`divide_optimizer` creates a `DividedOptimizer` for a wrapped training loop, and `HostedShare` for an experiment.
+`divide_optimizer` creates a `DividedOptimizer` for wrapped training loops and for experiments.
 """
 
 from collections.abc import Mapping

@@ -62,8 +62,6 @@ class SurvivingNode(Node):
         self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
         if self._health is not None:
             self._health.companions = cohort
-        if has_returned:
-            self.after_change()
         return has_returned
 
     def _rejoin(self) -> Return | None:

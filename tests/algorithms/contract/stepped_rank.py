@@ -14,8 +14,21 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
 from decentral.runtime.node_building import build_node
 from decentral.topology.topology import Topology
+
+
+def run_step(node: Node, gradient: GradientFunction) -> Tensor:
+    """Take a whole step of a node, with a function that answers its requests; return the loss `()`."""
+    try:
+        request = node.begin()
+        while request is not None:
+            request = node.answer(request.ask(gradient))
+    except BaseException as error:
+        node.abort(error)
+        raise
+    return node.loss
 
 
 class SteppedRank:
@@ -47,7 +60,7 @@ class SteppedRank:
         ((number, step),) = steps.items()
         self.node.round = round
         self.given.append(step)
-        return {number: self.node.run_step(self.gradient)}
+        return {number: run_step(self.node, self.gradient)}
 
     def run_asynchronous(self, run: AsynchronousRun) -> None:
         (number,), now_s = self.hosted_nodes, self.driver.now_s

@@ -13,6 +13,7 @@ from decentral.experiment.checkpoint.policy import Signals
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.interface.peer import LossAndGradient
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
@@ -26,11 +27,16 @@ SURVIVING: dict[str, Any] = {"transport": {"survive": True}, "optimizer": {"lr":
 
 
 def diverge_at_node_0(_: object, node: int) -> Any:
-    """Return a straggler that is not slow, but computes at NaN in the seventh step of node 0."""
+    """Return a straggler that is not slow, but computes NaN in the seventh step of node 0."""
     steps = count()
 
     def spoil(gradient: GradientFunction) -> GradientFunction:
-        return lambda x: gradient(x * torch.nan if (node, next(steps)) == (0, 6) else x)
+        def compute(x: torch.Tensor) -> Any:
+            answer = gradient(x)
+            is_due = (node, next(steps)) == (0, 6)
+            return LossAndGradient(x.sum() * torch.nan, x * torch.nan) if is_due else answer
+
+        return compute
 
     return SimpleNamespace(slow_gradient=spoil)
 

@@ -89,7 +89,7 @@ class DDPReducer:
         groups: GroupBuilder,
         *,
         always: bool,
-        may_average: Callable[[], bool],
+        may_average: Callable[[], bool] = lambda: True,
         ignored: Collection[str] = (),
         on_use: Callable[[], None] = lambda: None,
         on_begin: Callable[[], None] = lambda: None,

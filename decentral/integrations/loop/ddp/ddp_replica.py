@@ -12,7 +12,6 @@ from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserO
 from decentral.integrations.loop.replica import Replica
 from decentral.interface.absence import NO_LOSS
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.local_problem import ScaledGradient
 from decentral.interface.peer import Peer
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
@@ -82,14 +81,7 @@ class DDPReplica(Replica):
         """Say that DDP has begun to communicate for the round under way."""
         self._has_sent = True
 
-    def step(
-        self,
-        loss: Tensor | None = None,
-        closure: Closure | None = None,
-        *,
-        skip: bool = False,
-        clipped: ScaledGradient | None = None,  # noqa: ARG002  the optimizer gets the gradients as they are
-    ) -> None:
+    def step(self, loss: Tensor | None = None, closure: Closure | None = None, *, skip: bool = False) -> None:
         if not self.has_one_model:
             skip = self.ranks.any("a step", skip)
         self.step_count += 1

@@ -6,7 +6,7 @@ own, and are copied.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import reduce
 
@@ -212,12 +212,13 @@ class FlatModel:
         """Write the parameters' gradients to `out: (d,)`."""
         torch.cat([*self.iterate_block_gradients()], out=out)
 
-    def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
+    def step_with(self, gradient: Tensor, may_lack: Sequence[bool], update: Callable[[], None]) -> None:
         """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.
 
         Args:
             may_lack: for each parameter, whether it may lack a gradient. If so, and its block of `gradient` is all
                 zeros, its `grad` is None during the step, so that the optimizer skips it.
+            update: steps the optimizer.
         """
         original_gradients = [parameter.grad for parameter in self.parameters]
         blocks = [block.of(self.x) for block in self.layout] if self._steps_in_float32 else []
@@ -226,7 +227,7 @@ class FlatModel:
                 for parameter, block, is_optional in zip(self.parameters, self.layout, may_lack, strict=True):
                     grad = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
                     parameter.grad = None if is_optional and not grad.any() else wrap_shard(grad, parameter)
-                self._optimizer.step()
+                update()
         finally:
             for parameter, original_gradient in zip(self.parameters, original_gradients, strict=True):
                 parameter.grad = original_gradient

@@ -4,7 +4,7 @@ The ranks hold the same plain model, or the same shards under HSDP (FSDP with re
 share, a slice of the flat vector, with the other nodes, and gets the other slices from the other ranks of its node.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -112,7 +112,7 @@ class ModelShare(FlatModel):
     def iterate_block_gradients(self) -> Iterator[Tensor]:
         return (gradient[piece] for gradient, piece in zip(self.iterate_gradients(), self.share.pieces, strict=True))
 
-    def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
-        self._whole.step_with(self.share.assemble(gradient), may_lack)
+    def step_with(self, gradient: Tensor, may_lack: Sequence[bool], update: Callable[[], None]) -> None:
+        self._whole.step_with(self.share.assemble(gradient), may_lack, update)
         self._read_share()
         self.share.mark_changed()  # the copies may differ now: each rank derives `may_lack` from its own share

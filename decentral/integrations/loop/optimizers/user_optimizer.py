@@ -217,9 +217,18 @@ class UserOptimizer:
                 model.read_step()
             return
         self.check_no_closure("the algorithm")
-        has_overflowed = answer is not None and answer.has_overflowed
-        may_lack = [has_overflowed or parameter.grad is None for parameter in model.parameters]
-        model.step_with(gradient, self._list_never_used(gradient) if alike else may_lack)
+        model.step_with(gradient, self._list_optional(gradient, alike), self._update)
+
+    def _update(self) -> None:
+        """Step the optimizer with the gradients that the parameters have now."""
+        self._optimizer.step()
+
+    def _list_optional(self, gradient: Tensor, alike: bool) -> list[bool]:
+        """Return for each parameter whether the optimizer skips it if its block of `gradient: (d,)` is all zeros."""
+        if alike:
+            return self._list_never_used(gradient)
+        has_overflowed = self.answer is not None and self.answer.has_overflowed
+        return [has_overflowed or parameter.grad is None for parameter in self.model.parameters]
 
     def _list_never_used(self, gradient: Tensor) -> list[bool]:
         """Return for each parameter whether no node has had a gradient for it so far; all nodes get the same list."""
@@ -242,7 +251,7 @@ class UserOptimizer:
         unless the optimizer has changed the parameters or their gradients before.
         """
         if closure is None or not self._takes_closure:
-            self._optimizer.step()
+            self._update()
             return
         versions_at_loss = self._observe_parameters()
         is_first_call = True

@@ -214,7 +214,8 @@ class Watcher:
         if not skip:
             self._first_gradient.record(replica.model.iterate_gradients())
         self._find_resets(ResetPhase.BEFORE_STEP)
-        self._run(partial(replica.step, loss, closure, skip=skip, clipped=self.scaling.pop()))
+        replica.mark_clipped(self.scaling.pop())
+        self._run(partial(replica.step, loss, closure, skip=skip))
         while isinstance(replica.request, RepeatedGradient):
             self._run(partial(replica.answer, self._repeat_gradient(closure)))
         self._take_model_back()

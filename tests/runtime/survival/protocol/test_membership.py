@@ -21,6 +21,7 @@ from tests.algorithms.contract.directed import in_lockstep
 from tests.algorithms.contract.fixed_schedules import build_method
 from tests.algorithms.contract.problems import DIMENSION, LAYOUTS
 from tests.algorithms.contract.runs import peer_at
+from tests.algorithms.contract.stepped_rank import run_step
 from tests.runtime.survival.protocol.member_jobs import (
     FOR_EVER,
     PATIENCE_S,
@@ -132,7 +133,7 @@ def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str
         while node.round < job.last_round:
             node.prepare()
             job.rounds[world.rank] = node.round
-            node.run_step(compute_gradient)
+            run_step(node, compute_gradient)
             assert node.round < 400, job.lines
             if node.round % 5 == 0:
                 node.state_dict()

@@ -1,4 +1,4 @@
-"""Hosts the nodes of a simulation with `vectorize`, whose gradients are computed together."""
+"""Hosts all nodes of a simulation, whose driver answers the requests of their steps."""
 
 import gc
 from collections.abc import Mapping
@@ -8,16 +8,38 @@ from torch import Tensor
 
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.joint_gradients import JointGradients
+from decentral.interface.absence import NO_LOSS
+from decentral.interface.alignment import clone_vector
 from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.runtime.drivers.driver import Simulator
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.stacks import allocate_rows
 from decentral.runtime.node import Node
 from decentral.runtime.node_building import build_node
 
 
+class SimulatedNodes(HostedNodes):
+    """Builds and steps the nodes of a `Simulator`. `HostedNodes` documents the methods."""
+
+    def _create_node(self, number: int, start: Tensor) -> Node:
+        peer = self.peers[number]
+        peer.pop_scaled_gradient = self.objectives[number].pop_clipped
+        return build_node(self.algorithm, self._copy_start(number, start), peer, self.driver)
+
+    def _copy_start(self, number: int, start: Tensor) -> Tensor:
+        return clone_vector(start, self.peers[number].layout)
+
+    def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
+        assert isinstance(self.driver, Simulator)
+        losses = self.driver.advance({number: node.next_step() for number, node in nodes.items()}, round)
+        for number, node in nodes.items():
+            node.end_step(losses.get(number, NO_LOSS))
+        return losses
+
+
 @dataclass(kw_only=True)
-class HostedStack(HostedNodes):
-    """Nodes whose models are the rows of one matrix, and whose optimizers take fused steps.
+class StackedNodes(SimulatedNodes):
+    """The nodes under `vectorize`: their models are the rows of one matrix, and their optimizers take fused steps.
 
     Args:
         pass_nodes: largest number of nodes in one forward and backward pass.
@@ -35,8 +57,8 @@ class HostedStack(HostedNodes):
         self._rows = allocate_rows(len(starts), starts[0])
         return super().build(starts)
 
-    def _create_node(self, number: int, start: Tensor) -> Node:
-        return build_node(self.algorithm, self._rows[number].copy_(start), self.peers[number], self.driver)
+    def _copy_start(self, number: int, start: Tensor) -> Tensor:
+        return self._rows[number].copy_(start)
 
     def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
         # The coroutines of all nodes live as long as the round. The collector would take them for old objects, and scan
