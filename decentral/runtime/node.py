@@ -229,7 +229,7 @@ class Node:
         self.waits_since = began = monotonic()
         try:
             with self._rank.report_activity(Activity.WAITING):
-                return self._perform(effect)
+                return self._perform(effect)  # `RankDriver.answer`, behind the hooks of `register_effect_hook`
         finally:
             self.waited_s += monotonic() - began
             self.waits_since = None

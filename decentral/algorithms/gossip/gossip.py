@@ -191,33 +191,47 @@ class Gossip(Algorithm):
     async def step(self, state: GossipState, peer: Peer) -> Tensor:
         if isinstance(state, OverlapState):
             return await self._step_beside_exchange(state, peer)
-        (rule, mixer), x, period = self.parts, state.x, self.mixing_period
-        mixes = (peer.round + 1) % period == 0
+        rule, mixer = self.parts
+        x = state.x
+        mixes = (peer.round + 1) % self.mixing_period == 0
         # Count mixings, not rounds: if tau shared a factor with the schedule's period, some turns would never come.
-        turn = peer.round // period if mixes else LOCAL_STEP
-        overlaps = mixer.is_asynchronous or (mixes and self.overlapped_steps > 0)
-        mixes_last = mixes and not overlaps and self.order == "adapt-then-combine"
-        if overlaps:
-            pending = await mixer.start(state.mixer, x, peer, turn)
-        elif mixes and self.order == "combine-then-adapt":
+        turn = peer.round // self.mixing_period if mixes else LOCAL_STEP
+        if mixer.is_asynchronous or (mixes and self.overlapped_steps > 0):
+            return await self._step_while_mixing(state, peer, turn, mixes)
+        if mixes and self.order == "adapt-then-combine":
+            return await self._step_then_mix(state, peer, turn)
+        if mixes and self.order == "combine-then-adapt":
             await mixer.mix_(state.mixer, x, peer, turn)
         loss, gradient = await self.compute_gradient(x, peer)
-        is_piecewise = mixes_last and peer.mixes_in_pieces and type(mixer) is Exact
-        if is_piecewise and (work := rule.split_update(state, gradient)):
-            await Mix(x, peer.row(turn), work)
+        rule.update_(state, gradient, peer, mixes)
+        rule.observe(state, peer, mixes)
+        return loss
+
+    async def _step_then_mix(self, state: GossipState, peer: Peer, turn: int) -> Tensor:
+        rule, mixer = self.parts
+        loss, gradient = await self.compute_gradient(state.x, peer)
+        # Some rules can update a large model piece by piece while it is sent; that of dsgd cannot.
+        if peer.mixes_in_pieces and type(mixer) is Exact and (work := rule.split_update(state, gradient)):
+            await Mix(state.x, peer.row(turn), work)
             return loss
-        if overlaps:
-            pending = await mixer.wait(state.mixer, x, pending, peer, turn)
-            if mixer.has_jumped(pending):
-                rule.follow_jump(state)
-            peer.before_update()
+        rule.update_(state, gradient, peer, True)
+        await mixer.mix_(state.mixer, state.x, peer, turn)
+        rule.observe(state, peer, True)
+        return loss
+
+    async def _step_while_mixing(self, state: GossipState, peer: Peer, turn: int, mixes: bool) -> Tensor:
+        rule, mixer = self.parts
+        x = state.x
+        pending = await mixer.start(state.mixer, x, peer, turn)
+        loss, gradient = await self.compute_gradient(x, peer)
+        pending = await mixer.wait(state.mixer, x, pending, peer, turn)
+        if mixer.has_jumped(pending):
+            rule.follow_jump(state)
+        peer.before_update()
         # The step comes before the mixer's change: weight decay must use the point of the gradient.
         rule.update_(state, gradient, peer, mixes)
-        if overlaps:
-            peer.after_update()
-            await mixer.apply_(state.mixer, x, pending, peer, turn)
-        elif mixes_last:
-            await mixer.mix_(state.mixer, x, peer, turn)
+        peer.after_update()
+        await mixer.apply_(state.mixer, x, pending, peer, turn)
         rule.observe(state, peer, mixes)
         return loss
 
