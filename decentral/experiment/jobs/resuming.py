@@ -119,9 +119,10 @@ def agree_on_start(
         assert out is not None
         return out, resume_point
     checkpoints = world.meet("checkpoints", list_checkpoints(out, resume_point))
+    restarts = world.meet("restarts", count_restarts())  # each host counts its own, and torchrun's store may be new
     choice = ""
     if world.rank == 0:
-        continues = continues or (out is not None and count_restarts() > 0)
+        continues = continues or (out is not None and (world.follows_another or any(restarts.values())))
         folder, chosen = choose_run_folder(checkpoints.values(), experiment, out, resume_point, continues)
         choice = json.dumps([str(folder), chosen.checkpoint if chosen else None, read_start(folder)])
     name, checkpoint, start = json.loads(world.broadcast_text("start", choice))

@@ -99,6 +99,7 @@ class World:
         notify: called with each event, such as that of a node that fails or comes back.
         returns: whether this process joins a job that is already running. It then only reads what the other ranks
             agreed on at the start.
+        follows_another: at rank 0, whether torchrun has run an earlier attempt of the job.
         supervisors_store: the store in which supervisors agree on the job's end; None for a single rank.
         close: frees the port.
         keeper: the process that hosts `store`, if this rank has started one. The reference keeps that process alive.
@@ -125,6 +126,7 @@ class World:
     on_linked: Callable[[str], None] | None = None
     notify: Callable[[NodeEvent], None] = NodeEvent.log
     returns: bool = False
+    follows_another: bool = False
     supervisors_store: Store | None = None
     close: Callable[[], None] = lambda: None
     keeper: StoreKeeper | None = None
@@ -211,6 +213,7 @@ class World:
             backend=backend,
             compute_device=compute_device,
             returns=arrival.returns,
+            follows_another=arrival.follows_another,
             supervisors_store=arrival.supervisors_store,
             close=arrival.close,
             keeper=arrival.keeper,

@@ -2,5 +2,5 @@
 
 Begin with `arrival.py`, which leads a rank through these steps. Ranks meet at torch's store (`meeting.py`) or, under
 `survive`, at each other's endpoints (`endpoint_meeting.py`). `admission.py` then compares their experiments, and
-`link_address.py` chooses the network interface.
+`link_address.py` chooses the network interface. `attempts.py` keeps the restarts of torchrun apart.
 """

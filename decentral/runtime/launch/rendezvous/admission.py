@@ -78,7 +78,7 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
     if wait_for_keys(signed_store, [_PART], timeout_s, can_stop_waiting) or signed_store.check([_PART]):
         return select_part(signed_store, signed_store.get(_PART).decode())
     if not is_prepared(store):
-        raise _explain_absence(who, "node 0")
+        raise explain_absence(who, "node 0")
     job_has_secret = store.get(_HAS_SECRET) == b"yes"
     if not has_secret:
         fault = "no secret, and the job has one"
@@ -183,12 +183,13 @@ def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str
     try:
         return str(store.get(f"admission/{key}").decode())
     except StoreError as error:
-        raise _explain_absence(who, awaited, hint) from error
+        raise explain_absence(who, awaited, hint) from error
     finally:
         notice.cancel()
 
 
-def _explain_absence(who: str, awaited: str, hint: str = "") -> LostNeighborError:
+def explain_absence(who: str, awaited: str, hint: str = "") -> LostNeighborError:
+    """Return the error of `who`, which has waited in vain for `awaited` at the start of a job."""
     return LostNeighborError(
         f"{who} waited in vain for {awaited} at the start; check that all ranks run, with the same {SECRET_VARIABLE} "
         f"or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`){hint}"

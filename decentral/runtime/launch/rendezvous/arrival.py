@@ -42,6 +42,7 @@ class Arrival:
         close: frees the port, unless it belongs to the rank's supervisor.
         keeper: the process that hosts `store`, if this rank has started one.
         returns: whether the rank joins a job that is already running.
+        follows_another: at rank 0, whether torchrun has run an earlier attempt of the job.
     """
 
     store: Store
@@ -51,6 +52,7 @@ class Arrival:
     close: Callable[[], None]
     keeper: StoreKeeper | None = None
     returns: bool = False
+    follows_another: bool = False
 
 
 def find_supervisor(timeout_s: float) -> "SupervisorClient | None":
@@ -127,7 +129,15 @@ def arrive(
         return Arrival(meeting.store, supervisor.store, supervisor, link_address, _keep_port, meeting.keeper)
     link_address = choose_link_address(launched, transport, meeting)
     port = OwnPort(_choose_place(launched, transport, link_address), meeting.store)
-    return Arrival(meeting.store, meeting.store, port, link_address, port.close, meeting.keeper)
+    return Arrival(
+        meeting.store,
+        meeting.store,
+        port,
+        link_address,
+        port.close,
+        meeting.keeper,
+        follows_another=meeting.follows_another,
+    )
 
 
 def _arrive_at_replica(

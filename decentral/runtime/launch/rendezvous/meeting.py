@@ -14,8 +14,9 @@ from torch.distributed import Store, TCPStore, rendezvous  # type: ignore[attr-d
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
 from decentral.patches.error_texts import is_port_in_use
-from decentral.runtime.launch.launchers.detection import LaunchedRank, count_restarts
+from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
+from decentral.runtime.launch.rendezvous.attempts import enter_attempt
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.launch.rendezvous.stores import (
     StoreAddress,
@@ -32,7 +33,6 @@ from decentral.runtime.transport.media.interfaces import (
     list_outward_addresses,
 )
 from decentral.runtime.transport.media.mpi_context import MPIContext
-from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.store.timed_store import call_within
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
@@ -49,6 +49,7 @@ class Meeting(NamedTuple):
     store: Store
     host: str
     keeper: StoreKeeper | None = None  # the process that hosts the store, if this rank has started one
+    follows_another: bool = False  # at rank 0, whether the launcher has run an earlier attempt with this store
 
 
 def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
@@ -57,7 +58,10 @@ def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext |
     torchrun keeps its store when it restarts the ranks, and the addresses of the previous attempt must not be read.
     """
     meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MAX_RANKS_WITHOUT_KEEPER)
-    return meeting._replace(store=select_part(meeting.store, f"attempt/{count_restarts()}"))
+    if not uses_launcher_store():
+        return meeting
+    attempt = enter_attempt(meeting.store, launched.rank, launched.size, transport.connect_timeout_s)
+    return meeting._replace(store=attempt.store, follows_another=attempt.follows_another)
 
 
 def open_meeting(
