@@ -101,15 +101,31 @@ def _begin_worker(datasets: Sequence[Any], parent: int) -> None:
     global _datasets_of_worker
     _datasets_of_worker = datasets
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if sys.platform == "linux":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     torch.set_num_threads(1)  # threads of OpenMP do not survive a fork
     threading.Thread(target=_end_with_parent, args=(parent,), daemon=True).start()
 
 
 def _end_with_parent(parent: int) -> None:
-    while os.getppid() == parent:
-        time.sleep(PARENT_CHECK_S)
+    """End this worker when its parent is gone, or sends it SIGTERM.
+
+    A scheduler sends SIGTERM to all processes of a job, and the parent then needs its workers until its checkpoint.
+    """
+    while os.getppid() == parent and _wait_for_sender() != parent:
+        pass
     os._exit(1)
+
+
+def _wait_for_sender() -> int | None:
+    """Wait a moment for SIGTERM, and return the process that has sent it. Only Linux tells that."""
+    if sys.platform != "linux":
+        time.sleep(PARENT_CHECK_S)
+        return None
+    received = signal.sigtimedwait({signal.SIGTERM}, PARENT_CHECK_S)
+    return None if received is None else received.si_pid
 
 
 def _load_in_worker(part: int, indices: list[int], seed: int) -> Any:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from tests.data import datasets
 from tests.support.forking.process_tree import list_children
 from tests.support.ports import find_port
 
@@ -72,3 +73,10 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.communicate()
+
+
+def write_experiment_with_workers(folder: Path) -> None:
+    """Write `small.yaml`: two nodes, each with a worker that loads samples with random transforms."""
+    (folder / "sets.py").write_text(Path(datasets.__file__).read_text())
+    settings = "nodes: 2, batch_size: 8, data: 'sets:load', workers: 1, model: linear, algorithm: dsgd, topology: ring"
+    (folder / "small.yaml").write_text(f"{{name: small, {settings}}}")

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.cli.commands import finished, job, ranks, start, wait_for
+from tests.cli.commands import finished, job, ranks, start, wait_for, write_experiment_with_workers
 from tests.cli.conftest import Command
+from tests.support import mpirun
 from tests.support.forking.process_tree import list_alive, list_children
+from tests.support.ports import find_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -118,6 +120,32 @@ def test_one_rank_that_a_scheduler_ends_takes_all_to_the_same_checkpoint(droppin
         assert (folder / "run" / name).read_bytes() == (folder / "whole" / name).read_bytes()
 
 
+@pytest.mark.long
+@pytest.mark.unforked
+@pytest.mark.parametrize("survives", [False, True])
+@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
+def test_sigterm_to_a_job_script_leaves_a_checkpoint_of_ranks_with_loader_workers(
+    launcher: str, survives: bool, decentral: Command, tmp_path: Path
+) -> None:
+    """torchrun signals the workers too, which died of that. mpirun killed the ranks within their step of 0.5 s."""
+    write_experiment_with_workers(tmp_path)
+    settings = ("rounds=1000000", "evaluate_every=2", "least_gradient_s=0.5", f"transport.survive={survives}")
+    options = ["--with", launcher, "--ranks-per-host", "2", "--out", "run", *(f"-s{line}" for line in settings)]
+    assert decentral("launch", "small.yaml", *options).code == 0
+    environment = mpirun.environment() | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    command = ["bash", f"small.{launcher}.sh"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
+        try:
+            wait_for(tmp_path / "run" / "metrics.jsonl", 2, [process])
+        finally:
+            os.killpg(process.pid, signal.SIGTERM)
+        _, err = process.communicate(timeout=150)
+    assert CheckpointStore(tmp_path / "run").list_rounds(), err
+    assert process.returncode
+
+
 def test_a_damaged_file_ends_all_ranks_with_2(dropping: Path, decentral: Command) -> None:
     folder = dropping.parent
     overrides = (*LONG, "-s", "rounds=4", "-s", "checkpoint={every: 2}")
@@ -169,3 +197,66 @@ def test_torchrun_starts_a_job_again_that_goes_on_or_begins_anew(small: Path) ->
     assert "started again" not in said[99]
     assert "decentral: started again: the run goes on from round 10\n" in said[15], said[15]
     assert "run-5.attempt-1 has the last" in said[5], said[5]
+
+
+BUSY = """
+import os, signal, time
+from pathlib import Path
+from torch import nn
+
+class Failing(nn.Sequential):
+    steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        mark = Path(f"stopped-{os.environ['HOST_NUMBER']}")
+        if self.steps > 15 and not mark.exists():
+            mark.touch()
+            is_doomed = os.environ["RANK"] == os.environ["DOOMED"]
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # or torchrun would wait half a minute for the busy rank
+            time.sleep(1 if is_doomed else float(os.environ["BUSY_S"]))
+            os._exit(9)
+        return super().forward(x)
+
+def build():
+    return Failing(nn.Flatten(), nn.Linear(64, 10))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.unforked
+@pytest.mark.parametrize(("rendezvous", "doomed"), [("c10d", 0), ("c10d", 1), ("static", 0), ("static", 1)])
+def test_two_torchruns_meet_again_whichever_rank_has_failed(rendezvous: str, doomed: int, small: Path) -> None:
+    """Under c10d the host of the busy rank restarts without counting that, and the counts named the attempt."""
+    folder = small.parent
+    (folder / "failing.py").write_text(BUSY)
+    settings = ["model=failing:build", "nodes=2", "rounds=20", "checkpoint.every=10", "transport.connect_timeout_s=60"]
+    train = ["-m", "decentral", "train", small.name, *(f"-s{setting}" for setting in settings), "--out", "run"]
+    torchrun = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--nnodes=2",
+        "--max-restarts=1",
+        "--local-addr=127.0.0.1",
+    ]
+    torchrun += [f"--rdzv-backend={rendezvous}", f"--rdzv-endpoint=127.0.0.1:{find_port()}", "--rdzv-id=job"]
+    variables = {"DOOMED": str(doomed), "BUSY_S": "200" if rendezvous == "c10d" else "3", "OMP_NUM_THREADS": "1"}
+    hosts = [
+        subprocess.Popen(
+            [*torchrun, *([f"--node-rank={number}"] if rendezvous == "static" else []), *train],
+            cwd=folder,
+            env=os.environ | variables | {"HOST_NUMBER": str(number)},
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for number in range(2)
+    ]
+    try:
+        told = [host.communicate(timeout=250)[1] for host in hosts]
+    finally:
+        for host in hosts:
+            host.terminate()
+            host.wait()
+    assert [host.returncode for host in hosts] == [0, 0], told
+    assert "started again: the run goes on from round 10" in "".join(told)

@@ -24,6 +24,8 @@ _FILES_OF_A_LINK = 5
 _FILES_ON_MACOS = 10_240  # OPEN_MAX. macOS has a soft limit of 256, and may refuse to raise it to its infinite hard one
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
 
+CHECKPOINT_S = 110
+"""Seconds that an experiment's ranks have for a checkpoint after SIGTERM. Job scripts ask Slurm for 120."""
 STOP_S = 15.0
 """Seconds in which an interrupted command has to end."""
 IS_COMMAND_LINE = threading.Event()

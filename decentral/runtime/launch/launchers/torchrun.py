@@ -23,11 +23,13 @@ from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from decentral.errors import INTERRUPTED, LostNeighborError
 from decentral.runtime.atomic_write import replace_atomically
 from decentral.runtime.events import disable_logging
-from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.process_settings import CHECKPOINT_S, use_environment
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 _STORE_TIMEOUT_S = 60.0
+SHUTDOWN_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+"""After how many seconds torchrun kills the ranks to which it has passed on a signal; its default is 30."""
 
 
 class JobOutcome(NamedTuple):
@@ -40,6 +42,7 @@ class JobOutcome(NamedTuple):
 
 def start_ranks(nproc: int, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
     """Run `python -m decentral ARGUMENTS` as `nproc` ranks on this machine and wait for their end."""
+    environment = {SHUTDOWN_VARIABLE: os.environ.get(SHUTDOWN_VARIABLE, str(CHECKPOINT_S)), **environment}
     # Without torchrun's own messages: the ranks report their errors themselves.
     with disable_logging(), use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
         return _launch_ranks(nproc, arguments, logs)

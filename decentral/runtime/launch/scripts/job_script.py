@@ -14,6 +14,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError, suggest_name
+from decentral.runtime.launch.process_settings import CHECKPOINT_S
 
 NO_CONTROL = "must be printable text on one line"
 WORD = r"[A-Za-z0-9][A-Za-z0-9._-]*"
@@ -293,6 +294,7 @@ def _build_environment() -> Environment:
         keep_trailing_newline=True,
         autoescape=False,  # for HTML; the filters below quote for shell and YAML
     )
+    environment.globals["checkpoint_s"] = CHECKPOINT_S
     environment.filters |= {
         "sh": shlex.quote,
         "yaml": quote_yaml,

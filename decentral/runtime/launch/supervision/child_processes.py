@@ -39,12 +39,14 @@ def signal_rank(context: PContext, signal_number: int) -> None:
             os.killpg(pid, signal_number)
 
 
-def end_processes(contexts: Sequence[PContext], signal_number: int, poll_every_s: float) -> None:
-    """Send a signal to the processes of ranks, wait up to `END_S` for them to exit, and kill the rest."""
+def end_processes(
+    contexts: Sequence[PContext], signal_number: int, poll_every_s: float, patience_s: float | None = None
+) -> None:
+    """Send a signal to the processes of ranks, wait up to `patience_s` or `END_S` for their exit, and kill the rest."""
     for context in contexts:  # all at once, and only once: a second signal would disturb their exit
         signal_rank(context, signal_number)
         signal_rank(context, signal.SIGCONT)  # a stopped process would not see the first
-    deadline = monotonic() + END_S
+    deadline = monotonic() + (patience_s or END_S)
     while contexts and monotonic() < deadline:
         with suppress(SignalException):  # the launcher may end the job at the same time
             contexts = [context for context in contexts if poll_rank(context) is None]

@@ -23,7 +23,7 @@ from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.launch.nodes.counting import list_ranks, name_rank
-from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.process_settings import CHECKPOINT_S, use_environment
 from decentral.runtime.launch.supervision.child_processes import (
     END_S,
     describe_signal,
@@ -187,9 +187,16 @@ class Supervisor:
             self._handle_signal(signal_number)
             raise
         finally:
-            self._end([*self._running], signal_number)
+            is_preempted = signal_number == signal.SIGTERM and self._running and self._is_preempted(bool(leaving))
+            self._end([*self._running], signal_number, CHECKPOINT_S if is_preempted else None)
             for rank in leaving:
                 self._liveness.declare_dead(rank)
+
+    def _is_preempted(self, has_signal: bool) -> bool:
+        """Return whether SIGTERM, here or on the first host, ends the ranks of an experiment, which then save."""
+        cause = self._ending.read_cause()
+        has_signal = has_signal or (cause is not None and cause.exit_code == PreemptedError.exit_code)
+        return has_signal and not self._ending.read_rules().is_script
 
     def _handle_signal(self, signal_number: int) -> None:
         """End the job if a signal to this supervisor is meant for it. Otherwise only this supervisor's ranks leave."""
@@ -489,8 +496,8 @@ class Supervisor:
             self._note_loss(rank, how)
         self._end(ranks, signal.SIGKILL)
 
-    def _end(self, ranks: Sequence[int], signal_number: int) -> None:
+    def _end(self, ranks: Sequence[int], signal_number: int, patience_s: float | None = None) -> None:
         contexts = [self._running.pop(rank) for rank in ranks]
-        end_processes(contexts, signal_number, LOOK_EVERY_S)
+        end_processes(contexts, signal_number, LOOK_EVERY_S, patience_s)
         for rank in ranks:
             self._release(rank)

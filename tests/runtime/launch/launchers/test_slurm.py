@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from decentral.experiment.checkpoint.store import CheckpointStore
+from tests.cli.commands import write_experiment_with_workers
 from tests.cli.conftest import Command
 from tests.runtime.launch.launchers.slurm_fixture import slurm as slurm
 from tests.runtime.launch.launchers.slurm_lab import SlurmLab, wait_until
@@ -119,6 +121,34 @@ def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_nex
     assert "DUE TO TIME LIMIT" not in read_log(folder, job)
     slurm.run("scancel", job)
     wait_for_log(slurm, folder, following, "started again: the run goes on from round ")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("launcher", ["slurm-torchrun", "slurm-srun"])
+def test_a_run_with_loader_workers_reaches_its_time_limit_twice_and_ends_with_the_bits_of_a_whole_run(
+    slurm: SlurmLab, decentral: Command, tmp_path: Path, launcher: str
+) -> None:
+    """The signal ended the workers, and with them the ranks, before the checkpoint."""
+    write_experiment_with_workers(tmp_path)
+    script = write_script(decentral, launcher, *ENDLESS)
+    checkpoints = CheckpointStore(tmp_path / "run")
+    reached = 0
+    for first_line in ("round 0 ", "the run goes on from round "):
+        job = slurm.submit("--time=30", script, cwd=tmp_path)
+        wait_for_log(slurm, tmp_path, job, first_line)
+        bring_time_limit_near(slurm, job)
+        wait_until(lambda last=reached: max(checkpoints.list_rounds(), default=0) > last, 150, "there is a checkpoint")
+        slurm.run("scontrol", "update", f"JobId={job}", "EndTime=now")  # srun's ranks train on until the limit
+        slurm.wait_for_end(job)
+        assert "lack of memory" not in read_log(tmp_path, job)
+        reached = max(checkpoints.list_rounds())
+    rounds = ("-s", f"rounds={reached + 20}")
+    job = slurm.submit(write_script(decentral, launcher, *ENDLESS, *rounds, "--force"), cwd=tmp_path)
+    assert slurm.wait_for_end(job) == "COMPLETED", read_log(tmp_path, job)
+    assert len((tmp_path / "run" / "resumed.jsonl").read_text().splitlines()) == 2
+    assert decentral("simulate", "small.yaml", *rounds, "-s", "workers=0", "--out", "whole").code == 0
+    for name in MODELS:
+        assert (tmp_path / "run" / "models" / name).read_bytes() == (tmp_path / "whole" / "models" / name).read_bytes()
 
 
 @pytest.mark.parametrize(
