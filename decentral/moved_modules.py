@@ -37,7 +37,7 @@ MOVED = {
     "integrations.loop.watch": "integrations.loop.model.first_backward integrations.loop.optimizers.lone_parameters "
     "integrations.loop.optimizers.scaling_watch integrations.loop.optimizers.step_guard "
     "integrations.loop.state.load_detection integrations.loop.state.new_start integrations.loop.steps.batch_sizes "
-    "integrations.loop.steps.first_gradient runtime.reset_watch",
+    "integrations.loop.steps.first_gradient integrations.loop.steps.script_collectives runtime.reset_watch",
     "runtime.ddp": "training.ddp_communication training.ddp_shared_memory",
     "experiment": "api benchmarks chaos checkpoint prediction report results tracing training",
 }

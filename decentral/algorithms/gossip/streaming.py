@@ -45,8 +45,8 @@ class Streaming(StreamingMethod):
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
     """mu: Nesterov's momentum on a fragment's change between two averages; at most k / (k + 3) in the k-th.
     By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum. With
-    `schedule: auto` or `pass_steps`, 0.9 for Adam or AdamW, and 0.5 for a model with Muon. 0 for other optimizers,
-    and with `keep_optimizer`."""
+    `schedule: auto` or `pass_steps`, 0.9 for Adam or AdamW, and 0.5 for a model with Muon. On a schedule, at most
+    Adam's beta1. 0 for other optimizers, and with `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate, and the clipping, as they are."""
@@ -77,7 +77,12 @@ class Streaming(StreamingMethod):
         """The outer momentum mu: the option if it is given, or else the default for the optimizer."""
         if self.outer_momentum is not None:
             return self.outer_momentum
-        return min((self._default_momenta[kind] for kind in self._changed_groups), default=0.0)
+        limits = [self._default_momenta[kind] for kind in self._changed_groups]
+        if self.schedule is not None and "Adam" in self._changed_groups:
+            # A small beta1 is chosen on purpose, as for a GAN, which momentum would make circle.
+            groups = self.local.example.param_groups
+            limits += [float(group["betas"][0]) for group in groups if classify_group(group) == "Adam"]
+        return min(limits, default=0.0)
 
     def read_momenta(self, of_optimizer: float) -> tuple[float, float]:
         return 0.0 if self._changed_groups else of_optimizer, self._momentum
@@ -104,11 +109,14 @@ class Streaming(StreamingMethod):
             momentum = "with less momentum" if any(map(rule.compute_rest, groups)) else "without momentum"
             return (
                 f"{name} steps {kind} {momentum} and at {factor} times its learning rate, below an outer "
-                f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone"
+                f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone. That has matched "
+                "DDP on IID data, in runs of 100 steps or more from scratch, with all nodes linked; elsewhere use "
+                "`tree-allreduce` for DDP's result"
             )
         if self.keep_optimizer or self.outer_momentum is not None:
             return ""
         return (
-            f"{name} knows no learning rate for {kind} below an outer momentum, so it has none, and gains less; try "
-            "`outer_momentum: 0.8` with a smaller rate"
+            f"{name} knows no learning rate for {kind} below an outer momentum, so it has none, and learns less than "
+            "DDP from each sample; use `tree-allreduce` for DDP's result, or try `outer_momentum: 0.8` with a smaller "
+            "learning rate"
         )

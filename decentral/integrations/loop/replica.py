@@ -204,7 +204,7 @@ class Replica:
         elif self._reads_gradient:
             self.model.write_gradient(gradient)
         loss = torch.zeros((), dtype=gradient.dtype, device="cpu") if loss is None else loss.detach()
-        self.local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
+        self.local.begin_gradient(GradientAnswer(gradient, gradient._version, skip, loss, closure))
         self.answer(LossAndGradient(loss, gradient))
 
     def answer(self, result: object) -> None:
@@ -218,6 +218,8 @@ class Replica:
             self.local.answer = None
         weights = request.at if isinstance(request, Gradient | RepeatedGradient) else self.model.x
         self._run(partial(self.model.point_together_at, weights))
+        if not isinstance(request, RepeatedGradient):
+            self.local.end_gradient()
 
     def _run(self, action: Callable[[], Any]) -> Any:
         try:

@@ -29,7 +29,7 @@ from decentral.integrations.loop.arguments.rank_agreement import (
     compare_within_node,
     gather_sample_counts,
 )
-from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_plain_method
+from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
 from decentral.integrations.loop.data.epochs import EpochLoop
 from decentral.integrations.loop.data.feed import Feed
 from decentral.integrations.loop.ddp.ddp_replica import DDPReplica
@@ -135,10 +135,7 @@ class Session:
         else:
             check_not_data_parallel(model, optimizer)
         siblings = self._end_earlier_stage(model, optimizer)
-        plain = resolve_plain_method(algorithm, compression)
-        uses_ddp = plain is not None and plain.options is not None
-        local_tensors = find_local_tensors(model, optimizer) if uses_ddp else None
-        local = UserOptimizer(optimizer, FlatModel(model, optimizer, local_tensors), rate_factor)
+        local = UserOptimizer(optimizer, FlatModel(model, optimizer, find_local_tensors(model, optimizer)), rate_factor)
         if self._unused_number is None:
             self._unused_number = next(self._run_numbers)
         run_number = self._unused_number

@@ -7,7 +7,7 @@ concern all of them: saving, loading, averaging and closing. It runs in the scri
 import logging
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -74,16 +74,7 @@ class WrappedModel:
             self.watcher, self.optimizer, self.plan.description, self.lone, self._keep_held_average
         )
         self._checkpoint_hooks = CheckpointHooks(self, find_base_optimizer(self.optimizer.inner))
-        self._warn_of_local_buffers()
-
-    def _warn_of_local_buffers(self) -> None:
-        name = None if self.replica.is_plain else next(_name_running_statistics(self.model.module), None)
-        if name is not None and self.buffers == "local" and self.world.size > 1 and self.world.speaks_for_job:
-            warnings.warn(
-                f"{name} and other buffers stay each node's own, while parameters are averaged; "
-                'use GroupNorm, or buffers="average" to average them in decentral.evaluate_averaged',
-                stacklevel=find_stack_level(),
-            )
+        self.watcher.common.compares_buffers &= self.buffers == "local"
 
     def use_average(
         self, patience_s: float, matching: "WeightMatching | None" = None
@@ -213,6 +204,7 @@ class WrappedModel:
             on_finish()
         if not self.replica.has_ended and not has_crashed:
             self._warn_if_alone()
+            self.watcher.common.compare()
             self.driver.coordination.report_finished(self.replica.round)
         self.hooks.remove()
         self._checkpoint_hooks.remove()
@@ -242,9 +234,3 @@ def find_ending_error() -> BaseException | None:
     """Return the error of the script that has led to the present call, at its exit or in a handler; or None."""
     handled = sys.exception()
     return getattr(sys, "last_value", None) or (handled if isinstance(handled, Exception | KeyboardInterrupt) else None)
-
-
-def _name_running_statistics(module: nn.Module) -> Iterator[str]:
-    for name, _ in module.named_buffers():
-        if name.rpartition(".")[2] in ("running_mean", "running_var"):
-            yield name

@@ -1,6 +1,7 @@
 """`Coordination`: a real rank's means to agree with the other ranks of one run. The script's thread calls it."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, TypeVar
@@ -17,7 +18,7 @@ from decentral.runtime.coordination.meeting import Absence, Meeting, Members, Ou
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.waits import attend, poll
 from decentral.runtime.transport.store.errors import StoreError
-from decentral.runtime.transport.store.operations import add_prefix, decide
+from decentral.runtime.transport.store.operations import add_prefix, decide, read_values
 
 T = TypeVar("T")
 
@@ -165,6 +166,15 @@ class Coordination:
     def decide(self, name: str, value: T) -> T:
         """Propose a value, which must be fit for JSON, and return the first that any rank has proposed by this name."""
         return decide(self._open_part("decisions"), name, value)
+
+    def post(self, board: str, value: Any) -> None:
+        """Replace this node's value on a board, for other nodes to read when they like; it must be fit for JSON."""
+        self.reports.store.set(self.reports.name_key(f"{board}/{self._node}"), json.dumps(value))
+
+    def read_posts(self, board: str, nodes: Sequence[int]) -> dict[int, Any]:
+        """Return the latest value of each of these nodes that has posted on a board. No node is waited for."""
+        texts = read_values(self.reports.store, [self.reports.name_key(f"{board}/{node}") for node in nodes])
+        return {node: json.loads(text) for node, text in zip(nodes, texts, strict=True) if text}
 
     def _open_part(self, name: str) -> Store:
         return add_prefix(self.reports.store, f"runs/{self.reports.run}/{name}")

@@ -1,11 +1,11 @@
-"""Ends a rank from a background thread, when its training thread waits on a GPU and cannot be interrupted."""
+"""Ends a rank from a background thread, when its training thread waits, as on a GPU, and cannot be interrupted."""
 
 import os
 import sys
 from threading import Thread
 from typing import NoReturn
 
-from decentral.errors import LostNeighborError
+from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.transfer_watch import Explain
 
@@ -13,7 +13,7 @@ STORE_PATIENCE_S = 2.0
 """Seconds that `end_rank` waits for the store, whose host may be the very node that does not answer."""
 
 
-def end_rank(world: World, epoch: int, error: LostNeighborError, explain: Explain) -> NoReturn:
+def end_rank(world: World, epoch: int, error: DecentralError, explain: Explain = lambda error: error) -> NoReturn:
     """Report an error and end this process, from another thread, since the training thread cannot be interrupted.
 
     Args:
@@ -25,7 +25,7 @@ def end_rank(world: World, epoch: int, error: LostNeighborError, explain: Explai
     def consult_store() -> None:
         nonlocal error
         unexplained = error
-        error = explain(error)
+        error = explain(error) if isinstance(error, LostNeighborError) else error
         first = world.open_ending(epoch).find_failure()
         if first is not None and first.rank != world.job.rank and error is unexplained:
             error = LostNeighborError(f"{error}; before that: {first.text}")

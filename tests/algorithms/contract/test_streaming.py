@@ -214,6 +214,26 @@ def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
     assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
 
 
+@pytest.mark.parametrize(("schedule", "beta", "momentum"), [("auto", 0.0, 0), ("auto", 0.5, 0.5), ("auto", 0.95, 0.9)])
+def test_on_a_schedule_the_outer_momentum_is_at_most_adams_own(schedule: Any, beta: float, momentum: float) -> None:
+    """A GAN with beta1 = 0 circled far from its data."""
+    local = TorchOptimizerFactory(torch.optim.Adam, {"betas": (beta, 0.99)})
+    assert STREAMING_METHODS["streaming"](local=local, schedule=schedule).parts[1].outer_momentum == momentum
+    assert (
+        STREAMING_METHODS["streaming"](local=local, schedule=schedule, outer_momentum=0.7).parts[1].outer_momentum
+        == 0.7
+    )
+
+
+@pytest.mark.parametrize(
+    ("constructor", "words"), [(torch.optim.AdamW, "on IID data"), (torch.optim.RMSprop, "learns less")]
+)
+def test_the_notice_says_where_ddps_recipe_holds_and_names_the_trees(constructor: Any, words: str) -> None:
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor), schedule="auto")
+    assert words in method.describe_changes("streaming", 8)
+    assert "use `tree-allreduce` for DDP's result" in method.describe_changes("streaming", 8)
+
+
 @pytest.mark.parametrize(("step", "factor"), [(1, 2**0.01), (50, 2**0.5), (100, 2), (1000, 2)])
 def test_adams_factor_grows_in_the_first_steps(step: int, factor: float) -> None:
     """With the whole factor from the start, a transformer at DDP's best rate stayed at the loss of bigrams."""

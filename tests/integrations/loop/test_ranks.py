@@ -109,12 +109,6 @@ def test_the_average_is_lent_for_the_length_of_the_block(buffers: Any) -> None:
             assert kept or not torch.equal(owns[0], lents[0])
 
 
-def test_running_statistics_that_stay_local_are_told_once() -> None:
-    with pytest.warns(UserWarning, match=r"1\.running_mean and other buffers stay each node's own") as told:
-        wrapped_on_ranks(lambda *_: None, "batch statistics", nodes=2)
-    assert len([one for one in told if "running_mean" in str(one.message)]) == 1
-
-
 @pytest.mark.long_except("allreduce", "dsgd combine-then-adapt", "dsgd adapt-while-communicate")
 @pytest.mark.filterwarnings("ignore:nodes exchanged nothing in")
 @pytest.mark.parametrize("algorithm", METHODS.values(), ids=METHODS)

@@ -113,7 +113,7 @@ def trains_with_every_method() -> None:
         except ConfigError as error:
             refusals.append(str(error))
             continue
-        found, method = flatten(model), api.list_wrapped(model)[0].rounds.node.algorithm
+        found, method = flatten(model), api.list_wrapped(model)[0].replica.node.algorithm
         assert_equal_in_job(flatten(decentral.unwrap(model)), name)
         if not find_reason_to_differ(method):
             torch.testing.assert_close(found, train_as_one_rank(arguments), rtol=0, atol=1e-6, msg=name)

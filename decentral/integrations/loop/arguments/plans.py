@@ -142,6 +142,11 @@ class Planner:
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, flat, synchronize)
             return self._plan_plain(plain, topology, flat, local, seed)
+        if flat.local_tensors.parameters and local.needs_closure:
+            raise ConfigError(
+                f"found {type(local.example).__name__} with parameters outside the model or ignored by DDP, which it "
+                "cannot step apart from the others; give them an optimizer of their own"
+            )
         flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)
         keys = MethodKeys(type(method).__name__)

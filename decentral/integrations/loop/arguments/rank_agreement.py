@@ -23,7 +23,6 @@ from decentral.integrations.loop.arguments.script_identity import (
     describe_settings,
     refuse,
 )
-from decentral.integrations.loop.replica import Replica
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.nodes.counting import name_rank
@@ -32,12 +31,6 @@ from decentral.runtime.launch.rendezvous.differences import find_differences
 from decentral.runtime.launch.world import World
 from decentral.runtime.model_structure import describe_layers
 from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
-
-PROGRESS = (
-    ("step", "take the same number of steps on every node"),
-    ("learning rate", "give schedulers such as ReduceLROnPlateau a value that all nodes share"),
-)
-"""The name of each number that `compare_progress` compares, and the advice to give if it differs."""
 
 
 def check_own_device(world: World, run_number: int, device: torch.device) -> None:
@@ -169,20 +162,3 @@ def gather_sample_counts(world: World, driver: RankDriver, run_number: int, samp
         mean_count = sum(by_node.values()) // len(by_node)
         counts = [by_node.get(node, mean_count) for node in range(world.size)]
     return list(json.loads(world.broadcast_text(f"samples/{run_number}", json.dumps(counts))))
-
-
-def compare_progress(driver: RankDriver, node: int, replica: Replica, optimizer: Optimizer, patience_s: float) -> None:
-    """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ.
-
-    Only the first living node warns, and it does not under an asynchronous method, whose nodes have their own pace.
-    """
-    progress = [float(replica.round), float(optimizer.param_groups[0].get("lr", 0.0))]
-    rows = driver.gather({node: progress}, patience_s)
-    first, *others = driver.living_nodes
-    if node != first or replica.is_asynchronous or not replica.ranks.is_first:
-        return
-    for index, (name, advice) in enumerate(PROGRESS):
-        other = next((number for number in others if rows[number][index] != progress[index]), None)
-        if other is not None:
-            difference = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {progress[index]:g}"
-            warnings.warn(f"{difference}; {advice}", stacklevel=find_stack_level())

@@ -42,6 +42,7 @@ class NodeGradients(GradientHooks):
             groups,
             always=replica.local.needs_closure,
             may_average=lambda: not replica.is_suspended,
+            ignored=model.local_tensors.names,
             on_average=watcher.scaling.see_average,
         )
         watcher.scaling.remove()  # its hooks would see this rank's own gradients

@@ -44,7 +44,7 @@ class FlatModel:
         copies: the ranks that hold the same parameters and each exchange a share of them; see `ModelShare`.
 
     Raises:
-        ConfigError: the parameters are not the module's, or are on several devices.
+        ConfigError: none of the parameters is the module's, or they are on several devices.
     """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer, local_tensors: LocalTensors | None = None) -> None:
@@ -316,12 +316,6 @@ def _select_trained(module: nn.Module, optimizer: Optimizer, local_ids: set[int]
         raise ConfigError(
             f"all {len(local_ids)} parameters of the optimizer are outside the model or ignored by DDP, so ranks would "
             "average nothing; make the optimizer from the parameters of the model that is wrapped, or do not wrap it"
-        )
-    foreign_count = len(optimized - {id(parameter) for parameter in named.values()})
-    if foreign_count:
-        raise ConfigError(
-            f"{foreign_count} of the optimizer's {len(optimized)} parameters are not the model's; "
-            "make the optimizer from the parameters of the model that is wrapped"
         )
     for name, parameter in named.items():
         if is_lazy(parameter):

@@ -1,4 +1,4 @@
-"""The parameters and buffers that stay each rank's own under `ddp`, as they do under torch's DDP.
+"""The parameters and buffers that stay each rank's own, as they do under torch's DDP.
 
 They are those that the model tells DDP to ignore, such as a rank's experts, and the optimizer's parameters outside the
 model, such as the weights of a loss. They are in no vector and no message, and may differ in shape from rank to rank.

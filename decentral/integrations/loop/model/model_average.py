@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ExcludedNodeError, LostMeetingError
-from decentral.integrations.loop.arguments.rank_agreement import compare_progress
 from decentral.integrations.loop.model.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.watch.watcher import Watcher
@@ -115,7 +114,7 @@ class ModelAverage:
                 suppress(ExcludedNodeError, LostMeetingError),  # the node trains on, or comes back
                 self.driver.report_activity(Activity.WAITING, f"{_PLACE}, at its end"),
             ):
-                compare_progress(self.driver, self.world.rank, self.replica, self.optimizer, patience_s)
+                self.watcher.common.compare_at_barrier(patience_s)
                 rank = self.world.rank
                 replaces_node_0 = self.world.transport.survive and rank > 0 and self.driver.living_nodes[0] == rank
                 self._last = LastAverage(average.cpu() if replaces_node_0 else None, self.replica.step_count)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.local_steps import hide_gradients
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
@@ -66,17 +67,13 @@ def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, fi
         finish: called after the closure, to average the gradients with those of the node's other ranks.
     """
     assert isinstance(closure, RepeatableClosure)
-    gradients = [parameter.grad for parameter in model.parameters]
     buffers = copy_buffers(model.module)
-    for parameter in model.parameters:
-        parameter.grad = None
     torch.clear_autocast_cache()  # it holds casts of the other weights
-    with torch.enable_grad():
-        loss = closure.repeat()
-    finish()
-    model.adopt_moved()
-    model.write_gradient(out)
-    for parameter, gradient in zip(model.parameters, gradients, strict=True):
-        parameter.grad = gradient
+    with hide_gradients([*model.parameters, *model.local_tensors.parameters]):
+        with torch.enable_grad():
+            loss = closure.repeat()
+        finish()
+        model.adopt_moved()
+        model.write_gradient(out)
     restore_buffers(model.module, buffers)
     return out.new_zeros(()) if loss is None else torch.as_tensor(loss, device=getattr(loss, "device", "cpu")).detach()

@@ -7,7 +7,7 @@ An algorithm steps a flat vector with a flat gradient, through the protocols `Op
 import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.local_steps import LocalSteps, hide_gradients
 from decentral.interface.optimizer import GradientPart, describe_beyond_sgd
 from decentral.interface.optimizer_state import unwrap_optimizer
 from decentral.interface.peer import Layout
@@ -76,6 +77,8 @@ class UserOptimizer:
         self.warns_of_collectives = False
         self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
         self.ranks = NodeRanks()
+        local_parameters = model.local_tensors.parameters
+        self._local_steps = LocalSteps(optimizer, local_parameters) if local_parameters else None
         self._never_used: list[bool] | None = None
         self._joined: Tensor | None = None  # (d,), memory for the gradient that a stand-in stands for
 
@@ -170,8 +173,20 @@ class UserOptimizer:
         Raises:
             ConfigError: the optimizer needs a closure, but the gradient is not this node's own.
         """
-        with self._step_locally():
+        with self._local_steps.join_or_hide() if self._local_steps else nullcontext(), self._step_locally():
             self._step(gradient, alike)
+
+    def begin_gradient(self, answer: GradientAnswer) -> None:
+        """Note that the method gets a gradient of the user's loop."""
+        self.answer = answer
+        if self._local_steps is not None and not answer.has_overflowed:
+            self._local_steps.see_gradient()
+
+    def end_gradient(self) -> None:
+        """Note that the method has used the gradient, and step the rank's own parameters if it has not done so."""
+        if self._local_steps is not None and self._local_steps.pop_owed():
+            with hide_gradients(self.model.parameters), self._step_locally():
+                self._update()
 
     def step_plainly(self, loss: Tensor | None, closure: Closure | None) -> None:
         """Take a step with the gradients in the parameters' `grad`, as in a loop that is not wrapped.

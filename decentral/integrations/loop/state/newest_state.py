@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.integrations.loop.state.shared_state import UntrainedTensors, divide_optimizer
+from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.patches.schedulers import find_schedulers
 from decentral.runtime.coordination.meeting import Absence, Outcome, Place
@@ -124,7 +124,7 @@ class NewestState:
         sources = self._choose_sources(steps)
         holders: dict[str, Stateful] = {name: holder for name, holder in replica.shared.items() if name != "steps"}
         holders[UNTRAINED] = UntrainedTensors(self.model)
-        holders[OPTIMIZER] = divide_optimizer(replica.local.example, self.model)
+        holders[OPTIMIZER] = SharedOptimizer(replica.local.example, self.model)
         holders |= {f"scheduler.{index}": scheduler for index, scheduler in enumerate(schedulers)}
         self.model.check_unchanged()
         self.model.read_parameters()

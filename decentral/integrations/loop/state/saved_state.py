@@ -122,6 +122,8 @@ class StateSaver:
         difference = find_difference(saved["method"], self.plan.description, self.plan.options)
         if difference is not None and difference.key == "algorithm":
             return ""
+        if self._has_averaged_local_parameters(saved):
+            return "local parameters that were averaged"
         if saved["nodes"] != self.world.size:  # options that follow from the graph may differ too
             return f"{saved['nodes']} nodes"
         if self.world.transport.survive and saved["node"] != self.world.rank and "job" in saved:
@@ -133,8 +135,9 @@ class StateSaver:
 
     def _load_step(self, saved: Mapping[str, Any], change: str) -> None:
         """Take only the round from another job's state, and restart the algorithm; `change` is for the notice."""
-        self._check_layout(saved)
-        self.model.load_unrounded(saved.get("unrounded"))
+        if not self._has_averaged_local_parameters(saved):
+            self._check_layout(saved)
+            self.model.load_unrounded(saved.get("unrounded"))
         self.replica.round = int(saved["round"])
         self.replica.restart()
         if self.world.speaks_for_job:
@@ -151,6 +154,14 @@ class StateSaver:
 
     def _compute_layout_checksum(self) -> int:
         return crc32(repr([block.shape for block in self.model.layout]).encode())
+
+    def _has_averaged_local_parameters(self, saved: Mapping[str, Any]) -> bool:
+        """Return whether a state is of this model under release 0.4 or earlier, which exchanged what DDP ignores."""
+        model = self.model
+        trained = set(map(id, (*model.parameters, *model.local_tensors.parameters)))
+        parameters = [each for each in model.module.parameters() if id(each) in trained and each.requires_grad]
+        checksum = crc32(repr([tuple(parameter.shape) for parameter in parameters]).encode())
+        return len(parameters) > len(model.parameters) and saved.get("layout") == checksum
 
     def _check_form(self, saved: Mapping[str, Any]) -> None:
         """Raise ConfigError unless `saved` is a state from `decentral.state_dict`, in a known version."""

@@ -51,6 +51,32 @@ def divide_optimizer(optimizer: Optimizer, model: FlatModel) -> Stateful:
     return DividedOptimizer(optimizer, model.copies) if model.is_sharded or model.copies.size > 1 else optimizer
 
 
+@dataclass(frozen=True)
+class SharedOptimizer:
+    """Saves and loads this rank's part of an optimizer's state, without that of the rank's local parameters."""
+
+    optimizer: Optimizer
+    model: FlatModel
+
+    def _list_local_indices(self) -> dict[int, Tensor]:
+        local_ids = set(map(id, self.model.local_tensors.parameters))
+        parameters = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
+        return {index: parameter for index, parameter in enumerate(parameters) if id(parameter) in local_ids}
+
+    def state_dict(self) -> Mapping[str, Any]:
+        saved = divide_optimizer(self.optimizer, self.model).state_dict()
+        if not (local := self._list_local_indices()):
+            return saved
+        return {**saved, "state": {index: state for index, state in saved["state"].items() if index not in local}}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        local = self._list_local_indices().values()
+        own = {parameter: self.optimizer.state[parameter] for parameter in local if parameter in self.optimizer.state}
+        divide_optimizer(self.optimizer, self.model).load_state_dict(state_dict)
+        for parameter, state in own.items():
+            self.optimizer.state[parameter] = state
+
+
 def check_shareable(name: str, holder: Any, x: Tensor) -> None:
     """Raise ConfigError now if the state of `holder` could not be sent later to a node that comes back.
 

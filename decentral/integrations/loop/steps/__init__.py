@@ -3,6 +3,5 @@
 step_loop.py           `optimizer.steps`, with `budget.py`, `skipped_passes.py` and `periodic_calls.py`
 joining.py             `decentral.finish_steps`
 batch_agreement.py     `decentral.agree_on_batch_size`
-script_collectives.py  names a collective of the script that cannot complete
 rounded_messages.py    messages of 16 bits for parameters of 16 bits
 """

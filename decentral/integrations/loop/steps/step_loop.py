@@ -29,8 +29,8 @@ from decentral.integrations.loop.optimizers.inner_optimizers import has_stepped
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
-from decentral.integrations.loop.steps.script_collectives import CollectiveWatch
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
+from decentral.integrations.loop.watch.script_collectives import CollectiveWatch
 from decentral.integrations.loop.watch.watcher import Watcher
 from decentral.runtime.coordination.end_request import EndRequest
 from decentral.runtime.coordination.job_step import JobStep

@@ -8,7 +8,7 @@ import networkx as nx
 from decentral.errors import ConfigError
 from decentral.integrations.loop.failure_policy import FailFast
 from decentral.integrations.loop.replica import Replica
-from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
+from decentral.integrations.loop.state.shared_state import SharedOptimizer, UntrainedTensors, check_shareable
 from decentral.integrations.loop.survival.crash_report import SurvivingCrashReport
 from decentral.integrations.loop.survival.early_exit import leave_if_early
 from decentral.integrations.loop.survival.last_model import LastModel, keep_last_model, take_last_model
@@ -52,7 +52,7 @@ class Survival(FailFast):
 
     def share_state(self, replica: Replica) -> None:
         model = replica.model
-        optimizer_part = divide_optimizer(replica.local.example, model)
+        optimizer_part = SharedOptimizer(replica.local.example, model)
         check_shareable(OPTIMIZER, optimizer_part, model.x)
         untrained = UntrainedTensors(model)
         check_shareable(UNTRAINED, untrained, model.x)

@@ -19,10 +19,12 @@ from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.optimizers.closures import repeat_closure
 from decentral.integrations.loop.optimizers.user_optimizer import Closure
 from decentral.integrations.loop.replica import Replica
+from decentral.integrations.loop.watch.common_values import CommonValues
 from decentral.integrations.loop.watch.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.watch.new_start import NewStart
 from decentral.integrations.loop.watch.reset_watch import NoWatch, ResetWatch
 from decentral.integrations.loop.watch.scaling_watch import ScalingWatch
+from decentral.integrations.loop.watch.script_collectives import SkippedStepWatch
 from decentral.interface.peer import Gradient, LossAndGradient, RepeatedGradient
 from decentral.interface.resets import ResetPhase
 from decentral.runtime.events import log_event
@@ -58,6 +60,7 @@ class Watcher:
     Attributes:
         loads: follows the script's loads of weights.
         scaling: measures the script's clipping, if the method follows that.
+        common: compares learning rates and buffers with those of the other nodes.
         gradients: averages the gradients over the node's ranks, unless FSDP does that.
         log: times the steps if `decentral compare` started this rank; otherwise None.
         optimizer_steps: how often the script has called `optimizer.step()`.
@@ -76,6 +79,7 @@ class Watcher:
         self.loads = NewStart(world, replica, lambda: self.is_in_loop)
         follows_clipping = method.follows_clipping and world.size > 1 and not model.is_sharded
         self.scaling = ScalingWatch(model.parameters if follows_clipping and not replica.is_plain else ())
+        self.common = CommonValues(replica)
         self.gradients = GradientHooks()
         self.log: StepLog | None = None
         self.optimizer_steps = 0
@@ -91,6 +95,8 @@ class Watcher:
             has_rounds = not replica.is_asynchronous
             self._resets = ResetWatch(model.x, model.layout, dtypes, lambda: replica.node.renewals, has_rounds)
         self._first_gradient = FirstGradientCheck(coordination.reporter, neighbors if world.speaks_for_job else ())
+        if world.size > 1 and not (replica.is_plain or replica.has_own_pace):
+            SkippedStepWatch(world, coordination.reporter)
         self._explain_loss = partial(coordination.explain_loss, neighbors=neighbors)
         replica.driver.watch.explain = self._explain_loss
 
@@ -220,7 +226,7 @@ class Watcher:
             self._run(partial(replica.answer, self._repeat_gradient(closure)))
         self._take_model_back()
         self._first_gradient.compare()
-        self._log_round()
+        self._record_round()
 
     def _find_resets(self, phase: ResetPhase) -> None:
         if (is_reset := self._resets.check(phase)) is not None:
@@ -251,10 +257,13 @@ class Watcher:
             )
         return LossAndGradient(repeat_closure(closure, replica.model, gradient, self.gradients.finish), gradient)
 
-    def _log_round(self) -> None:
-        """Record a round that has ended for `decentral compare`; raise SystemExit if the measurement is complete."""
+    def _record_round(self) -> None:
+        """If a round has ended, publish it, and time it for `decentral compare`, which may raise SystemExit."""
         replica = self.replica
-        if self.log is not None and not replica.is_running:
+        if replica.is_running:
+            return
+        self.common.see_round()
+        if self.log is not None:
             bytes_sent = replica.driver.bytes_sent[replica.node.peer.node]
             self.log.end_step(replica.waited_s, bytes_sent, replica.model.x.device)
 

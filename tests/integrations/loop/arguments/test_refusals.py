@@ -32,7 +32,7 @@ def two_rates(model: nn.Module) -> Optimizer:
 UNFIT: dict[str, tuple[Callable[[], tuple[nn.Module, Optimizer]], str]] = {
     "another model's optimizer": (
         lambda: (mlp(), sgd(mlp())),
-        "4 of the optimizer's 4 parameters are not the model's; make the optimizer from the parameters of the model",
+        "all 4 parameters of the optimizer are outside the model or ignored by DDP, so ranks would average nothing",
     ),
     "all frozen": (
         lambda: (model := mlp().requires_grad_(False), sgd(model)),

@@ -156,6 +156,6 @@ def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyP
         for _ in range(6):
             wrap_linear(session)
             sleep(0.05)
-        return len(session._list_rounds())
+        return len(session._list_watchers())
 
     assert max(run_on_ranks(loop)) <= 2  # type: ignore[type-var, operator]

@@ -1,8 +1,9 @@
-"""Names a collective of the script that waits in a loop of `optimizer.steps` whose passes differ from rank to rank.
+"""Names a collective of the script that waits for ranks which cannot come to it. The reporter's thread notices that.
 
-The other ranks make that call in another pass, or never. The reporter's thread notices a pass that has begun a
-collective and does not end. A rank that has ended its loop can no longer make the call, so it raises an error in place
-of waiting for ever.
+In a loop of `optimizer.steps` whose iterations differ from rank to rank, the others make the call in another iteration,
+or never. A rank that has ended its loop can no longer make it, and raises an error in place of waiting for ever.
+
+With rounds, a rank that has left out a step waits in the collective, while the others wait for it in their step.
 """
 
 import logging
@@ -15,8 +16,11 @@ from typing import NamedTuple
 from decentral.errors import ConfigError
 from decentral.patches.collective_count import count_collectives, name_collective
 from decentral.runtime.coordination.meeting import MOST_WATCHED
+from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
+from decentral.runtime.launch.forced_exit import end_rank
+from decentral.runtime.launch.world import World
 
 PATIENCE_S = 3.0
 """Seconds after which a collective counts as waiting."""
@@ -90,3 +94,44 @@ class CollectiveWatch:
         for node, report in zip(nodes, reports.read_many(nodes), strict=True):
             if report is not None and report.collective and report.collectives > own_count:
                 self._driver.interrupt_drain(ConfigError(f"found node {node} waiting in {report.collective} {_ADVICE}"))
+
+
+class SkippedStepWatch:
+    """Ends this rank with an error if it waits in a collective, and a neighbor for a step that this rank has skipped.
+
+    Neither wait can be interrupted. Create the watch in the script's thread.
+    """
+
+    def __init__(self, world: World, reporter: Reporter) -> None:
+        self._world = world
+        self._reporter = reporter
+        self._thread = get_ident()
+        self._seen: tuple[object, float] = None, 0.0  # how far the rank is, and since when
+        reporter.periodic_tasks.append(self._look)
+
+    def _look(self) -> None:
+        reporter = self._reporter
+        progress = reporter.read_progress()
+        collectives = count_collectives()
+        if progress is None or not collectives or progress.waits_since is not None:
+            return
+        if self._seen[0] != (collectives, progress.begun_rounds):
+            self._seen = (collectives, progress.begun_rounds), monotonic()
+        if monotonic() < self._seen[1] + PATIENCE_S:
+            return
+        run = str(reporter.reports.run)
+        own_rounds = progress.begun_rounds[run]
+        nodes = reporter.report.neighbors[:MOST_WATCHED]
+        for node, report in zip(nodes, reporter.reports.read_many(nodes), strict=True):
+            # That node has taken more steps and made fewer collectives, so the two make their calls in another order.
+            is_waiting = report is not None and report.waited_s >= PATIENCE_S and report.collectives < collectives
+            if report is not None and is_waiting and (rounds := report.begun_rounds.get(run, 0)) > own_rounds:
+                self._end(node, rounds, own_rounds)
+
+    def _end(self, other: int, rounds: int, own_rounds: int) -> None:
+        error = ConfigError(
+            f"node {self._reporter.node} waits in {name_collective(self._thread)} after {own_rounds} steps, and node "
+            f"{other} in optimizer.step() of step {rounds}; each rank has its own gradients, so decide on a shared "
+            "value whether to skip a step, or `continue` in a loop of `optimizer.steps`"
+        )
+        end_rank(self._world, self._reporter.reports.run, error)

@@ -1,0 +1,78 @@
+"""Buffers and learning rates that differ between nodes are named once, and equal ones never."""
+
+import warnings
+from collections.abc import Callable
+from threading import Barrier
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from decentral.integrations.loop.session import Session
+from tests.integrations.loop.every_method import in_sessions
+
+
+class Quantizer(nn.Linear):
+    """Has a codebook that follows the rank's own samples, a counter and a mask that are common, and a cache."""
+
+    def __init__(self, *, learns_codebook: bool = True) -> None:
+        super().__init__(3, 3)
+        self.learns_codebook = learns_codebook
+        self.register_buffer("calls", torch.zeros((), dtype=torch.int64))
+        self.register_buffer("mask", torch.ones(3, dtype=torch.bool))
+        self.register_buffer("cache", torch.zeros(3), persistent=False)
+        self.register_buffer("codebook", torch.zeros(3))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self.calls += 1
+        self.cache = inputs[0]
+        self.codebook += self.learns_codebook * inputs[0]
+        return super().forward(inputs)
+
+
+def list_warnings(
+    build: Callable[[], nn.Module], steps: int = 9, choose_lr: Any = lambda *_: 0.1, **arguments: Any
+) -> list[str]:
+    in_step = Barrier(2)
+
+    def work(session: Session) -> None:
+        rank = session.world.rank
+        model = build()
+        model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), **arguments)
+        for step in range(steps):
+            optimizer.param_groups[0]["lr"] = choose_lr(rank, step)
+            optimizer.zero_grad()
+            model(torch.eye(3) * (1 + rank)).tanh().sum().backward()
+            optimizer.step()
+        in_step.wait(30)
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        in_sessions(work, 2)
+    return [str(warning.message) for warning in caught]
+
+
+@pytest.mark.parametrize("algorithm", ["dsgd", "swift"])
+def test_a_codebook_that_drifts_apart_is_named_once(algorithm: str) -> None:
+    (told,) = list_warnings(Quantizer, algorithm=algorithm)
+    assert told.startswith("nodes 0 and 1 differ in the buffer codebook; buffers stay each node's own")
+
+
+def test_running_statistics_are_named_unless_they_are_averaged() -> None:
+    def build() -> nn.Module:
+        return nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
+
+    (told,) = list_warnings(build)
+    assert "the buffer 1.running_mean and 1 more" in told
+    assert not list_warnings(build, buffers="average")
+
+
+def test_common_buffers_and_caches_are_not_named() -> None:
+    assert not list_warnings(lambda: Quantizer(learns_codebook=False))
+
+
+def test_learning_rates_that_part_late_are_named_once_without_any_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decentral.integrations.loop.watch.common_values.CHECK_EVERY", 5)
+    (told,) = list_warnings(lambda: nn.Linear(3, 3), 15, lambda rank, step: 0.01 if rank and step > 8 else 0.1)
+    assert told.startswith("node 1 is at learning rate 0.01, node 0 at 0.1; give schedulers")
