@@ -28,6 +28,7 @@ MOVED = {
     "results.atomic_write",
     "runtime.planning": "training.consensus_step training.method_loading training.method_source_checks "
     "training.method_trial training.method_trial_runs",
+    "runtime.coordination": "runtime.transport.store.checkpoint_coordinator",
     "runtime.survival": "runtime.coordination.quorum runtime.launch.groups.guarded_collectives "
     "runtime.launch.nodes.lifeline runtime.launch.supervision.leaving",
     "runtime.survival.protocol": "runtime.transport.groups.surviving_group",

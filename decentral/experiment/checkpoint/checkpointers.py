@@ -15,9 +15,9 @@ from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.coordination.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
-from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 
 Entries = dict[str, ManifestEntry]
 """The files of a checkpoint, by name."""
@@ -151,7 +151,7 @@ class RankCheckpointer(Checkpointer):
         request = self._signals.request
         if request and not is_last:
             self._request_checkpoint(request, number)
-        return self._coordinator.begin_round(number)
+        return self._coordinator.get_request(number) if self._coordinator.is_due(number) else CheckpointRequest.NOTHING
 
     def _request_checkpoint(self, request: CheckpointRequest, round: int) -> None:
         """Ask all ranks to agree on a checkpoint at this or a later boundary.
@@ -159,7 +159,8 @@ class RankCheckpointer(Checkpointer):
         If they do not answer, the request stays pending for the next call. After `_ATTEMPTS` failures, a request to
         stop raises PreemptedError, and a request to save is dropped with a warning.
         """
-        if self._coordinator.request_checkpoint(request, round):
+        self._coordinator.request(round, request)
+        if self._coordinator.is_agreed(round, request):
             self._signals.request = CheckpointRequest.NOTHING
             return
         self._failed_attempts += 1

@@ -14,8 +14,8 @@ from decentral import config
 from decentral.experiment.checkpoint.store import Manifest
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.launch.process_settings import handle_signals
-from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 _SIGNALS = {signal.SIGUSR1: CheckpointRequest.SAVE, signal.SIGTERM: CheckpointRequest.STOP}
 

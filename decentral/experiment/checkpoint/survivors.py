@@ -14,11 +14,11 @@ from decentral.experiment.checkpoint.checkpointers import Checkpointer, format_r
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.pooling import pool
 from decentral.runtime.survival.driver import SurvivingDriver
-from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 SIGNALS_APART_S = 1.0
 """Seconds within which a launcher's SIGTERM is expected to reach all ranks.
@@ -46,13 +46,13 @@ class SurvivorCheckpointer(Checkpointer):
 
     def is_requested(self, number: int) -> bool:
         if self._signals.request:
-            self._agreement.propose(number)
+            self._agreement.request(number)
         return self._agreement.is_proposed(number)
 
     def reach_boundary(self, number: int, round: int, is_due: bool, is_last: bool, snapshots: SnapshotFunction) -> None:
         if self._signals.request and not is_last:
-            self._agreement.propose(number)
-        is_agreed = not is_last and self._agreement.begin_round(number, self._world.transport.timeout_s)
+            self._agreement.request(number)
+        is_agreed = not is_last and self._agreement.is_due(number)
         if round != self._latest and (is_agreed or is_due):
             self._latest = round
             self._save(number, round, snapshots())

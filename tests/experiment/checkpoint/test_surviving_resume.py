@@ -14,9 +14,9 @@ from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.interface.peer import LossAndGradient
+from decentral.runtime.coordination.checkpoint_coordinator import CheckpointRequest
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
-from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 from tests.experiment.checkpoint.runs import NODES, Place
 from tests.experiment.notices import STREAMING, ignore
 from tests.support.event_log import EventLog

@@ -48,6 +48,7 @@ class SurvivingLoop(StepLoop):
         super().__init__(world, watcher, list_watchers, newest_state)
         self._take_last_model = take_last_model
         self._is_skipping = not world.returns
+        self._driver.membership.agreement.patience_s = 2 * world.transport.patience_s
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
         self._replica.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
 
@@ -140,8 +141,8 @@ class SurvivingLoop(StepLoop):
         is_agreed = False
         if self._world.ranks.is_first:
             if self._driver.is_stop_requested:
-                agreement.propose(round)
-            is_agreed = agreement.begin_round(round, 2 * self._world.transport.patience_s)
+                agreement.request(round)
+            is_agreed = agreement.is_due(round)
         self._is_stopped = bool(self._max_in_node(is_agreed))
         return self._is_stopped
 

@@ -5,10 +5,6 @@ node with the lowest number then sends a wave through the graph (Chang's echo al
 on to all neighbors but its parent, from which it came, and to its parent once all others have sent it too. When the
 wave is back, all nodes have taken the round, and are told so. That is three notices over each link, however large the
 graph. A node whose links change meanwhile begins a wave with a higher number, which replaces the others.
-
-Runs without `survive` use `store/checkpoint_coordinator.py`, which promises more: one decision for all nodes or an
-error, and several checkpoints under way at once. It needs a fixed tree for that. Here a node goes on alone after a
-timeout, and only the latest proposal counts.
 """
 
 from collections.abc import Sequence
@@ -16,6 +12,7 @@ from threading import Lock
 from time import monotonic, sleep
 from typing import Protocol
 
+from decentral.runtime.coordination.stop import Stop
 from decentral.runtime.survival.protocol.edges import Edge
 from decentral.runtime.survival.protocol.notices import Proposal
 
@@ -34,15 +31,20 @@ class Member(Protocol):
     def open_edges(self) -> Sequence[Edge]: ...
 
 
-class RoundAgreement:
+class RoundAgreement(Stop):
     """One node's part in the agreement. Asynchronous runs have ends of segments in place of rounds.
+
+    It alone agrees without the job's store while nodes fail and links change. For that a node goes on alone after a
+    timeout, and only the latest proposal counts.
 
     Args:
         nodes: the number of nodes.
         lock: the lock of the membership.
+        patience_s: how long the node waits for the decision on a proposed round.
     """
 
-    def __init__(self, nodes: int, member: Member, lock: Lock) -> None:
+    def __init__(self, nodes: int, member: Member, lock: Lock, patience_s: float) -> None:
+        self.patience_s = patience_s
         self._nodes = nodes
         self._member = member
         self._lock = lock
@@ -64,29 +66,29 @@ class RoundAgreement:
             self._wave_edges = self._list_edges()
         self._tell_neighbors()
 
-    def propose(self, round: int) -> None:
-        """Propose `round`, the node's next round, unless a proposal for it or for a later round is known."""
+    def request(self, step: int) -> None:
+        """Propose the node's next round, unless a proposal for it or for a later round is known."""
         with self._lock:
-            if round > self._proposal.round:
-                self._proposal = Proposal(round)
+            if step > self._proposal.round:
+                self._proposal = Proposal(step)
                 self._tell_neighbors()
 
     def is_proposed(self, round: int) -> bool:
         """Whether the latest proposal is for this round."""
         return self._proposal.round == round
 
-    def begin_round(self, round: int, timeout_s: float) -> bool:
+    def is_due(self, step: int) -> bool:
         """Begin a round, and return whether it was agreed on; if it is proposed, wait for the decision first."""
         began_s = monotonic()
         while True:
             waited_s = monotonic() - began_s
             with self._lock:
-                if self._proposal.round >= round:  # neighbors may have gone or come
+                if self._proposal.round >= step:  # neighbors may have gone or come
                     # After half of the time any node begins a wave, since the lowest node may be out of reach.
-                    self._tell_neighbors(must_lead=timeout_s > 0 and waited_s > timeout_s / 2)
-                is_agreed = self._proposal.round == round and self._proposal.is_agreed
-                if is_agreed or self._proposal.round != round or waited_s > timeout_s:
-                    self._next_round = round + 1
+                    self._tell_neighbors(must_lead=0 < self.patience_s / 2 < waited_s)
+                is_agreed = self._proposal.round == step and self._proposal.is_agreed
+                if is_agreed or self._proposal.round != step or waited_s > self.patience_s:
+                    self._next_round = step + 1
                     return is_agreed
             sleep(_PAUSE_S)
 

@@ -55,7 +55,7 @@ class SurvivingNeighbors(Neighbors):
         self.lost = self._membership.lost  # the same set, not a copy
         self.recorder = recorder
         self.bridges = self._membership.bridges.weights
-        self.agreement = RoundAgreement(run.nodes, self._membership, self._lock)
+        self.agreement = RoundAgreement(run.nodes, self._membership, self._lock, transport.timeout_s)
         self._membership.on_proposal = self.agreement.receive
         self._max_magnitude = transport.max_magnitude
         self._is_closing = Event()

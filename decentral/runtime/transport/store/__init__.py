@@ -4,6 +4,5 @@ A job that ends with its first failure has torch's store on one host, behind `si
 Under `survive` each endpoint has a replica: `replica.py` merges what they write, `mesh.py` passes it on, and
 `replicated_store.py` gives it torch's interface. All of them raise the class in `errors.py`.
 
-`clock_offset.py` compares the ranks' clocks through the store. `checkpoint_coordinator.py` agrees on the round of a
-checkpoint over links, since the store may have ended by then.
+`clock_offset.py` compares the ranks' clocks through the store.
 """

@@ -38,7 +38,7 @@ class Member:
 def link(graph: nx.Graph) -> tuple[dict[int, RoundAgreement], dict[int, dict[int, QueueEdge]], Census]:
     census = Census(graph.to_directed(), Transport())
     members = {node: Member(node, graph, census) for node in graph}
-    nodes = {node: RoundAgreement(len(graph), member, Lock()) for node, member in members.items()}
+    nodes = {node: RoundAgreement(len(graph), member, Lock(), patience_s=-1) for node, member in members.items()}
     return nodes, {node: member.edges for node, member in members.items()}, census
 
 
@@ -46,7 +46,7 @@ def count_notices(graph: nx.Graph) -> int:
     """Return the most notices over one link, if all nodes propose at once, as after a signal."""
     (nodes, edges, _), sent = link(graph), Counter[QueueEdge]()
     for node in nodes.values():
-        node.propose(0)
+        node.request(0)
     waiting = deque(graph)
     while waiting:
         for edge in edges[sender := waiting.popleft()].values():
@@ -54,5 +54,5 @@ def count_notices(graph: nx.Graph) -> int:
                 sent[edge] += 1
                 nodes[edge.neighbor].receive(edges[edge.neighbor][sender], edge.sent.popleft())
                 waiting.append(edge.neighbor)
-    assert all(node.begin_round(0, timeout_s=-1) for node in nodes.values())
+    assert all(node.is_due(0) for node in nodes.values())
     return max(sent.values())

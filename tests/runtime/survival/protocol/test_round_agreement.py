@@ -16,7 +16,7 @@ def agree(graph: nx.Graph, random: Random, dying: int | None) -> dict[int, int]:
     for step in range(100_000):
         node = random.choice([*nodes])
         if step in (50, 55, 60):
-            nodes[node].propose(rounds[node])
+            nodes[node].request(rounds[node])
         if step == death and dying is not None:
             census.add(Rumor(dying, 1))
             del nodes[dying]
@@ -29,7 +29,7 @@ def agree(graph: nx.Graph, random: Random, dying: int | None) -> dict[int, int]:
             nodes[edge.neighbor].receive(edges[edge.neighbor][node], notice)
         elif node not in agreed:
             is_proposed, next_round = nodes[node].is_proposed(rounds[node]), nodes[node]._next_round
-            if nodes[node].begin_round(rounds[node], timeout_s=-1):
+            if nodes[node].is_due(rounds[node]):
                 agreed[node] = rounds[node]
             elif is_proposed:  # it would wait
                 nodes[node]._next_round = next_round

@@ -9,11 +9,16 @@ from dataclasses import dataclass, field
 import pytest
 
 from decentral.errors import LostNeighborError
+from decentral.runtime.coordination import checkpoint_coordinator
+from decentral.runtime.coordination.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.control_links import PIECE_BYTES
-from decentral.runtime.transport.store import checkpoint_coordinator
-from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 from tests.algorithms.contract.ranks import on_ranks
+
+
+def is_granted(part: CheckpointCoordinator, request: CheckpointRequest, round: int) -> bool:
+    part.request(round, request)
+    return part.is_agreed(round, request)
 
 
 @dataclass
@@ -54,8 +59,8 @@ class Job:
                 self.last.wait(20)  # a run's last evaluation brings all nodes together
             for when, wish in self.asking.get(rank, []):
                 if when == round:
-                    assert part.request_checkpoint(wish, round)
-            wish = part.begin_round(round)
+                    assert is_granted(part, wish, round)
+            wish = part.get_request(round) if part.is_due(round) else CheckpointRequest.NOTHING
             if wish:
                 saved.append((round, wish))
                 part.report_written(round, f"{rank}@{round}{self.padding}")
@@ -134,12 +139,12 @@ def test_a_node_that_does_not_answer_refuses_the_request_and_holds_nobody_up(
     *alive, frozen = parts
     for one in alive:
         one.start(0)
-    assert not alive[2].request_checkpoint(CheckpointRequest.STOP, 0)
-    assert [one.begin_round(0) for one in alive] == [CheckpointRequest.NOTHING] * 3
+    assert not is_granted(alive[2], CheckpointRequest.STOP, 0)
+    assert not any(one.is_due(0) for one in alive)
     monkeypatch.undo()
     frozen.start(7)  # its late answer to the first question must not count for the second
-    assert frozen.begin_round(9) is CheckpointRequest.NOTHING
-    assert alive[2].request_checkpoint(CheckpointRequest.SAVE, 1)
+    assert not frozen.is_due(9)
+    assert is_granted(alive[2], CheckpointRequest.SAVE, 1)
     assert alive[2].get_request(10) is CheckpointRequest.SAVE
 
 
@@ -149,6 +154,6 @@ def test_all_learn_that_a_node_is_gone_and_wait_for_no_checkpoint(parts: list[Ch
         one.start(0)
     dying._tree.close()
     for one in alive:
-        assert not one.request_checkpoint(CheckpointRequest.STOP, 0)
+        assert not is_granted(one, CheckpointRequest.STOP, 0)
         with pytest.raises(LostNeighborError, match="cannot checkpoint without node 3"):
             one.wait_until_complete(0)

@@ -10,8 +10,7 @@ Then:
 
 Listeners answer while their node computes or waits for a neighbor, so no node waits for another node's round; it may be
 held up between two rounds for the milliseconds of the exchange. Nodes may be any number of rounds apart, so this works
-for every graph and every algorithm. It needs no store, which ends with torchrun when that passes on a SIGTERM.
-It cannot do without any node; `RoundAgreement` can, and says what it gives up for that.
+for every graph and every algorithm.
 """
 
 from collections import defaultdict
@@ -23,6 +22,7 @@ from time import monotonic
 from typing import Any
 
 from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.coordination.stop import Stop
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 
 ANSWER_S = 5.0
@@ -39,8 +39,11 @@ class CheckpointRequest(IntEnum):
     STOP = 2
 
 
-class CheckpointCoordinator:
+class CheckpointCoordinator(Stop):
     """One rank's part in agreeing on a round, and in completing a checkpoint.
+
+    It alone gives all nodes the same round or an error without the job's store, which ends with torchrun when that
+    passes on a SIGTERM. For that it needs a fixed tree of links, and every node.
 
     Args:
         tree: this node's links in a tree of all nodes, whose root is node 0.
@@ -81,8 +84,8 @@ class CheckpointCoordinator:
         self._round = round - 1
         self._listener.start()
 
-    def begin_round(self, round: int) -> CheckpointRequest:
-        """Begin a round, and return what was agreed for it.
+    def is_due(self, step: int) -> bool:
+        """Begin a round, and return whether a checkpoint was agreed for it; `get_request` tells of which kind.
 
         Raises:
             LostNeighborError: this node was held up, and no decision came in time.
@@ -95,24 +98,28 @@ class CheckpointCoordinator:
                 )
             if isinstance(self._failure, OSError):
                 raise self._failure
-            self._round = round
-            return self._agreed.get(round, CheckpointRequest.NOTHING)
+            self._round = step
+            return step in self._agreed
 
     def get_request(self, round: int) -> CheckpointRequest:
-        """Return what this node knows to be agreed for a round that it has not begun."""
+        """Return what this node knows to be agreed for a round."""
         with self._changed:
             return self._agreed.get(round, CheckpointRequest.NOTHING)
 
-    def request_checkpoint(self, request: CheckpointRequest, round: int) -> bool:
-        """Request a checkpoint of this or a later round, before `begin_round`; return True if one is agreed on."""
+    def request(self, step: int, request: CheckpointRequest = CheckpointRequest.SAVE) -> None:
+        """Request a checkpoint of this or a later round, and wait for the answer, which `is_agreed` then tells."""
         with self._changed:
             timeouts = self._timeouts
-            self._tree.tell_self(["ask", request, round])
+            self._tree.tell_self(["ask", request, step])
             self._changed.wait_for(
-                lambda: self._is_agreed(request, round) or self._timeouts > timeouts or self._failure,
+                lambda: self.is_agreed(step, request) or self._timeouts > timeouts or self._failure,
                 self._timeout_s + ANSWER_S,
             )
-            return self._is_agreed(request, round)
+
+    def is_agreed(self, round: int, request: CheckpointRequest) -> bool:
+        """Whether an agreed request covers this one, as it does after a signal, when all ranks request the same."""
+        with self._changed:
+            return any(agreed_round >= round and agreed >= request for agreed_round, agreed in self._agreed.items())
 
     def report_written(self, round: int, report: str) -> None:
         """Report that this node's files of a round are on the disk."""
@@ -167,15 +174,9 @@ class CheckpointCoordinator:
             case ["lost", node]:
                 self._fail(LostNeighborError(f"node {self._tree.node} cannot checkpoint without node {node}"), node)
 
-    def _is_agreed(self, request: CheckpointRequest, round: int) -> bool:
-        """Whether an agreed request covers this one, as it does after a signal, when all ranks request the same."""
-        return any(
-            agreed_round >= round and agreed_request >= request for agreed_round, agreed_request in self._agreed.items()
-        )
-
     def _handle_request(self, request: CheckpointRequest, round: int) -> None:
         """Pass a request up if it asks for more than the last one. The next decision serves all requests so far."""
-        if request <= self._wanted or self._is_agreed(request, round) or self._failure:
+        if request <= self._wanted or self.is_agreed(round, request) or self._failure:
             return
         self._wanted = request
         if not self._tree.is_root:
