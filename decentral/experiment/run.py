@@ -181,11 +181,9 @@ def run_rank(
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
                 if not world.ranks.is_first:
-                    _train(prepared, hosted, lambda *_, **__: None, None, world, epoch)
+                    _train(prepared, hosted, lambda *_, **__: None, None, world)
                     return TrainedModules()
-                trained = _train_and_evaluate(
-                    prepared, hosted, observe, policy, world, epoch, tree, timeline, share_row
-                )
+                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, share_row)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
@@ -286,7 +284,6 @@ def _train_and_evaluate(
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None,
     world: World | None = None,
-    epoch: int = 0,
     tree: TreeMessages | None = None,
     timeline: Timeline | None = None,
     share: ShareFunction | None = None,
@@ -339,7 +336,7 @@ def _train_and_evaluate(
         evaluate = driver.health.reporter.during(Activity.EVALUATING)(evaluate)
         if driver.health.survives:
             evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
-    models = _train(prepared, hosted, evaluate, policy, world, epoch, tree)
+    models = _train(prepared, hosted, evaluate, policy, world, tree)
     trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})
     evaluator.load_hub_buffers(trained)
     for node, x in models.items():
@@ -354,7 +351,6 @@ def _train(
     evaluate: EvaluateFunction,
     policy: CheckpointPolicy | None,
     world: World | None,
-    epoch: int,
     tree: TreeMessages | None = None,
 ) -> dict[int, Tensor]:
     """Run the training loop that suits the method, with its checkpoints; return each hosted node's last model."""
@@ -370,9 +366,10 @@ def _train(
             return train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
         segments = SegmentCheckpointer(checkpointer) if checkpointer else None
         report = partial(_report_skip, driver) if hosted.ranks.is_first else lambda _: None
-        board = world.open_board(epoch, driver.find_cohort, is_compared=policy is None) if world else None
         pacer = world.pacer if world else None
-        return train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report, pacer, board)
+        return train_asynchronously(
+            hosted, start, schedule, evaluate, segments, saved, report, pacer, is_compared=policy is None
+        )
 
 
 def _add_schedule(hosted: HostedNodes, observe: EvaluationCallback) -> EvaluationCallback:

@@ -22,9 +22,8 @@ from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.setup.preparation import PreparedRun
-from decentral.experiment.training import asynchronous_evaluation, kept_snapshots
-from decentral.runtime.coordination import evaluations
-from decentral.runtime.coordination.evaluations import Board, Post, may_stop
+from decentral.experiment.training import asynchronous_evaluation, asynchronous_rank, kept_snapshots
+from decentral.runtime.coordination.asynchronous_stop import AsynchronousStop
 from decentral.runtime.transport.store.errors import StoreError
 from tests.algorithms.contract.ranks import on_ranks
 from tests.algorithms.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
@@ -161,7 +160,7 @@ def test_the_clock_counts_messages_but_no_evaluation(monkeypatch: pytest.MonkeyP
 
 
 def test_meetings_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluations, "MEETING_EVERY_S", 0.0)
+    monkeypatch.setattr(asynchronous_rank, "MEETING_EVERY_S", 0.0)
     monkeypatch.setattr(kept_snapshots, "MAX_SNAPSHOTS", 8)
     length = {"duration_s": 0.5, "evaluate_every_s": 0.0625, "checkpoint": {"every_s": 0.5}}
     slow = {"least_gradient_s": 0.01, "stragglers": [{"node": 1, "slowdown": 7}], "diagnostics": []}
@@ -173,17 +172,14 @@ def test_meetings_of_a_timed_run_move_no_row_and_no_checkpoint(tmp_path: Path, m
 
 def test_training_goes_on_without_the_store(monkeypatch: pytest.MonkeyPatch, event_log: EventLog) -> None:
     rows: list[Evaluation] = []
-    monkeypatch.setattr(Board, "_exchange_posts", Mock(side_effect=StoreError("gone")))
+    monkeypatch.setattr(AsynchronousStop, "_look", Mock(side_effect=StoreError("gone")))
     run_on_ranks("swift", rows.append, rounds=4, evaluate_every=2)
     assert [row.round for row in rows] == [0, 4]
     assert sum("store is gone" in line for line in event_log.messages) == 1
 
 
-def test_slow_nodes_stop_first_for_a_meeting() -> None:
-    fast = Post(segment=2, step_s=0.1)
-    slow = Post(segment=2, step_s=1.0)
-    assert may_stop(slow, [fast, slow])
-    assert not may_stop(fast, [fast, slow])
-    assert may_stop(fast, [fast, slow._replace(has_stopped=True)])
-    assert not may_stop(slow, [Post(segment=2)]), "a node that has not answered may stand still"
-    assert not may_stop(slow, [Post(segment=1, has_stopped=True)])
+def test_a_single_process_evaluates_without_its_reporter() -> None:
+    rows: list[Evaluation] = []
+    run = prepare_run(build_settings("swift", nodes=1, rounds=8, evaluate_every=2))
+    on_ranks(1, lambda world: run_rank(world, run, 0, 0, rows.append))
+    assert [row.round for row in rows] == [0, 2, 4, 6, 8]

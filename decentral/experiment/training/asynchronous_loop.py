@@ -22,7 +22,7 @@ from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedul
 from decentral.experiment.training.segments import SegmentPolicy, SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
-from decentral.runtime.coordination.evaluations import Board
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.emulation.paced_links import Pacer
 
 MAX_FAILED_MEETINGS = 3
@@ -38,7 +38,8 @@ def train_asynchronously(
     saved: Mapping[int, Snapshot] | None = None,
     on_skip: Callable[[str], None] = lambda _: None,
     pacer: Pacer | None = None,
-    board: Board | None = None,
+    *,
+    is_compared: bool = False,
 ) -> dict[int, Tensor]:
     """Train the hosted nodes, each at its own pace; a peer's `round` is the node's own step.
 
@@ -51,7 +52,7 @@ def train_asynchronously(
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
         on_skip: called with a message if the run goes on without a measurement.
         pacer: delays this process's messages if the links are emulated; it is turned off for measurements.
-        board: where real processes agree on evaluations; None in a simulator.
+        is_compared: whether the run is a part of a comparison, in which real processes meet less often.
 
     Returns:
         The final model `(d,)` of each hosted node.
@@ -69,10 +70,10 @@ def train_asynchronously(
     first_rank = hosted.first_rank
     evaluation = AsynchronousEvaluation(hosted, nodes, measure, pacer)
     run: AsynchronousTraining
-    if board is None:
-        run = SimulatedTraining(evaluation, schedule, segments)
+    if isinstance(driver, RankDriver):
+        run = RankTraining(evaluation, schedule, segments, start.nbytes, is_compared=is_compared)
     else:
-        run = RankTraining(evaluation, schedule, segments, board, start.nbytes)
+        run = SimulatedTraining(evaluation, schedule, segments)
 
     def snapshots() -> dict[int, Snapshot]:
         return {n: hosted.capture(node, run.round, run.elapsed_s, run.progress(n)) for n, node in nodes.items()}

@@ -2,14 +2,17 @@
 
 An evaluation needs all nodes, so when a row is due the node only copies its model (`kept_snapshots.py`). It looks for
 due rows at the end of each gradient and each wait, before the method uses the result. So even a slow node's copy shows
-the model as it was at the row's time. The copies are evaluated at the segment's end (`coordination/evaluations.py`).
+the model as it was at the row's time.
 
-All ranks of a node run the segments. The first alone reads the board, copies the model, and decides by its clock.
+Now and then the nodes meet to evaluate their copies, which ends a segment. The clock runs until the last message has
+arrived, so that none travels for free. To keep that cost small, meetings are seldom, and slow nodes stop first.
+
+All ranks of a node run the segments. The first alone requests a stop, copies the model, and decides by its clock.
 """
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from logging import WARNING
 from math import inf
 from statistics import fmean
@@ -22,43 +25,52 @@ from decentral.experiment.training.hosted_rank import HostedRank
 from decentral.experiment.training.kept_snapshots import KeptSnapshots
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.segments import SegmentPolicy
-from decentral.runtime.coordination import evaluations
-from decentral.runtime.coordination.evaluations import Board, Post
+from decentral.runtime.coordination.asynchronous_stop import AsynchronousStop
+from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.drivers.asynchronous import TimeOverError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 
-LEAST_PAUSE_S = 5e-3
-"""Seconds between two readings of the board, at least; with more than eight nodes, longer in proportion."""
+MEETING_EVERY_S = 5.0
+"""Seconds of training after which nodes meet even though they have room for more snapshots."""
+COMPARED_MEETING_EVERY_S = 60.0
+"""The same in a comparison, where an early meeting would be a large part of the time to the target."""
+MAX_WAITING_SHARE = 0.02
+"""After a meeting, nodes train until their wait for it is at most this share of the time since."""
 
 
 class RankTraining(AsynchronousTraining):
     """An asynchronous run in a real process.
 
     Args:
-        board: tells this node the others' steps, and whether they are ready to meet.
         model_bytes: the size of the node's whole model.
+        is_compared: whether the run is a part of a comparison.
     """
 
     _driver: RankDriver
     _hosted: HostedRank
+    _stop: AsynchronousStop  # of the present segment
+    _job_step: JobStep  # likewise
 
     def __init__(
         self,
         evaluation: AsynchronousEvaluation,
         schedule: TrainingSchedule,
         segments: SegmentPolicy,
-        board: Board,
         model_bytes: int,
+        *,
+        is_compared: bool,
     ) -> None:
         super().__init__(evaluation, schedule, segments)
         ((self._number, self._node),) = self._nodes.items()
         self._first_rank = self._hosted.first_rank
-        self._board = board
+        self._reporter = self._driver.coordination.reporter
+        self._meeting_every_s = COMPARED_MEETING_EVERY_S if is_compared else MEETING_EVERY_S
         self._kept = KeptSnapshots(model_bytes)
-        self._seen_rows: deque[tuple[int, float]] = deque()  # rows that the board's thread has found due, and when
+        self._seen_rows: deque[tuple[int, float]] = deque()  # rows that the reporter has found due, and when
         self._idle_snapshot: ModelSnapshot | None = None  # stands for a node of several ranks while it serves
-        self._began_steps: int | None = None  # the node's steps when the segment began; None before the first
+        self._has_begun = False  # whether this process has begun a segment
+        self._mean_steps = 0.0  # of the nodes at their last meeting
         self._stopped_s: float | None = None  # when the node stopped for a meeting, if it has in this segment
         self._earliest_meeting_s = 0.0
         self._warnings: set[str] = set()
@@ -70,7 +82,7 @@ class RankTraining(AsynchronousTraining):
         self._node.elapsed_s = self._first_rank.decide(self._node.elapsed_s)
         try:
             self._prepare_step()
-            with self._follow_board(), self._snapshot_within_steps():
+            with self._follow_rows(), self._snapshot_within_steps():
                 self._take_steps()
                 self._serve()
         finally:
@@ -78,7 +90,7 @@ class RankTraining(AsynchronousTraining):
         if self._first_rank.decide(driver.is_left_out):
             return False
         self.elapsed_s = max([driver.quiet_s, *(snapshot.seconds for snapshot in self._kept.by_row.values())])
-        if self._board.is_lost and not self._segments.is_requested():
+        if self._reporter.has_ended and not self._segments.is_requested():
             self._warn_once("the job's store is gone, so evaluations come late or are left out; training goes on")
         return True
 
@@ -88,8 +100,13 @@ class RankTraining(AsynchronousTraining):
             with suppress(ExcludedNodeError, LostMeetingError):
                 self._driver.gather({self._number: [0.0]})  # all clocks start together
 
-    def _follow_board(self) -> AbstractContextManager[None]:
-        return self._board.follow(self._see_posts, self._choose_pause_s) if self._node.ranks.is_first else nullcontext()
+    @contextmanager
+    def _follow_rows(self) -> Iterator[None]:
+        self._reporter.follow("rows", self._look_for_rows if self._node.ranks.is_first else None)
+        try:
+            yield
+        finally:
+            self._reporter.follow("rows", None)
 
     def finish_unmeasured(self) -> None:
         self._earliest_meeting_s = inf
@@ -105,13 +122,15 @@ class RankTraining(AsynchronousTraining):
             # Only the run's end cuts a waiting step short; but it would do so at only some of a node's ranks.
             is_cut = self._segment_end_s == self._schedule.duration_s and node.ranks.size == 1
             node.start_segment(self._segment_end_s if is_cut else inf)
-            self._began_steps = node.round
+            self._has_begun = True
             self._stopped_s = None
             self._idle_snapshot = None
             self._seen_rows.clear()
-            self._board.own = Post(node.segment)
-        if not self.is_timed:
-            self._board.own = self._board.own._replace(steps=node.round)
+            coordination = self._driver.coordination
+            self._stop = AsynchronousStop(coordination, f"segment {node.segment}", node.round, slowest_first=True)
+            # A node that has come back knows the others' row, and not their steps.
+            known = max(int(self._mean_steps), self._row * self._schedule.evaluate_every)
+            self._job_step = coordination.open_job_step(node.segment, known)
         self._take_due_snapshots()
 
     def _take_steps(self) -> None:
@@ -122,28 +141,24 @@ class RankTraining(AsynchronousTraining):
                 self._schedule.on_round(node.round)
                 loss = self._hosted.run_step()
                 self._record_step(self._number, loss, decide(self._driver.now_s()))  # the rate may follow this time
+                self._job_step.add_step()
                 self._prepare_step()
 
     def _serve(self) -> None:
-        self._board.announce(self._board.own._replace(has_stopped=True))
+        self._stop.report_stopped()
         if self._node.ranks.size > 1 and self._node.ranks.is_first and self._has_rows_left:
             self._idle_snapshot = self._copy_node()
         with suppress(ExcludedNodeError):
             self._hosted.replica.drain()
 
     def _stop_for_meeting(self) -> bool:
-        """Call a meeting or answer a call, if there is a reason; return whether the node stops for it now."""
-        board = self._board
-        others = board.others
-        if others is None or self._earliest_meeting_s == inf:
+        """Request a meeting if there is a reason; return whether the node stops for one now."""
+        if self._earliest_meeting_s == inf:
             return False
         now_s = self._driver.now_s()
-        if board.own.step_s is None and (
-            evaluations.is_called(board.own.segment, others) or self._wants_meeting(now_s)
-        ):
-            steps = max(self._node.round - (self._began_steps or 0), 1)
-            board.announce(board.own._replace(step_s=(now_s - self._node.elapsed_s) / steps))
-        if evaluations.may_stop(board.own, others):
+        if self._wants_meeting(now_s):
+            self._stop.request(self._node.round)
+        if self._stop.is_due(self._node.round):
             self._stopped_s = now_s
         return self._stopped_s is not None
 
@@ -151,24 +166,19 @@ class RankTraining(AsynchronousTraining):
         if not self._kept.by_row or now_s < self._earliest_meeting_s:
             return False
         to_nearest_meeting_s = min(now_s - self._node.elapsed_s, self._segment_end_s - now_s)
-        return self._kept.is_filling or to_nearest_meeting_s >= self._board.every_s
+        return self._kept.is_filling or to_nearest_meeting_s >= self._meeting_every_s
 
-    def _choose_pause_s(self) -> float:
-        """Return the seconds until the board is read again: a tenth of those between rows, less before a meeting."""
+    def _look_for_rows(self) -> float:
+        """In the reporter's thread, note when the job's steps reach a new row; return a tenth of a row's seconds."""
+        if not self._has_rows_left:
+            return inf
+        if self.is_timed:  # the training thread sees these rows itself, but a request to meet may follow each
+            return self._row_s / 10
+        self._job_step.update()
         now_s = self._driver.now_s()
-        row_s = self._row_s if self.is_timed else now_s / (self._row + 1)
-        pause_s = row_s / 10 if self._has_rows_left else inf
-        own = self._board.own
-        if evaluations.is_called(own.segment, [own, *(self._board.others or ())]):
-            pause_s = min(pause_s, (now_s - self._node.elapsed_s) / 500)
-        return max(min(pause_s, 1.0), LEAST_PAUSE_S * max(self._node.peer.nodes / 8, 1))
-
-    def _see_posts(self, posts: Sequence[Post]) -> None:
-        """Note the time if the nodes' steps have reached a new row; called by the board's thread."""
-        now_s = self._driver.now_s()
-        row = self._find_due_row(fmean(post.steps for post in posts), now_s)
-        if not self.is_timed and row > self._row:
+        if (row := self._find_due_row(self._job_step.steps, now_s)) > self._row:
             self._seen_rows.append((row, now_s))
+        return now_s / (self._row + 1) / 10
 
     @contextmanager
     def _snapshot_within_steps(self) -> Iterator[None]:
@@ -193,11 +203,12 @@ class RankTraining(AsynchronousTraining):
 
     def _take_due_snapshots(self) -> None:
         now_s = self._driver.now_s()
-        if self._node.ranks.is_first and (self._seen_rows or self.is_timed):
-            self._take_snapshots(self._find_due_row(0, now_s), now_s)
+        is_alone = self._node.peer.nodes == 1  # its reporter does not run
+        if self._node.ranks.is_first and (self._seen_rows or self.is_timed or is_alone):
+            self._take_snapshots(self._find_due_row(self._node.round if is_alone else 0, now_s), now_s)
 
     def _take_snapshots(self, due_row: int, now_s: float) -> None:
-        """Take a snapshot for the new rows that the board has shown, and for those up to `due_row`."""
+        """Take a snapshot for the new rows that the reporter has seen, and for those up to `due_row`."""
         seen = [self._seen_rows.popleft() for _ in range(len(self._seen_rows))]
         seconds = {}
         for last_row, seen_s in [*seen, (due_row, now_s)]:
@@ -215,14 +226,15 @@ class RankTraining(AsynchronousTraining):
     def _evaluate_due_rows(self, mean_steps: float, end_s: float) -> None:
         kept = self._kept
         due_row = self._find_due_row(mean_steps, self.elapsed_s)
-        if self._began_steps is not None:  # a checkpoint's rows are evaluated already
+        self._mean_steps = mean_steps
+        if self._has_begun:  # a checkpoint's rows are evaluated already
             self._take_snapshots(due_row, self.elapsed_s)
         self._row = due_row
         waited_s = 0.0 if self._stopped_s is None else self.elapsed_s - self._stopped_s
         report = [min(kept.by_row, default=due_row + 1), kept.stride, waited_s]
         first_rows, strides, waits_s = self._gather_columns({self._number: report})
         mean_wait_s = fmean([wait_s for wait_s in waits_s if wait_s] or [0.0])
-        self._earliest_meeting_s = self.elapsed_s + mean_wait_s / evaluations.MAX_WAITING_SHARE
+        self._earliest_meeting_s = self.elapsed_s + mean_wait_s / MAX_WAITING_SHARE
         if max(strides) > 1:
             key = "evaluate_every_s" if self.is_timed else "evaluate_every"
             self._warn_once(f"some evaluations are left out, since nodes would have to wait for them; raise `{key}`")
@@ -240,7 +252,7 @@ class RankTraining(AsynchronousTraining):
             moment = self._evaluation.gather_moment(snapshots)
             if moment is None or moment.seconds >= end_s:
                 continue
-            # Very short steps pass several rows, or reach the end, between two readings of the board.
+            # Very short steps pass several rows, or reach the end, between two readings of the job's steps.
             if self.is_timed or previous_round < moment.round < self._schedule.rounds:
                 self._evaluation.evaluate(snapshots, moment)
                 previous_round = moment.round

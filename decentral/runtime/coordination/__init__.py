@@ -16,7 +16,10 @@ These drive them in a real process:
     rank            `Coordination`, whose methods wait; the script's thread calls them
     reporter        the one thread, which sends the report and counts steps
     waits           polls a meeting, and tells the user of a long wait
-    end_request     lets any node ask all to end their loop soon
 
-`evaluations` chooses when the ranks of an asynchronous experiment stop to evaluate; no rank waits for that.
+Any node may have all nodes stop, by the interface in `stop`. It is implemented by:
+
+    checkpoint_coordinator   over a tree of links
+    end_request              for nodes that take the same steps
+    asynchronous_stop        for nodes that have their own pace
 """

@@ -6,6 +6,7 @@ because the script may be within a step that waits for a node which has stopped 
 """
 
 from contextlib import suppress
+from math import inf
 from threading import Lock
 
 from decentral.runtime.coordination.meeting import Place
@@ -33,7 +34,7 @@ class EndRequest:
         self._end: int | None = None
         self._has_answered = False
         self.is_posted = False
-        coordination.reporter.prompt_task = self._look
+        coordination.reporter.follow("stop", self._look)
 
     def post(self) -> None:
         """Ask all nodes to end the loop."""
@@ -42,9 +43,9 @@ class EndRequest:
             with suppress(StoreError):  # the store is gone
                 self._coordination.reports.store.set(self._key, "1")
 
-    def _look(self) -> None:
+    def _look(self) -> float:
         if self._has_answered or not (self.is_posted or self._coordination.reports.store.check([self._key])):
-            return
+            return inf
         self._has_answered = True
         with self._lock:
             self.is_posted = True
@@ -52,6 +53,7 @@ class EndRequest:
         incarnation = self._coordination.members.list_living().get(self._coordination.reporter.node)
         if step is not None and incarnation is not None:
             self._coordination.open_meeting(self._place, step).arrive(incarnation)
+        return inf
 
     def is_due(self, step: int) -> bool:
         """Return whether the loop ends before a step. Nodes that take the same steps call it before each of them."""

@@ -188,10 +188,14 @@ class Coordination:
         store = self._open_part(f"data/{self.reports.index}")
         return DataPosition(store, self._node, self.reports.nodes, shares_work=shares_work)
 
-    def count_job_steps(self, loop: int, known: int) -> JobStep:
-        """Begin to count the job's steps in a loop, from the `known` step on. The reporter's thread updates it."""
+    def open_job_step(self, loop: int, known: int) -> JobStep:
+        """Return a count of the job's steps in a loop or segment, from the `known` step on."""
         store = self._open_part(f"steps/{self.reports.index}/{loop}")
-        count = JobStep(store, self._node, self.members.list_living, self.members.is_job, known)
+        return JobStep(store, self._node, self.members.list_living, self.members.is_job, known)
+
+    def count_job_steps(self, loop: int, known: int) -> JobStep:
+        """Return what `open_job_step` does, and have the reporter's thread update it after each step."""
+        count = self.open_job_step(loop, known)
         self.reporter.follow_steps(count)
         return count
 

@@ -1,14 +1,15 @@
 """The one thread by which a rank keeps the others informed, so that no step waits for the job's store.
 
 It sends the rank's report about once a second, and sooner if the rank is held up while another waits in a meeting. It
-also updates the count of the job's steps, and tells the user of long waits. The training thread updates the report's
-fields as it steps.
+also updates the count of the job's steps, follows requests to stop, and tells the user of long waits. The training
+thread updates the report's fields as it steps.
 """
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from math import inf
 from socket import gethostname
 from threading import Event, Lock, Thread
 from time import monotonic, monotonic_ns
@@ -28,6 +29,8 @@ from decentral.runtime.transport.store.timed_store import SilentStoreError
 REPORT_EVERY_S = 1.0
 STEP_PAUSE_S = 2e-3
 """Least number of seconds between two updates of the job's step."""
+TASK_PAUSE_S = 5e-3
+"""The shortest pause that a task of `follow` may ask for; with more than eight nodes, longer in proportion."""
 SPEED_READINGS = 10
 """The speed is measured over this many reports; only reports with a new step count."""
 CLOSING_S = 2.0
@@ -64,11 +67,11 @@ class Reporter:
     Attributes:
         report: the node's present state, which the training thread keeps up to date.
         periodic_tasks: functions that the reporter's thread calls before each periodic report; they may use the store.
-        prompt_task: is called by that thread after each step of an asynchronous loop, and at least every `LOOK_S`.
         wants_statistics: whether the training thread should call `take_statistics`; set again for each report.
         read_progress: returns the progress of a user's loop, if there is one. It must not keep a model alive.
         is_awaited: whether some rank has waited in a meeting at the last look.
         is_latest_run: whether this reporter is to tell `decentral status` of its run.
+        has_ended: whether the reporter's thread has ended, because the run is over or the store is gone.
     """
 
     def __init__(self, reports: Reports, node: int, announcements: Announcements | None = None) -> None:
@@ -76,11 +79,12 @@ class Reporter:
         self.node = node
         self.report = Report(gethostname())
         self.periodic_tasks: list[Callable[[], None]] = []
-        self.prompt_task: Callable[[], None] = lambda: None
         self.wants_statistics = True
         self.read_progress: Callable[[], Progress | None] = lambda: None
         self.is_awaited = False
         self.is_latest_run = node == 0
+        self.has_ended = False
+        self._prompt_tasks: dict[str, Callable[[], float]] = {}
         self._long_waits = LongWaits(announcements or Announcements(reports.store, None), node)
         self._call = ""
         self._meeting: Meeting | None = None
@@ -92,7 +96,6 @@ class Reporter:
         self._counting = Lock()  # held while the job's step is updated
         self._has_news = Event()
         self._is_closed = Event()
-        self._has_ended = False
         self._thread = Thread(target=self._run, name="decentral reporter", daemon=True)
 
     def start(self) -> None:
@@ -151,13 +154,29 @@ class Reporter:
         finally:
             self._meeting = None
 
+    def follow(self, name: str, task: Callable[[], float] | None) -> None:
+        """Replace the task of this name, or remove it. A task may use the store.
+
+        The reporter's thread calls it after `wake` and `add_job_step`, at least every `LOOK_S`, and at the latest after
+        the seconds that it has returned.
+        """
+        if task is None:
+            self._prompt_tasks.pop(name, None)
+        else:
+            self._prompt_tasks[name] = task
+            self.wake()
+
+    def wake(self) -> None:
+        """Have the tasks of `follow` called now."""
+        self._has_news.set()
+
     def follow_steps(self, job_step: JobStep | None) -> None:
         """Update a count of the job's steps from now on, after a last update of the previous count."""
         with self._counting:
             if self._job_step is not None:
                 self._job_step.update()
             self._job_step = job_step
-            if job_step is not None and self._has_ended:
+            if job_step is not None and self.has_ended:
                 job_step.detach()
         self._has_news.set()
 
@@ -231,7 +250,7 @@ class Reporter:
                 self._keep_reporting()
         finally:
             with self._counting:
-                self._has_ended = True
+                self.has_ended = True
                 if self._job_step is not None:
                     self._job_step.detach()
 
@@ -239,13 +258,14 @@ class Reporter:
         reported_at = monotonic()
         looked_at = reported_at
         is_closed = False
+        pause_s = inf
         while not is_closed:
-            if self._has_news.wait(min(meetings.LOOK_S, REPORT_EVERY_S)):
+            if self._has_news.wait(min(meetings.LOOK_S, REPORT_EVERY_S, pause_s)):
                 self._has_news.clear()
                 self._update_job_step()
             is_closed = self._is_closed.is_set()
             with suppress(SilentStoreError):  # its host may answer again
-                self.prompt_task()
+                pause_s = self._run_prompt_tasks()
                 if is_closed or monotonic() >= reported_at + REPORT_EVERY_S:
                     reported_at = monotonic()
                     self._report()
@@ -253,6 +273,11 @@ class Reporter:
                     looked_at = monotonic()
                     if self._measure_wait_s(self.read_progress()) > meetings.LOOK_S:
                         self._answer_waiting_ranks()
+
+    def _run_prompt_tasks(self) -> float:
+        """Call the tasks of `follow`, and return the seconds until one of them is due again."""
+        pauses_s = [task() for task in self._prompt_tasks.copy().values()]
+        return max(min(pauses_s, default=inf), TASK_PAUSE_S * max(self.reports.nodes / 8, 1))
 
     def _update_job_step(self) -> None:
         with self._counting:

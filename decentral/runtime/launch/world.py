@@ -7,7 +7,7 @@ of the job, which are numbered by `epoch`; `driver_building.py` builds the links
 import os
 import socket
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
@@ -20,7 +20,6 @@ from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.coordination.ending import Cause, Ending, Rules
-from decentral.runtime.coordination.evaluations import Board
 from decentral.runtime.coordination.meeting import Place as MeetingPlace
 from decentral.runtime.coordination.reporter import Reporter
 from decentral.runtime.coordination.reports import Reports
@@ -280,11 +279,6 @@ class World:
         reporter = Reporter(reports, self.rank, self.open_announcements())
         reporter.is_latest_run = self.is_first
         return reporter
-
-    def open_board(self, epoch: int, find_cohort: Callable[[int], Sequence[int] | None], *, is_compared: bool) -> Board:
-        """Return the board on which the nodes of an asynchronous run agree on evaluations; see `Driver.find_cohort`."""
-        store = self.run_store(epoch, "meetings")
-        return Board(store, self.rank, lambda: find_cohort(self.rank) or range(self.size), is_compared=is_compared)
 
     def open_status_board(self) -> StatusBoard:
         """Return a board that follows the reports of all nodes."""
