@@ -90,6 +90,7 @@ RENAMED = {
     "wrapping": "integrations.loop",
     "integrations.loop.model.recomputation": "patches.backward_pass",
     "runtime.launch.rendezvous.tls": "runtime.transport.media.gloo",
+    "runtime.coordination.end_request": "runtime.coordination.synchronous_stop",
     "runtime.coordination.evaluations": "runtime.coordination.asynchronous_stop",
     "runtime.transport.courier": "runtime.transport.control_links",
     "runtime.transport.losses": "runtime.survival.protocol.membership",

@@ -11,7 +11,7 @@ from transformers import TrainerCallback
 
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.integrations.trainers.job_steps import JobSteps
-from decentral.runtime.coordination.end_request import EndRequest
+from decentral.runtime.coordination.synchronous_stop import SynchronousStop
 
 WISHES = ("should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
 _CALL = "the wishes of callbacks"
@@ -122,24 +122,24 @@ class SignalCheckpoint(TrainerCallback):  # type: ignore[misc]
     def __init__(self, original: Any, find_wrapped: Callable[[], WrappedModel | None]) -> None:
         self._original = original
         self._find_wrapped = find_wrapped
-        self._request: EndRequest | None = None  # unless `JobEvents` lets the ranks agree
+        self._stop: SynchronousStop | None = None  # unless `JobEvents` lets the ranks agree
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         wrapped = self._find_wrapped()
         assert wrapped is not None
         self._world = wrapped.world
-        self._request = None
+        self._stop = None
         if not (wrapped.replica.has_own_pace or wrapped.world.transport.survive):
-            self._request = EndRequest(wrapped.driver.coordination, "training", wrapped.world.transport.timeout_s)
+            self._stop = SynchronousStop(wrapped.driver.coordination, "training", wrapped.world.transport.timeout_s)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         manager = self._original.jit_manager
         is_due = manager.is_checkpoint_requested
-        if self._request is not None:
+        if self._stop is not None:
             ranks = self._world.ranks
             if ranks.any("a step", is_due):
-                self._request.post()
-            is_due = ranks.any("a step", ranks.is_first and self._request.is_due(state.global_step))
+                self._stop.request(state.global_step)
+            is_due = ranks.any("a step", ranks.is_first and self._stop.is_due(state.global_step))
         if is_due:
             manager.is_checkpoint_requested = False
             control.should_save = control.should_training_stop = True

@@ -7,7 +7,7 @@ threads or a clock, so real ranks and the simulation of faults share them:
     reports         what a rank tells of itself, and where it is in its script
     meeting         who has come to a call, and why another rank will not
     job_step        the job's step in an asynchronous run
-    loop_end        how the ranks end a loop of `optimizer.steps`
+    loop_end        how the ranks go on after an asynchronous loop of `optimizer.steps`
     data_position   how far each node is in an epoch, and which batches it takes
     ending          why the job ends, and how each rank has ended
 
@@ -20,6 +20,6 @@ These drive them in a real process:
 Any node may have all nodes stop, by the interface in `stop`. It is implemented by:
 
     checkpoint_coordinator   over a tree of links
-    end_request              for nodes that take the same steps
+    synchronous_stop         for nodes that take the same steps
     asynchronous_stop        for nodes that have their own pace
 """

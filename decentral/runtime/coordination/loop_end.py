@@ -1,4 +1,4 @@
-"""How the ranks of an asynchronous method end one loop of `optimizer.steps`.
+"""How the ranks of an asynchronous method go on after a loop of `optimizer.steps`, wherever each of them has stopped.
 
 A rank that leaves the loop early cannot wait for the others at that point, because Python closes the loop in the same
 way for a `break` and for an exception. The others must not wait for that rank either, since it may be waiting for them

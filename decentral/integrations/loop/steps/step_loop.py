@@ -32,9 +32,11 @@ from decentral.integrations.loop.steps.budget import Budget
 from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
 from decentral.integrations.loop.watch.script_collectives import CollectiveWatch
 from decentral.integrations.loop.watch.watcher import Watcher
-from decentral.runtime.coordination.end_request import EndRequest
+from decentral.runtime.coordination.asynchronous_stop import AsynchronousStop
 from decentral.runtime.coordination.job_step import JobStep
 from decentral.runtime.coordination.loop_end import LoopEnd, Reason
+from decentral.runtime.coordination.stop import Stop
+from decentral.runtime.coordination.synchronous_stop import SynchronousStop
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.store.errors import StoreError
 
@@ -66,7 +68,7 @@ class StepLoop:
         self.newest_state = newest_state
         self.convert_step: Callable[[int], int] = int
         self._collectives = CollectiveWatch(driver) if replica.has_own_pace and world.size > 1 else None
-        self._request: EndRequest | None = None  # in a loop that any node may end
+        self._stop: Stop | None = None  # in a loop that any node may end
         self._skipped_passes = SkippedPasses(world, watcher, list_watchers)
         self._world = world
         self._driver = driver
@@ -257,16 +259,25 @@ class StepLoop:
         """Yield the passes up to the job's step `end`, in a loop that any node may end sooner by `request_end`."""
         self._finish_last_loop()
         name = f"loop {self._calls + 1}"
-        self._request = EndRequest(self._coordination, name, self._world.transport.timeout_s)
+        if self._replica.is_asynchronous:
+            self._stop = AsynchronousStop(self._coordination, name)
+        else:
+            self._stop = SynchronousStop(self._coordination, name, self._world.transport.timeout_s)
         try:
             yield from self._run(end - self._find_next_start(), None, scheduler, optimizers)
         finally:
-            self._request = None
+            self._stop = None
 
     def request_end(self) -> None:
         """Ask all nodes to end the loop of `iterate_open_part` soon. The node's ranks call this together."""
-        if self._request is not None:
-            self._request.post()
+        if self._stop is not None:
+            self._stop.request(self._replica.round)
+
+    def _is_due(self, stop: Stop | None) -> bool:
+        """Return whether the node stops before its next step. Its first rank asks for all of them."""
+        if stop is None:
+            return False
+        return bool(self._max_in_node(self._world.ranks.is_first and stop.is_due(self._replica.round)))
 
     def follow_step(self) -> None:
         """Bring the schedulers to the job's step, after `convert_step` has changed."""
@@ -376,9 +387,8 @@ class StepLoop:
         """Return whether the budget allows a further round of a synchronous method."""
         budget = self._budget
         round = self._replica.round
-        if (request := self._request) is not None:
-            is_due = self._world.ranks.is_first and request.is_due(round)
-            budget.end = min(budget.end, round) if self._max_in_node(is_due) else budget.end
+        if self._is_due(self._stop):
+            budget.end = min(budget.end, round)
         if budget.seconds is None:
             return round < budget.end
         own_s = self._agree_on_spent_s()
@@ -415,7 +425,7 @@ class StepLoop:
             has_budget_left = self.job_step < budget.end
         else:
             has_budget_left = self._agree_on_spent_s() < budget.seconds
-        if self._request is not None and self._max_in_node(self._request.is_posted):
+        if self._is_due(self._stop):
             has_budget_left = False
         is_stopping = self._is_stop_requested()
         if has_budget_left and not is_stopping:

@@ -48,7 +48,8 @@ class SurvivingLoop(StepLoop):
         super().__init__(world, watcher, list_watchers, newest_state)
         self._take_last_model = take_last_model
         self._is_skipping = not world.returns
-        self._driver.membership.agreement.patience_s = 2 * world.transport.patience_s
+        self._job_stop = self._driver.membership.agreement  # for `decentral stop`, with a synchronous method
+        self._job_stop.patience_s = 2 * world.transport.patience_s
         self._kept: dict[str, Any] = {}  # copies of the shared states, while the script catches up with the job
         self._replica.shared["steps"] = self  # a node that comes back gets a neighbor's `state_dict` of this class
 
@@ -133,18 +134,10 @@ class SurvivingLoop(StepLoop):
         return True
 
     def _has_round(self) -> bool:
-        return not self._agree_on_stop(self._replica.round) and super()._has_round()
-
-    def _agree_on_stop(self, round: int) -> bool:
-        """Return whether the nodes of a synchronous method have agreed to stop before a round, for `decentral stop`."""
-        agreement = self._driver.membership.agreement
-        is_agreed = False
-        if self._world.ranks.is_first:
-            if self._driver.is_stop_requested:
-                agreement.request(round)
-            is_agreed = agreement.is_due(round)
-        self._is_stopped = bool(self._max_in_node(is_agreed))
-        return self._is_stopped
+        if self._driver.is_stop_requested and self._world.ranks.is_first:
+            self._job_stop.request(self._replica.round)
+        self._is_stopped = self._is_due(self._job_stop)
+        return not self._is_stopped and super()._has_round()
 
     def _is_stop_requested(self) -> bool:
         return bool(self._max_in_node(self._driver.is_stop_requested))
