@@ -61,7 +61,6 @@ class Node:
         round: number of steps completed.
         origin: the round in which the algorithm last started anew; it counts its rounds from there.
         last_round: number of rounds of the run, as far as it is known.
-        is_timed: whether the run ends by the clock, so that `last_round` rises while it goes on.
         segment: number of the present or next segment of an asynchronous run, the same at all nodes.
         elapsed_s: time of an asynchronous run at the start of the segment.
         request: the computation that the step under way awaits.
@@ -104,7 +103,6 @@ class Node:
         self._step: Step | None = None
         self.is_prepared = False
         self.is_in_segment = False
-        self.is_timed = False
         self._must_resume = False  # whether the method's `resume` is due before the next segment
         self.ranks = NodeRanks()
         self.guard = NoGuard()

@@ -12,7 +12,7 @@ from decentral.runtime.drivers.driver import Driver, Step
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Return
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.spike_guard import SpikeGuard
-from decentral.runtime.node import Node
+from decentral.runtime.node import NO_END, Node
 from decentral.runtime.stored_vectors import page_out, store_copy
 from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.survival.health import SurvivingHealth
@@ -32,12 +32,18 @@ class SurvivingNode(Node):
         peer.lost = driver.lost_neighbors[peer.node]
         peer.bridges = driver.bridges.get(peer.node, {})
         self._initial_x = store_copy(x.cpu())  # a node that comes back starts from it
+        self._is_end_open = False  # whether `last_round` may still rise
         super().__init__(algorithm, x, peer, driver)
         peer.mixes_in_pieces = False  # the guard must see the whole step before any piece of it is sent
         self._health: SurvivingHealth | None = driver.health if isinstance(driver, SurvivingDriver) else None
 
     def _build_guard(self, health: NodeHealth) -> SpikeGuard:
         return SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
+
+    def admit_until(self, round: int) -> None:
+        """Take nodes back, this one too, only for rounds before one that may still rise; `NO_END` removes the limit."""
+        self.last_round = round
+        self._is_end_open = round != NO_END
 
     def prepare(self) -> bool:
         """Before a step: rejoin if the others went on without this node, readmit neighbors, and forget lost ones.
@@ -51,7 +57,7 @@ class SurvivingNode(Node):
         super().prepare()
         has_returned = False
         while (back := self._rejoin()) is not None:
-            if back.snapshot is None and self.is_timed:  # only a neighbor's state tells how far `last_round` has risen
+            if back.snapshot is None and self._is_end_open:  # only a neighbor's state tells the present `last_round`
                 self._rank.leave("it has skipped rounds, and needs a neighbor's state")
             else:
                 self._come_back(back)

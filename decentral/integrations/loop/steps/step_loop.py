@@ -8,6 +8,9 @@ With a synchronous method, the job's step is the number of rounds. With an async
 pace, and the job's step is the mean of the nodes' steps, which `JobStep` counts. Such a method runs in segments,
 between which no message is in flight; `self._watcher.drain()` ends a segment.
 
+A timed loop in rounds runs to a fixed step too, which the nodes put off there while time is left. It requests no
+`Stop`, since all nodes would then have to catch up with the furthest, which may be many rounds ahead.
+
 The ranks of a node must have the same passes. So they all use the largest of their clocks and counts.
 
 Each wrapped optimizer has one `StepLoop`, and `GossipOptimizer.steps` returns its `iterate`.

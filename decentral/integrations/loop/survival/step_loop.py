@@ -23,6 +23,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.survival.driver import SurvivingDriver
+from decentral.runtime.survival.node import SurvivingNode
 
 
 class SurvivingLoop(StepLoop):
@@ -46,6 +47,8 @@ class SurvivingLoop(StepLoop):
         take_last_model: Callable[[], bool],
     ) -> None:
         super().__init__(world, watcher, list_watchers, newest_state)
+        assert isinstance(self._replica.node, SurvivingNode)
+        self._node = self._replica.node
         self._take_last_model = take_last_model
         self._is_skipping = not world.returns
         self._job_stop = self._driver.membership.agreement  # for `decentral stop`, with a synchronous method
@@ -95,7 +98,7 @@ class SurvivingLoop(StepLoop):
                 return self._has_budget()
             except ExcludedNodeError:  # the node comes back in `_join_job`
                 if is_timed:
-                    self._budget.end += 1  # `_admit_until` lets the node come back only for a round before the end
+                    self._budget.end += 1  # `admit_until` lets the node come back only for a round before the end
         return True
 
     def _is_timed(self) -> bool:
@@ -103,12 +106,8 @@ class SurvivingLoop(StepLoop):
         return self._budget.seconds is not None and not self._replica.is_asynchronous
 
     def _limit_returns(self) -> None:
-        self._admit_until(self._budget.end if self._is_timed() else NO_END)
-
-    def _admit_until(self, round: int) -> None:
-        """Let lost nodes, this one too, rejoin only for rounds before `round`; `NO_END` removes the limit."""
-        self._replica.node.last_round = round
-        self._replica.node.is_timed = round != NO_END
+        """Let no node come back for a round after the next comparison of clocks, which may end a timed loop."""
+        self._node.admit_until(self._budget.end if self._is_timed() else NO_END)
 
     def _join_job(self) -> bool:
         """Take the lead or come back if this node is left out; return False if this loop is over for the node."""
@@ -154,7 +153,7 @@ class SurvivingLoop(StepLoop):
 
     def _close(self, *, is_complete: bool) -> None:
         super()._close(is_complete=is_complete)
-        self._admit_until(NO_END)
+        self._node.admit_until(NO_END)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the budget, the time spent and the schedulers' states, for a node that comes back."""
