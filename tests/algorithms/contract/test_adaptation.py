@@ -1,6 +1,6 @@
 """Streams that fit themselves to their links, in virtual time: bits, window, messages, and groups that change."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from math import inf, nan
 from random import Random
@@ -41,12 +41,12 @@ class Job(PatientNetwork):
         self.nodes = {node: Streamer(self.boot(node), self.mixer, torch.zeros(size)) for node in range(parsed.nodes)}
         self.link_all(self.nodes)
         for node in self.nodes.values():
-            node.run(self._train(node))
+            node.run(self._train, node)
 
-    def _train(self, node: Streamer) -> Iterator[float | None]:
+    def _train(self, node: Streamer) -> None:
         node.begin_step(0)
         while True:
-            yield from node.sleep(1)
+            node.sleep(1)
             node.x.add_(self.ways[node.number])
             node.end_step()
 

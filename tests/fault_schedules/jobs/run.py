@@ -2,25 +2,33 @@
 
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import replace
 from itertools import combinations
 from math import inf
+from pathlib import Path
+from unittest.mock import patch
 
 import networkx as nx
 
-from decentral.algorithms import DSGD, Streaming
-from decentral.errors import ExcludedNodeError
+from decentral.integrations.loop import job as job_module
+from decentral.integrations.loop.survival import last_model
 from decentral.runtime.coordination.ending import Cause, Fate
-from decentral.topology.graph_validation import validate_graph
-from decentral.topology.topology import Topology
-from tests.algorithms.contract.runs import sgd
-from tests.fault_schedules.jobs.schedule import FOR_EVER_S, LOOP_STEPS, LOOPS, TIMEOUT_S, Fault, Schedule, draw_schedule
-from tests.fault_schedules.jobs.script import Progress, Rank
+from decentral.runtime.launch.world import World
+from tests.fault_schedules.jobs.rank import Checkpoint, ScriptError, ScriptRank
+from tests.fault_schedules.jobs.schedule import (
+    CONNECT_S,
+    FOR_EVER_S,
+    LOOP_STEPS,
+    LOOPS,
+    TIMEOUT_S,
+    Fault,
+    Schedule,
+    draw_schedule,
+)
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.network import Network
 from tests.fault_schedules.simulation.observer import require
-from tests.fault_schedules.simulation.process import Script
+from tests.fault_schedules.simulation.stand_ins import collect_afterwards, use_stand_ins
 
 RESTARTS = 3
 LONGEST_S = 300.0
@@ -36,42 +44,35 @@ class Job(Network):
         graph = schedule.graph
         super().__init__(schedule.seed, graph, schedule.transport, schedule.delay_s)
         self.schedule = schedule
-        self.topology = Topology.static("drawn", validate_graph(graph.copy(), len(graph), "drawn"), "metropolis")
-        self.algorithm = (Streaming if schedule.streams else DSGD)(local=sgd(0.1)).for_topology(self.topology)
-        self._disks = [Progress(step // LOOP_STEPS, step, step) for step in schedule.checkpoints]
+        self.disks: dict[int, Checkpoint] = {}
         self._entries: Counter[tuple[int, str]] = Counter()
         self._restarts = dict.fromkeys(graph, RESTARTS)
-        self._hangs: dict[Rank, float] = {}  # since when each rank hangs
-        self._parts: dict[Rank, tuple[Collection[int], float]] = {}  # each rank's cohort, and since when
+        self._hangs: dict[ScriptRank, float] = {}  # since when each rank hangs
+        self._parts: dict[ScriptRank, tuple[Collection[int], float]] = {}  # each rank's cohort, and since when
+        self._arriving: dict[ScriptRank, int] = {}  # by rank that comes to the running job, its `Liveness` version then
         self._booting = len(schedule.arrivals_s)  # hosts that have yet to come
-        self._savers: list[Rank] = []
+        self._savers: list[ScriptRank] = []
+        self._exited: set[ScriptRank] = set()  # that have run their script to its end
         self._causes: dict[int, Cause] = {}  # by host, the cause for which its supervisor has ended
         self._befallen: list[Fault] = []
-        self._start_ranks()
-        for node, at_s in schedule.arrivals_s.items():
-            self.call_at(at_s, self._join, node)
 
-    def _start_ranks(self) -> None:
-        ranks = {node: self._build_rank(self.boot(node)) for node in self.starting}
+    def start(self) -> None:
+        ranks = {node: ScriptRank(self.boot(node), returns=False) for node in self.starting}
         self.link_all(ranks)
         for rank in ranks.values():
             for node in self.schedule.arrivals_s:
                 rank.host.liveness.declare_dead(node)
-            rank.run(self._run_script(rank, returns=False))
+            rank.run(self._run_process, rank)
             self._supervise(rank.host)
+        for node, at_s in self.schedule.arrivals_s.items():
+            self.call_at(at_s, self._join, node)
 
-    def _build_rank(self, host: Host) -> Rank:
-        return Rank(self, host, replace(self._disks[host.number]))
+    def _run_process(self, rank: ScriptRank) -> None:
+        fate = rank.run_script()
+        self._exited.add(rank)
+        self._end_rank(rank, fate)
 
-    def _run_script(self, rank: Rank, *, returns: bool) -> Script[None]:
-        try:
-            stands_for_job = yield from rank.run_script(returns=returns)
-        except ExcludedNodeError:
-            self._end_rank(rank, Fate.FAILED)
-        else:
-            self._end_rank(rank, Fate.FINISHED if stands_for_job else Fate.MINORITY)
-
-    def _end_rank(self, rank: Rank, fate: Fate) -> None:
+    def _end_rank(self, rank: ScriptRank, fate: Fate) -> None:
         """Do what a supervisor does when its rank has ended."""
         host = rank.host
         if not rank.is_alive:
@@ -89,8 +90,10 @@ class Job(Network):
         self._booting -= 1
         if host.is_up and not (host.ending.read_finished_host() or host.ending.read_cause()):
             host.liveness.declare_dead(host.number)
-            rank = self._build_rank(host)
-            rank.run(self._run_script(rank, returns=True))
+            host.ending.report_exit(host.number, Fate.RESTARTED)
+            rank = ScriptRank(host, returns=True)
+            self._arriving[rank] = host.liveness.read_version(host.number)
+            rank.run(self._run_process, rank)
 
     def _join(self, node: int) -> None:
         """Boot a host, which joins the job if it reaches any other host."""
@@ -113,6 +116,8 @@ class Job(Network):
             self._causes.setdefault(host.number, cause)
             if rank is not None:
                 self._end_rank(rank, Fate.TROUBLE)
+        elif host.ending.read_finished_host() and self._arriving.get(rank) == host.liveness.read_version(host.number):
+            self._end_rank(rank, Fate.FAILED)  # it is not back before the others have finished
         elif self.now_s > self._hangs.get(rank, inf) + TIMEOUT_S and host.liveness.is_dead(host.number):
             self.counts["stalls"] += rank.is_alive
             self._end_rank(rank, Fate.FAILED)
@@ -123,7 +128,7 @@ class Job(Network):
         sending_s = self.random.uniform(0.1, 0.5) if packet and self.schedule.streams else 0.0
         return super().draw_arrival_s(link, packet) + sending_s
 
-    def enter(self, rank: Rank, phase: str) -> Script[None]:
+    def enter(self, rank: ScriptRank, phase: str) -> None:
         """Let a rank's script spend the time of a phase, and begin the faults that are due in it."""
         number = self._entries[rank.number, phase]
         self._entries[rank.number, phase] += 1
@@ -135,13 +140,13 @@ class Job(Network):
             self._befallen.append(fault)
             if fault.kind == "hang":
                 self._hangs[rank] = self.now_s
-                yield from rank.sleep(fault.lasts_s)
+                rank.sleep(fault.lasts_s)
                 del self._hangs[rank]
             else:
                 self.call_at(self.now_s + self.random.uniform(0, 2 * busy_s), self._begin_fault, rank, fault)
-        yield from rank.sleep(busy_s)
+        rank.sleep(busy_s)
 
-    def _begin_fault(self, rank: Rank, fault: Fault) -> None:
+    def _begin_fault(self, rank: ScriptRank, fault: Fault) -> None:
         if fault.kind == "partition":
             self.partitions.append(fault.build_partition(self.now_s))
         elif fault.kind == "reboot" and rank.host.is_up:
@@ -150,48 +155,54 @@ class Job(Network):
             if fault.lasts_s < inf:
                 self._booting += 1
                 self.call_at(self.now_s + fault.lasts_s, self._join, rank.number)
-        elif fault.kind == "error" and rank.is_alive:
-            rank.host.ending.decide(Cause(1, f"an error of node {rank.number}", rank.number))
-            self._end_rank(rank, Fate.TROUBLE)
-        elif fault.kind == "exit" and rank.is_alive:
-            rank.membership.leave("it has ended its script before the others")
-            self._end_rank(rank, Fate.EARLY)
+        elif fault.kind == "error":
+            rank.ending = ScriptError(f"an error of node {rank.number}")
+        elif fault.kind == "exit":
+            rank.ending = SystemExit()
         elif fault.kind == "kill":
             self._end_rank(rank, Fate.FAILED)
 
-    def save(self, rank: Rank) -> None:
+    def save(self, rank: ScriptRank, checkpoint: Checkpoint) -> None:
         """Overwrite a host's checkpoint."""
-        saved, state = self._disks[rank.number], rank.progress
-        is_lost = saved.step == saved.origin > state.step
-        require(not is_lost, f"node {rank.number} overwrites its checkpoint of step {saved.step} at step {state.step}")
-        self._disks[rank.number] = replace(state, origin=-1)  # of this job, and so never newer than it
+        saved = self.disks.get(rank.number)
+        if saved is not None and saved.is_of_earlier_job:
+            violation = f"node {rank.number} overwrites its checkpoint of step {saved.step} at step {checkpoint.step}"
+            require(checkpoint.step >= saved.step, violation)
+        self.disks[rank.number] = checkpoint
 
-    def on_report(self, rank: Rank) -> None:
+    def see_cohort(self, rank: ScriptRank) -> None:
         """Record since when a rank has been with its present cohort."""
         cohort = rank.membership.list_living().keys()
         if rank not in self._parts or self._parts[rank][0] != cohort:
             self._parts[rank] = cohort, self.now_s
 
-    def _has_long_been(self, rank: Rank, *, majority: bool) -> bool:
+    def _has_long_been(self, rank: ScriptRank, *, majority: bool) -> bool:
         cohort, since_s = self._parts.get(rank, ((), inf))
         return self.now_s > since_s + KNOWN_S and (2 * len(cohort) > len(self.schedule.graph)) == majority
 
-    def on_yield(self, follower: Rank, guide: Rank) -> None:
+    def on_yield(self, follower: ScriptRank, guide: ScriptRank) -> None:
         """Check that a node may give up its step for that of another part."""
         self.counts["yields"] += 1
-        own, other = follower.progress.origin, guide.progress.origin
+        own = follower.origin
+        other = guide.origin
         require(own <= other, f"node {follower.number} gives up the newer state")
-        self.on_report(guide)
+        self.see_cohort(guide)
         is_minority = self._has_long_been(guide, majority=False) and not guide.membership.policy.standing.is_job
         is_job = own == other and self._has_long_been(follower, majority=True)
         require(not (is_job and is_minority), "the job takes a minority's step")
 
-    def see_saver(self, rank: Rank) -> None:
+    def see_saver(self, rank: ScriptRank) -> None:
         """Note that a rank saves the model. One that has died before its exit may not have written it."""
-        self._savers = [each for each in self._savers if each.is_alive or each.report.has_finished]
+        self._savers = [each for each in self._savers if each.is_alive or each in self._exited]
         self._savers.append(rank)
 
-    def _list_unfinished(self) -> list[Rank]:
+    def rescue_model(self, world: World, _weights: object, file: Path, _what: str) -> None:
+        """Stand in for writing the model of a job whose saver is missing, or of a minority."""
+        if file == last_model.FILE:
+            self.counts["rescues"] += 1
+            self.see_saver(self.hosts[world.rank].process)
+
+    def _list_unfinished(self) -> list[ScriptRank]:
         ranks = (host.process for host in self.hosts.values() if host.process is not None and host.process.is_alive)
         hanging = {fault.node for fault in self._befallen if fault.kind == "hang" and fault.lasts_s == FOR_EVER_S}
         return [rank for rank in ranks if rank.number not in hanging or rank not in self._hangs]
@@ -225,6 +236,7 @@ class Job(Network):
             require(self._savers, "nobody saves the model")
 
 
+@collect_afterwards()
 def run_schedule(seed: int) -> Counter[str]:
     """Run the job of a seed, and return the counts of faults and events.
 
@@ -232,5 +244,12 @@ def run_schedule(seed: int) -> Counter[str]:
         InvariantError: an invariant does not hold.
     """
     job = Job(draw_schedule(seed))
-    job.finish()
+    with (
+        patch.object(job_module, "_session", None),
+        patch.object(last_model, "_write", job.rescue_model),
+        patch.object(last_model, "RETURN_S", CONNECT_S),
+        use_stand_ins(job),
+    ):
+        job.start()
+        job.finish()
     return job.counts

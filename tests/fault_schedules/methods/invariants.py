@@ -9,11 +9,11 @@ import networkx as nx
 import numpy as np
 
 from tests.fault_schedules.methods.schedule import CALM_S, Schedule
+from tests.fault_schedules.methods.trainer import Trainer
 from tests.fault_schedules.simulation.links import Packet
 from tests.fault_schedules.simulation.network import Network
 from tests.fault_schedules.simulation.observer import Observer, require
 from tests.fault_schedules.simulation.process import Process
-from tests.fault_schedules.simulation.trainer import Trainer
 
 SETTLING_STEPS, MAX_STEPS = 3, 1500
 SHRINKING = 0.7

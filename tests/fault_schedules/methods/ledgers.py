@@ -12,9 +12,9 @@ from decentral.algorithms.tokens.token_round import TOKEN
 from tests.algorithms.contract.problems import DIMENSION
 from tests.fault_schedules.methods.catalog import LR, Method
 from tests.fault_schedules.methods.invariants import Invariant, View
+from tests.fault_schedules.methods.trainer import Trainer
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import require
-from tests.fault_schedules.simulation.trainer import Trainer
 
 
 def require_mass(found: Any, expected: Any, where: str) -> None:

@@ -1,55 +1,23 @@
 """One schedule of a method: its ranks train until they have recovered from the faults."""
 
 from collections import Counter
-from functools import cache, partial
 from typing import Any
 
 import networkx as nx
 import numpy as np
 import torch
-from torch import Tensor
 
-from decentral.errors import ExcludedNodeError
-from decentral.interface.peer import Peer
 from decentral.runtime.survival.protocol.bridges import compute_bridge_weights
 from tests.algorithms.contract.problems import DIMENSION
 from tests.fault_schedules.methods.catalog import Method, list_methods
 from tests.fault_schedules.methods.invariants import Forgetting, Recovery, Refusals, View
 from tests.fault_schedules.methods.ledgers import choose_ledgers
 from tests.fault_schedules.methods.schedule import CALM_S, Crash, Schedule, draw_schedule
+from tests.fault_schedules.methods.trainer import Trainer
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.network import Network
-from tests.fault_schedules.simulation.process import Script
-from tests.fault_schedules.simulation.trainer import Trainer
-
-RESTART_S = 0.5
-"""Seconds after which a process is started again that could not come back."""
-
-
-class Rank(Trainer):
-    """Descends a quadratic of its own until the calm, and has no gradients from then on."""
-
-    network: "Run"
-
-    def spend_gradient_time(self) -> Script[None]:
-        yield from self.sleep(self.network.step_s[self.number] * self.network.random.uniform(0.5, 1.5))
-
-    def compute_gradient(self, x: Tensor) -> Tensor:
-        return x - self.network.optima[self.number] if self.network.now_s < CALM_S else torch.zeros_like(x)
-
-    def train(self) -> Script[None]:
-        recovery = self.network.recovery
-        try:
-            while not recovery.is_over:
-                yield from self.prepare()
-                yield from self.step()
-        except ExcludedNodeError:
-            self.network.crash(Crash(self.number, self.network.now_s, self.network.now_s + RESTART_S))
-            return
-        if self.takes_part and self.node.algorithm.is_asynchronous:
-            yield from self.drain()
-        recovery.finished.add(self)
+from tests.fault_schedules.simulation.stand_ins import collect_afterwards, use_stand_ins
 
 
 class Run(Network):
@@ -65,26 +33,24 @@ class Run(Network):
         self.schedule = schedule
         self.step_s = [self.random.uniform(0.6, 1.4) for _ in nodes]
         points = 3 * np.random.default_rng(schedule.seed).standard_normal((len(nodes) + 1, DIMENSION))
-        self._start, *self.optima = torch.from_numpy(points)
-        self._method = method
-        self._algorithm = method.algorithm.for_topology(topology)
+        self.first_model, *self.optima = torch.from_numpy(points)
+        self.method = method
+        self.algorithm = method.algorithm.for_topology(topology)
         self._corruptions = [*schedule.corruptions]
-        self.view = View(self, schedule, self._algorithm, method.agrees)
+        self.view = View(self, schedule, self.algorithm, method.agrees)
         self.recovery = Recovery(self.view)
-        kinds = [Refusals, *choose_ledgers(method), *[Forgetting] * self._algorithm.is_asynchronous]
+        kinds = [Refusals, *choose_ledgers(method), *[Forgetting] * self.algorithm.is_asynchronous]
         self.invariants = [self.recovery, *(kind(self.view) for kind in kinds)]
         self.observers += self.invariants
-        ranks = {node: self._build_rank(self.boot(node)) for node in nodes}
-        self.link_all(ranks)
-        for crash in schedule.crashes:
+
+    def start(self) -> None:
+        self.link_all({node: self._start_rank(self.boot(node), returns=False) for node in self.starting})
+        for crash in self.schedule.crashes:
             self.call_at(crash.from_s, self.crash, crash)
 
-    def _build_rank(self, host: Host) -> Rank:
-        topology = self.schedule.topology
-        rows = cache(partial(topology.row, host.number))
-        peer = Peer(host.number, topology.nodes, rows, self._method.layout, self.schedule.seed, survives=True)
-        rank = Rank(host, self._algorithm, self._start.clone(), peer)
-        rank.run(rank.train())
+    def _start_rank(self, host: Host, *, returns: bool) -> Trainer:
+        rank = Trainer(host, returns=returns)
+        rank.run(rank.train)
         return rank
 
     def crash(self, crash: Crash) -> None:
@@ -98,7 +64,7 @@ class Run(Network):
     def _restart(self, host: Host) -> None:
         crashes = (crash for crash in self.schedule.crashes if crash.node == host.number)
         if not host.process.is_alive and not any(crash.from_s <= self.now_s < crash.until_s for crash in crashes):
-            self._build_rank(host).learn_of_others()
+            self._start_rank(host, returns=True)
 
     def on_yield(self, *_: Any) -> None:
         self.counts["yields"] += 1
@@ -138,6 +104,7 @@ class Run(Network):
             invariant.on_end()
 
 
+@collect_afterwards()
 def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     """Run a method with the faults of a seed; return the counts of faults and events, and the models `(n, d)`.
 
@@ -146,5 +113,7 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     """
     method = list_methods()[label]
     run = Run(method, draw_schedule(method, seed))
-    run.finish()
-    return +run.counts, np.array([rank.node.x.numpy() for rank in run.view.living.values()])
+    with use_stand_ins(run):
+        run.start()
+        run.finish()
+        return +run.counts, np.array([rank.node.x.numpy() for rank in run.view.living.values()])

@@ -1,28 +1,23 @@
-"""Answers the effects by which a method communicates, over the links of a simulated process.
+"""Stand-ins for the classes of `transport/messaging/`, which carry a method's exchanges, messages and pushes.
 
-Unlike on a real link, every push is sent, however busy the link is: the only slot is the receiver's.
+The real `SurvivingDriver` calls them, and the real classes document their methods. Unlike on a real link, every push is
+sent, however busy the link is: the only slot is the receiver's. No wait for a message has a timeout.
 """
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from decentral.interface.peer import (
     SENDER_DIED,
     Arrival,
-    Collect,
-    Effect,
-    Exchange,
     ExchangeMessages,
     Message,
     Mix,
-    Now,
     Payload,
     Poll,
-    Post,
     Push,
     Receive,
-    Respond,
     Send,
     Ticket,
     first_tensors,
@@ -31,10 +26,58 @@ from decentral.interface.peer import (
 from decentral.runtime.survival.protocol.notices import ExchangeId
 from decentral.runtime.transport.frames import FrameError
 from decentral.runtime.transport.links import CLOSED
+from decentral.runtime.transport.neighbors import Neighbors
 from decentral.runtime.transport.payload_checks import check_alike, check_values, kind_of
 from tests.fault_schedules.simulation.links import Delivery, Link, Packet
 from tests.fault_schedules.simulation.observer import Observer
-from tests.fault_schedules.simulation.process import Process, Script
+from tests.fault_schedules.simulation.threads import get_thread
+
+
+class Channel:
+    """Sends and checks the messages of the process whose thread builds it."""
+
+    def __init__(self, neighbors: Neighbors) -> None:
+        self.process = get_thread().process
+        self.is_asynchronous = False
+        self._neighbors = neighbors
+        self._network = self.process.network
+        self._membership = self.process.membership
+
+    @property
+    def round(self) -> int:
+        """The round for which messages are sent and due."""
+        return 0 if self.is_asynchronous else self._membership.round
+
+    def update(self) -> None:
+        """Do nothing, since the inbox follows the membership by itself."""
+
+    def count_frames(self) -> tuple[int, int]:
+        links = [link for link in self.process.list_links() if link.has_goodbye or not link.is_broken]
+        return sum(link.sent_count for link in links), sum(link.read_count for link in links)
+
+    def send(self, payloads: Mapping[int, Payload], tag: tuple[int, ...]) -> None:
+        for receiver, payload in payloads.items():
+            copy = tuple(tensor.clone() for tensor in payload)
+            packet = Packet(self.process.number, receiver, tag, copy, self.round)
+            self._network.tell(Observer.on_send, packet)
+            if receiver not in self._membership.lost:
+                self._membership.edges[receiver].send_data(packet)
+
+    def accept(self, packet: Packet, like: Payload | None) -> bool:
+        """Check a message's numbers, and refuse its sender if they are wrong; without `like`, they must be finite."""
+        decode = self._neighbors.decode
+        try:
+            numbers = decode(packet.payload, self.round)
+            if like is None:
+                check_values(numbers, numbers, None)
+            else:
+                check_values(numbers, decode(like, self.round), self._network.transport.max_magnitude)
+        except (FrameError, ValueError) as error:
+            self._network.tell(Observer.on_refusal, self.process, packet)
+            self._membership.refuse({packet.sender: str(error)})
+            return False
+        self._network.tell(Observer.on_take, packet)
+        return True
 
 
 class _Posted(NamedTuple):
@@ -45,107 +88,69 @@ class _Posted(NamedTuple):
     links: list[Link]
 
 
-class Effects:
-    """The exchanges, messages and pushes of one process.
+class Exchanges:
+    """The effects Exchange, Post, Collect and Mix."""
 
-    Args:
-        decode: returns the numbers that a payload stands for.
-    """
-
-    def __init__(self, process: Process, decode: Callable[[Payload], Payload]) -> None:
-        self._process = process
-        self._network = process.network
-        self._membership = process.membership
-        self._decode = decode
-        self._round = 0
-        self._exchanges = 0  # begun in this round
+    def __init__(self, neighbors: Neighbors, *_: object) -> None:
+        self.is_used = False
+        self._neighbors = neighbors
+        self._channel = Channel(neighbors)
+        self._process = self._channel.process
+        self._membership = self._process.membership
+        self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
 
-    def begin_round(self, round: int) -> None:
-        self._round = round
-        self._exchanges = 0
+    def begin_round(self) -> None:
+        self._sequence = 0
 
-    def answer(self, effect: Effect[Any]) -> Script[object]:
-        match effect:
-            case Post():
-                return self._post(effect.messages)
-            case Collect():
-                return (yield from self._collect(effect.ticket))
-            case Exchange():
-                return (yield from self._collect(self._post(effect.messages)))
-            case Mix():
-                received = yield from self._collect(self._post(effect.messages))
-                row = effect.row.without(self._membership.lost)
-                weighted_sum(row.weights, first_tensors(self._process.number, effect.x, received), out=effect.x)
-            case Send():
-                self._send({effect.to: effect.payload}, (kind_of(effect.payload, effect.kinds, self._process.number),))
-            case Receive() if effect.until_s == inf:
-                return (yield from self._receive(effect))
-            case Push():
-                self._send(effect.to, (effect.step, effect.adds))
-            case Poll():
-                return (yield from self._poll(effect))
-            case Respond():
-                self._process.responses.respond(effect)
-            case Now():
-                return self._network.now_s - self._network.origin_s
-            case _:
-                raise TypeError(f"the simulation does not answer this {type(effect).__name__}")
-        return None
+    def end_round(self) -> None:
+        """Do nothing, since there are no frames to release."""
 
-    def _send(self, payloads: Mapping[int, Payload], tag: tuple[int, ...]) -> None:
-        for receiver, payload in payloads.items():
-            copy = tuple(tensor.clone() for tensor in payload)
-            packet = Packet(self._process.number, receiver, tag, copy, self._round)
-            self._network.tell(Observer.on_send, packet)
-            if receiver not in self._membership.lost:
-                self._membership.edges[receiver].send_data(packet)
-
-    def _accept(self, packet: Packet, like: Payload | None) -> bool:
-        """Check a message's numbers, and refuse its sender if they are wrong; without `like`, they must be finite."""
-        try:
-            numbers = self._decode(packet.payload)
-            if like is None:
-                check_values(numbers, numbers, None)
-            else:
-                check_values(numbers, self._decode(like), self._network.transport.max_magnitude)
-        except (FrameError, ValueError) as error:
-            self._network.tell(Observer.on_refusal, self._process, packet)
-            self._membership.refuse({packet.sender: str(error)})
-            return False
-        self._network.tell(Observer.on_take, packet)
-        return True
-
-    def _post(self, messages: ExchangeMessages) -> Ticket:
-        exchange = self._round, self._exchanges
-        self._exchanges += 1
-        self._membership.begin_exchange(exchange)
-        self._send(messages.to, exchange)
+    def post(self, messages: ExchangeMessages, overlapped: bool = False) -> Ticket:
+        self.is_used = True
+        exchange = self._membership.round, self._sequence
+        self._sequence += 1
+        self._neighbors.begin_exchange(exchange)
+        self._channel.send(messages.to, exchange)
         partners = {*messages.sources, *messages.to}
         links = [link for link in self._process.list_links() if link.neighbor in partners]
         ticket = Ticket()
         self._posted[ticket] = _Posted(messages, exchange, sorted(links, key=lambda link: link.neighbor))
         return ticket
 
-    def _collect(self, ticket: Ticket) -> Script[dict[int, Payload]]:
+    def collect(self, ticket: Ticket, kind: str = "") -> Mapping[int, Payload]:
+        if ticket.received is not None:
+            return ticket.received
         messages, exchange, links = self._posted.pop(ticket)
         received = {}
         for link in filter(self._process.is_current, links):
             neighbor = link.neighbor
-            packet = (yield from self._await_part(link, exchange)) if neighbor in messages.sources else None
+            packet = self._await_part(link, exchange) if neighbor in messages.sources else None
             if packet is not None:
                 check_alike(packet.payload, messages.like, neighbor, self._process.number)
-                if self._accept(packet, messages.to.get(neighbor, messages.like)):
+                if self._channel.accept(packet, messages.to.get(neighbor, messages.like)):
                     received[neighbor] = packet.payload
             elif link.is_broken:
                 self._membership.lose(neighbor, CLOSED)
         return received
 
-    def _await_part(self, link: Link, exchange: ExchangeId) -> Script[Packet | None]:
+    def mix(self, effect: Mix) -> None:
+        received = self.collect(self.post(effect.messages))
+        row = effect.row.without(self._membership.lost)
+        weighted_sum(row.weights, first_tensors(self._process.number, effect.x, received), out=effect.x)
+
+    def finish(self) -> None:
+        for ticket in [*self._posted]:
+            ticket.received = self.collect(ticket)
+
+    def close(self) -> None:
+        self._neighbors.close()
+
+    def _await_part(self, link: Link, exchange: ExchangeId) -> Packet | None:
         """Wait for a neighbor's part of an exchange; return None if the link breaks before."""
-        self._membership.begin_wait(link.neighbor, exchange, self._network.transport.timeout_s)
-        while (delivery := self._find_part(link, exchange)) is None and not link.is_broken:
-            yield None
+        self._membership.begin_wait(link.neighbor, exchange, self._process.network.transport.timeout_s)
+        self._process.news.wait_for(lambda: link.is_broken or self._find_part(link, exchange))
+        delivery = self._find_part(link, exchange)
         self._membership.end_wait(delivery is not None)
         if delivery is None:
             return None
@@ -156,33 +161,91 @@ class Effects:
         parts = (each for each in self._process.inbox.list_readable() if each.link is link and each.packet)
         return next((each for each in parts if each.packet.tag == exchange), None)
 
-    def _receive(self, effect: Receive) -> Script[Message | None]:
-        membership = self._membership
-        while membership.policy.is_asynchronous or not membership.is_left_out:
-            if (delivery := self._process.inbox.pop(self._round)) is not None:
-                link, packet = delivery
-                if packet is not None and self._accept(packet, None):
-                    return Message(packet.sender, packet.tag[0], packet.payload)
-                membership.lose(link.neighbor, CLOSED)
-                return Message(link.neighbor, SENDER_DIED, ())
-            if not effect.wait:
-                return None
-            yield None
-        return Message(self._process.number, SENDER_DIED, ())
 
-    def _poll(self, effect: Poll) -> Script[dict[int, Arrival]]:
-        inbox = self._process.inbox
-        while effect.wait and not inbox.list_readable():
-            yield None
+class _Reader:
+    """What messages and pushes have in common."""
+
+    def __init__(self, channel: Channel, *_: object) -> None:
+        self.is_used = False
+        self.is_waiting = False
+        self._channel = channel
+        self._process = channel.process
+        self._membership = channel.process.membership
+        self._inbox = channel.process.inbox
+
+    def _open(self) -> None:
+        self.is_used = True
+        self._process.has_readers = True
+
+    def _wait_for(self, has_arrived: Callable[[], object], is_over: Callable[[], bool]) -> None:
+        self.is_waiting = True
+        self._process.news.wait_for(lambda: has_arrived() or is_over())
+        self.is_waiting = False
+
+    def wake(self) -> None:
+        self._process.news.notify()
+
+    def discard_all(self) -> None:
+        while self.is_used and self._inbox.pop() is not None:
+            pass
+
+    def close(self, graceful: bool) -> None:
+        self._process.say_goodbye(graceful and self.is_used)
+
+
+class NodeMessages(_Reader):
+    """The effects Send and Receive."""
+
+    def end_round(self) -> None:
+        """Do nothing, since there are no frames to release."""
+
+    def send(self, effect: Send) -> None:
+        self._open()
+        kind = kind_of(effect.payload, effect.kinds, self._process.number)
+        self._channel.send({effect.to: effect.payload}, (kind,))
+
+    def receive(self, effect: Receive, is_over: Callable[[], bool], *_: float) -> Message | None:
+        assert effect.until_s == inf, "the simulation has no waits for a message until a given time"
+        self._open()
+        round = self._channel.round
+        if effect.wait:
+            self._wait_for(lambda: self._inbox.find_due(round), is_over)
+        if (delivery := self._inbox.pop(round)) is None:
+            return None
+        link, packet = delivery
+        if packet is not None and self._channel.accept(packet, None):
+            return Message(packet.sender, packet.tag[0], packet.payload)
+        self._membership.lose(link.neighbor, CLOSED)
+        return Message(link.neighbor, SENDER_DIED, ())
+
+
+class Pushes(_Reader):
+    """The effects Push and Poll."""
+
+    def push(self, effect: Push) -> None:
+        self._open()
+        self._channel.send(effect.to, (effect.step, effect.adds))
+
+    def poll(self, effect: Poll, is_over: Callable[[], bool], *_: float) -> dict[int, Arrival]:
+        self._open()
+        if effect.wait:
+            self._wait_for(self._inbox.list_readable, is_over)
         taken: dict[int, Arrival] = {}
-        while (delivery := inbox.pop()) is not None:
+        while (delivery := self._inbox.pop()) is not None:
             link, packet = delivery
             if packet is None:
                 self._membership.lose(link.neighbor, CLOSED)
-            elif self._accept(packet, effect.like):
+            elif self._channel.accept(packet, effect.like):
                 step, adds = packet.tag
                 payload = packet.payload
                 if adds and packet.sender in taken:
                     payload = tuple(a + b for a, b in zip(taken[packet.sender].payload, payload, strict=True))
-                taken[packet.sender] = Arrival(payload, step, self._network.now_s)
+                taken[packet.sender] = Arrival(payload, step, self._process.network.now_s)
         return dict(sorted(taken.items()))
+
+    def check_neighbors(self, _kind: str) -> None:
+        self.discard_all()
+        self._process.lose_broken_links()
+
+    def count_unread_windows(self) -> int:
+        return 0

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from decentral.config import Transport
-from decentral.runtime.coordination.reporter import REPORT_EVERY_S
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import Observer
+from tests.fault_schedules.simulation.threads import Thread
 
 
 class Partition(NamedTuple):
@@ -37,10 +37,9 @@ class Network(Observer):
     Attributes:
         random: for a schedule's own draws, which notices and the store's entries do not disturb.
         origin_s: the time at which the methods' clocks show 0.
-        report_s: seconds between two reports of a process.
+        offers: by the text of `offer_state`, the process that offers a state, and the state as bytes.
     """
 
-    report_s = REPORT_EVERY_S
     bridge_weights: Sequence[float] = ()
 
     def __init__(self, seed: int, graph: nx.Graph, transport: Transport, delay_s: float) -> None:
@@ -55,6 +54,8 @@ class Network(Observer):
         self.partitions: list[Partition] = []
         self.observers: list[Observer] = [self]
         self.events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self.threads: list[Thread] = []
+        self.offers: dict[str, tuple[Any, Any]] = {}
         self._delay_s = delay_s
         self._delays = Random(f"delays {seed}")
         self._order = count()
@@ -73,6 +74,13 @@ class Network(Observer):
         while self.events and self.events[0][0] <= at_s:
             self.advance()
         self.now_s = at_s
+
+    def close(self) -> None:
+        """Unwind all threads, whose stacks the garbage collector cannot free. Nothing is observed any more."""
+        self.observers = []
+        for thread in self.threads:
+            thread.unwind()
+        self.events.clear()
 
     def tell(self, hook: Callable[..., None], *arguments: Any) -> None:
         """Call a method of `Observer` at all observers."""

@@ -7,7 +7,6 @@ from torch import Tensor
 if TYPE_CHECKING:
     from tests.fault_schedules.simulation.links import Packet
     from tests.fault_schedules.simulation.process import Process
-    from tests.fault_schedules.simulation.trainer import Trainer
 
 
 class InvariantError(AssertionError):
@@ -43,22 +42,19 @@ class Observer:
     def on_yield(self, follower: "Process", guide: "Process") -> None:
         """A process has left its part of the job, to come back at the step of another part."""
 
-    def on_report(self, process: "Process") -> None:
-        """A process has written its report."""
-
-    def on_up(self, rank: "Trainer") -> None:
+    def on_up(self, rank: Any) -> None:
         """A node has its first model, or has come back."""
 
-    def on_down(self, rank: "Trainer") -> None:
+    def on_down(self, rank: Any) -> None:
         """A node's process has ended, or begins to come back."""
 
-    def on_begin(self, rank: "Trainer") -> None:
+    def on_begin(self, rank: Any) -> None:
         """A node is about to step, and has forgotten the neighbors that it has lost."""
 
-    def on_gradient(self, rank: "Trainer", gradient: Tensor) -> None:
+    def on_gradient(self, rank: Any, gradient: Tensor) -> None:
         """A node gets a gradient `(d,)`."""
 
-    def on_step(self, rank: "Trainer") -> None:
+    def on_step(self, rank: Any) -> None:
         """A node has finished a step."""
 
     def on_turn(self) -> None:

@@ -1,10 +1,13 @@
 """Calls the responder of a simulated process, at any time that the contract of `Responder` allows."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from math import inf
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Respond, Responder
+from decentral.interface.processor import Processor
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import Observer, require
 
@@ -13,13 +16,18 @@ if TYPE_CHECKING:
 
 
 class Responses:
-    """Answers the effect `Respond` of one process.
+    """Answers the effect `Respond` of one process, in place of the real class, which documents the public methods.
 
     Attributes:
         responder: None while the process answers no messages.
     """
 
+    hold = nullcontext  # no other thread runs until this one waits
+    uplink = SimpleNamespace(measure_rate=lambda: inf)
+
     def __init__(self, process: "Process") -> None:
+        self.is_used = False
+        self.processor = Processor()
         self.responder: Responder | None = None
         self._process = process
         self._network = process.network
@@ -38,11 +46,14 @@ class Responses:
     @property
     def is_busy(self) -> bool:
         """Whether the responder may send although no message arrives: at its `wake_s`, or when it is told of a loss."""
-        has_loss = any(link.is_broken or link.other.is_broken for link in self._linked.values())
+        links = (link for link in self._linked.values() if not link.has_goodbye)
+        has_loss = any(link.is_broken or link.other.is_broken for link in links)
         return self._may_answer and (has_loss or self.responder.wake_s < inf)
 
     def respond(self, effect: Respond) -> None:
-        self._process.lose_broken_links()
+        self.is_used = True
+        self._process.has_readers = True
+        self.check()
         self.responder = effect.responder
         self._flush = effect.flush
         self._unlink_lost()
@@ -50,10 +61,20 @@ class Responses:
         self.send(effect.responder.settle(self._clock_s))
         self.read_inbox()
 
-    def stop(self) -> None:
-        """Keep all messages from the responder until the next `respond`."""
+    def check(self) -> None:
+        if self.is_used:
+            self._process.lose_broken_links()
+
+    def flush(self) -> None:
         if self._flush is not None:
             self._flush()
+
+    def close(self, graceful: bool) -> None:
+        self.responder = None
+        self._process.say_goodbye(graceful)
+
+    def stop(self) -> None:
+        self.flush()
         self.responder = None
         self._flush = None
 
@@ -74,8 +95,7 @@ class Responses:
     def send(self, outgoing: Outgoing) -> None:
         """Send what the responder has returned, and set its alarm."""
         network = self._network
-        if self._flush is not None:
-            self._flush()
+        self.flush()
         for to, payload in outgoing:
             shapes = [part.shape for part in payload]
             require(

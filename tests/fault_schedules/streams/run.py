@@ -1,6 +1,7 @@
 """One schedule: the nodes' steps, the faults, the segments, and what must hold."""
 
 from collections import Counter
+from contextlib import closing
 from itertools import combinations, pairwise
 from typing import Any
 from unittest.mock import patch
@@ -16,7 +17,7 @@ from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.fusion.fused_pass import FusedPass
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import require
-from tests.fault_schedules.simulation.process import Process, Script
+from tests.fault_schedules.simulation.process import Process
 from tests.fault_schedules.streams.ledger import Account, Ledger, find_components
 from tests.fault_schedules.streams.schedule import STANDSTILL_S, Fault, Schedule, draw_schedule
 from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
@@ -62,7 +63,7 @@ class Run(PatientNetwork):
             x = torch.tensor(starts[0 if schedule.starts_equal else number])
             node = Streamer(self.boot(number), schedule.mixer, x)
             self._add_node(node)
-            node.run(self._train(node))
+            node.run(self._train, node)
         self.link_all(self.nodes)
         if schedule.task == "straight":
             self.call_at(schedule.calm_s - STANDSTILL_S / 2, self.ledger.met.clear)
@@ -114,18 +115,18 @@ class Run(PatientNetwork):
         is_over = self.is_over or (self.ends and self.now_s >= self.ends[0][node.number])
         return node.responses.responder is None or not is_over
 
-    def _train(self, node: Streamer) -> Script[None]:
+    def _train(self, node: Streamer) -> None:
         """Take the steps of one segment, and then serve the others."""
         while True:
             while self.now_s < node.frozen_until_s:
-                yield node.frozen_until_s
+                node.sleep_until(node.frozen_until_s)
             if not self._has_step(node):
                 break
             node.begin_step(self.counts["segments"])
             step_s = self.schedule.speeds[node.number][min(int(3 * self.now_s / self.schedule.calm_s), 2)]
-            yield from node.sleep(step_s * self.random.uniform(0.9, 1.1))
+            node.sleep(step_s * self.random.uniform(0.9, 1.1))
             while self.now_s < node.paused_until_s:
-                yield node.paused_until_s + 0.1 * self.random.random()
+                node.sleep_until(node.paused_until_s + 0.1 * self.random.random())
             self._end_step(node, step_s)
         self._done.add(node)
         node.serve()
@@ -183,14 +184,14 @@ class Run(PatientNetwork):
     def _restart(self, dead: Streamer) -> None:
         node = Streamer(dead.host, self.schedule.mixer, torch.zeros_like(dead.x))
         self._returning += 1
-        node.run(self._come_back(node))
+        node.run(self._come_back, node)
 
-    def _come_back(self, node: Streamer) -> Script[None]:
-        yield from node.rejoin()
+    def _come_back(self, node: Streamer) -> None:
+        node.rejoin()
         self._returning -= 1
         self.may_copy.add(node.number)
         self._add_node(node)
-        yield from self._train(node)
+        self._train(node)
 
     def _check_copiers(self) -> None:
         """A node may copy once it has had a pause in which a neighbor made steps."""
@@ -255,7 +256,7 @@ class Run(PatientNetwork):
         self.origin_s = self.random.choice([self.origin_s, at_s])  # as in a new run that loads the state
         for node in self.nodes.values():
             node.reload()
-            node.run(self._train(node), at_s + self.random.random())
+            node.run(self._train, node, at_s=at_s + self.random.random())
         self._done.clear()
 
 
@@ -281,6 +282,7 @@ def run_schedule(seed: int) -> Counter[str]:
     with (
         patch.object(StreamingNode, "take_snapshot", watch_snapshot),
         patch.object(StreamingNode, "pop_outgoing", watch_packets),
+        closing(run),
         patch.object(costs, "ROOM_NUMBERS", room),
     ):
         run.finish()

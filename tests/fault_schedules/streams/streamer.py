@@ -12,16 +12,15 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.config import Transport
 from decentral.interface.peer import Peer
+from decentral.runtime.handover import Handover
 from decentral.runtime.state_serialization import pack, unpack
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.network import Network
-from tests.fault_schedules.simulation.process import Process, Script
+from tests.fault_schedules.simulation.process import Process
 
 
 class PatientNetwork(Network):
     """Links between all nodes, which may be very slow and break only with a process. Nobody sends a heartbeat."""
-
-    report_s = inf
 
     def __init__(self, seed: int, nodes: int) -> None:
         transport = Transport(survive=True).model_copy(update={"patience_s": inf, "connect_timeout_s": inf})
@@ -49,7 +48,7 @@ class Streamer(Process):
             self.responses.respond(call.send(None))
 
     def begin_step(self, segment: int) -> None:
-        self.admit(segment, None)
+        self.readmission.admit(segment, None, self.hand_over)
         self._perform(self.mixer.start(self.state, self.x, self.peer, self.peer.round))
 
     def end_step(self) -> None:
@@ -57,7 +56,7 @@ class Streamer(Process):
         self.peer.round += 1
 
     def serve(self) -> None:
-        self.stop_admitting()
+        self.readmission.stop_admitting()
         self._perform(self.mixer.serve(self.state, self.x, self.peer))
 
     def reload(self) -> None:
@@ -68,11 +67,13 @@ class Streamer(Process):
         self.state = unpack(json.loads(json.dumps(tree, allow_nan=False)), copies, self.mixer.init(self.x, self.peer))
         self.mixer.resume(self.state, self.peer)
 
-    def hand_over(self) -> Any:
-        return self.x.clone(), self.peer.round
+    def hand_over(self) -> Handover:
+        return Handover({"round": self.peer.round}, {"x": self.x})
 
-    def rejoin(self) -> Script[None]:
+    def rejoin(self) -> None:
         """Join the running job, with another node's model."""
         self.learn_of_others()
-        x, self.peer.round = (yield from self.come_back()).state
-        self.x.copy_(x)
+        self.membership.drop_all()
+        state = self.readmission.come_back().snapshot
+        self.peer.round = state.document["round"]
+        self.x.copy_(state.tensors["x"])

@@ -9,18 +9,17 @@ from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.rearrangement import leave_group
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
-from tests.fault_schedules.simulation.process import Script
 from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
 
 SIZE = 8
 
 
-def train(node: Streamer, *, returns: bool = False) -> Script[None]:
+def train(node: Streamer, returns: bool = False) -> None:
     if returns:
-        yield from node.rejoin()
+        node.rejoin()
     while True:
         node.begin_step(0)
-        yield from node.sleep(1)
+        node.sleep(1)
         node.end_step()
 
 
@@ -37,7 +36,7 @@ def start_group() -> tuple[PatientNetwork, list[Streamer]]:
     nodes = [Streamer(network.boot(number), mixer, torch.zeros(SIZE)) for number in range(3)]
     network.link_all(dict(enumerate(nodes)))
     for node in nodes:
-        node.run(train(node))
+        node.run(train, node)
     network.advance_to(5)
     return network, nodes
 
@@ -45,7 +44,7 @@ def start_group() -> tuple[PatientNetwork, list[Streamer]]:
 def restart(dead: Streamer) -> Streamer:
     dead.end()
     node = Streamer(dead.host, dead.mixer, torch.zeros(SIZE))
-    node.run(train(node, returns=True))
+    node.run(train, node, True)
     dead.network.advance_to(dead.network.now_s + 5)
     return node
 
