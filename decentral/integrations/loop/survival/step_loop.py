@@ -161,6 +161,7 @@ class SurvivingLoop(StepLoop):
         return {
             "budget": asdict(self._budget) | {"done": done},
             "step": self.job_step,
+            "is_skipping": self._is_skipping,
             "spent_s": monotonic() - self._began,
             "schedulers": self._schedulers.list_states(),
         }
@@ -176,6 +177,7 @@ class SurvivingLoop(StepLoop):
             self._check_not_ahead(state_dict["step"])
             return
         self._budget = budget
+        self._is_skipping = state_dict["is_skipping"]  # or this node would start a segment in a loop that others skip
         self._began = monotonic() - state_dict["spent_s"]
         self._end = None
         self._limit_returns()
