@@ -175,6 +175,8 @@ class SurvivingLoop(StepLoop):
             log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
         if budget.call < self._calls:
             self._check_not_ahead(state_dict["step"])
+            if self._replica.is_asynchronous:  # or it would take the end of the others' loop for the end of its own
+                self._driver.leave("its script is in a later loop than its neighbor's")
             return
         self._budget = budget
         self._is_skipping = state_dict["is_skipping"]  # or this node would start a segment in a loop that others skip
