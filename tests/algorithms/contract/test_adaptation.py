@@ -1,6 +1,6 @@
 """Streams that fit themselves to their links, in virtual time: bits, window, messages, and groups that change."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import inf, nan
 from random import Random
@@ -19,6 +19,7 @@ from decentral.interface.peer import Peer
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
 from tests.algorithms.contract.runs import sgd
+from tests.fault_schedules.simulation.stand_ins import use_stand_ins
 from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
 
 SIZE = 1 << 15
@@ -26,6 +27,12 @@ SMALL = 1 << 13
 """A model with a quarter of the fragments, which are enough to choose bits."""
 Link = Callable[[int, int, float], tuple[float, float]]
 """Returns the steps that a model of 16 bits takes from one node to another at some time, and those of latency."""
+
+
+@pytest.fixture(autouse=True)
+def _in_virtual_time() -> Iterator[None]:
+    with use_stand_ins():
+        yield
 
 
 class Job(PatientNetwork):
@@ -44,11 +51,11 @@ class Job(PatientNetwork):
             node.run(self._train, node)
 
     def _train(self, node: Streamer) -> None:
-        node.begin_step(0)
+        node.join()
         while True:
+            node.begin_step()
             node.sleep(1)
-            node.x.add_(self.ways[node.number])
-            node.end_step()
+            node.end_step(self.ways[node.number])
 
     def draw_arrival_s(self, link: Any, packet: Any) -> float:
         edge = link.process.number, link.neighbor

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection
+from contextlib import closing
 from itertools import combinations
 from math import inf
 from pathlib import Path
@@ -248,7 +249,8 @@ def run_schedule(seed: int) -> Counter[str]:
         patch.object(job_module, "_session", None),
         patch.object(last_model, "_write", job.rescue_model),
         patch.object(last_model, "RETURN_S", CONNECT_S),
-        use_stand_ins(job),
+        use_stand_ins(),
+        closing(job),
     ):
         job.start()
         job.finish()

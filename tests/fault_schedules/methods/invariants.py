@@ -35,7 +35,7 @@ class View:
         return {number: host.process for number, host in self.network.hosts.items() if host.process.takes_part}
 
     def get_state(self, number: int) -> Any:
-        return self.network.hosts[number].process.node.state
+        return self.network.hosts[number].process.replica.state
 
     @property
     def must_be_connected(self) -> bool:
@@ -131,7 +131,7 @@ class Recovery(Invariant):
     def on_begin(self, rank: Trainer) -> None:
         view = self.view
         self._begun_s[rank.number] = view.network.now_s
-        self._models[rank.number] = rank.node.x.numpy().copy()
+        self._models[rank.number] = rank.x.numpy().copy()
         if self.is_over or view.network.now_s < CALM_S:
             return
         self._steps[rank.number] += 1
@@ -177,7 +177,7 @@ class Forgetting(Invariant):
     """A node that begins a step holds nothing of a neighbor that it has lost; for asynchronous methods."""
 
     def on_begin(self, rank: Trainer) -> None:
-        state = getattr(rank.node.state, "mixer", rank.node.state)
+        state = getattr(rank.replica.state, "mixer", rank.replica.state)
         held = {
             *state.came,
             *getattr(state, "known", ()),

@@ -44,20 +44,20 @@ class Ledger(Invariant):
         self.unread: dict[Packet, Any] = {}  # what each is to add to its receiver
 
     def on_up(self, rank: Trainer) -> None:
-        self.brought += np.append(rank.node.x.numpy(), 1.0)
+        self.brought += np.append(rank.x.numpy(), 1.0)
 
     def on_down(self, rank: Trainer) -> None:
-        self.brought -= read_mass(rank.node.state)
+        self.brought -= read_mass(rank.replica.state)
 
     def on_gradient(self, rank: Trainer, gradient: Tensor) -> None:
-        weight = float(rank.node.state.weight) if getattr(self.view.algorithm, "weigh", False) else 1.0
+        weight = float(rank.replica.state.weight) if getattr(self.view.algorithm, "weigh", False) else 1.0
         self.brought[:-1] -= LR * weight * gradient.numpy()
 
     def on_take(self, packet: Packet) -> None:
         del self.unread[packet]
 
     def on_turn(self) -> None:
-        held = sum(read_mass(rank.node.state) for rank in self.view.living.values())
+        held = sum(read_mass(rank.replica.state) for rank in self.view.living.values())
         require_mass(held + sum(self.unread.values()), self.brought, "of all nodes and messages")
 
 
@@ -106,7 +106,7 @@ class ExchangeLedger(Invariant):
         return self.view.find_weight(packet.sender, packet.receiver) * read_payload(packet)
 
     def on_up(self, rank: Trainer) -> None:
-        self.expected[rank.number] = read_mass(rank.node.state)
+        self.expected[rank.number] = read_mass(rank.replica.state)
 
     def on_gradient(self, rank: Trainer, gradient: Tensor) -> None:
         self.expected[rank.number][:-1] -= LR * gradient.numpy()
@@ -118,7 +118,7 @@ class ExchangeLedger(Invariant):
         self.expected[packet.receiver] += self._weigh(packet) - self.given[packet.receiver, packet.sender]
 
     def on_step(self, rank: Trainer) -> None:
-        require_mass(read_mass(rank.node.state), self.expected[rank.number], f"of node {rank.number}")
+        require_mass(read_mass(rank.replica.state), self.expected[rank.number], f"of node {rank.number}")
 
 
 class _Entry(NamedTuple):
@@ -149,7 +149,7 @@ class OfParts(Invariant):
     def on_begin(self, rank: Trainer) -> None:
         if (value := self.read(rank)) is None:
             return
-        round = rank.node.round
+        round = rank.replica.round
         part = [_Entry(rank.number, rank.list_links(), value)]
         self._entries |= {(link, round): part[0] for link in part[0].links}
         for entry in part:
@@ -178,7 +178,7 @@ class MeanOfParts(OfParts):
     def read(self, rank: Trainer) -> Any:
         history = self.links[rank.number]
         history.append(rank.list_links())
-        x = rank.node.x.numpy()
+        x = rank.x.numpy()
         excess = x - self.expected[rank.number] if history[-3:] == [history[-1]] * 3 else None
         self.expected[rank.number] = x.copy()
         return excess
@@ -191,7 +191,7 @@ class CorrectionSum(OfParts):
     """Of momentum tracking, which keeps no mean: a part's corrections sum to zero once all know whom they have lost."""
 
     def read(self, rank: Trainer) -> Any:
-        return rank.node.state.correction.numpy().copy()
+        return rank.replica.state.correction.numpy().copy()
 
     def check(self, values: dict[int, Any], round: int) -> None:
         require_mass(sum(values.values()), 0.0, f"of the corrections of {sorted(values)}")
@@ -214,12 +214,12 @@ class TokenCount(OfParts):
         self.unread.pop(packet, None)
 
     def on_turn(self) -> None:
-        held = (token for rank in self.view.living.values() for token in rank.node.state.held.values())
+        held = (token for rank in self.view.living.values() for token in rank.replica.state.held.values())
         found = [*self.unread.values(), *((token.number, token.generation) for token in held)]
         require(len(found) == len({*found}), "tokens are doubled")
 
     def read(self, rank: Trainer) -> Any:
-        state = rank.node.state
+        state = rank.replica.state
         return None if state.custody.is_away else [(token.number, token.visit) for token in state.held.values()]
 
     def check(self, values: dict[int, Any], round: int) -> None:

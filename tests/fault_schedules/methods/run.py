@@ -1,6 +1,7 @@
 """One schedule of a method: its ranks train until they have recovered from the faults."""
 
 from collections import Counter
+from contextlib import closing
 from typing import Any
 
 import networkx as nx
@@ -49,7 +50,7 @@ class Run(Network):
             self.call_at(crash.from_s, self.crash, crash)
 
     def _start_rank(self, host: Host, *, returns: bool) -> Trainer:
-        rank = Trainer(host, returns=returns)
+        rank = Trainer(self, host, returns=returns)
         rank.run(rank.train)
         return rank
 
@@ -113,7 +114,7 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     """
     method = list_methods()[label]
     run = Run(method, draw_schedule(method, seed))
-    with use_stand_ins(run):
+    with use_stand_ins(), closing(run):
         run.start()
         run.finish()
-        return +run.counts, np.array([rank.node.x.numpy() for rank in run.view.living.values()])
+        return +run.counts, np.array([rank.x.numpy() for rank in run.view.living.values()])

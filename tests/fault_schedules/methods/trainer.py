@@ -1,6 +1,7 @@
 """A rank that takes the steps of one method through the core, with gradients that the schedule gives."""
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
@@ -8,12 +9,11 @@ import torch
 
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.interface.peer import Gradient, LossAndGradient, Peer
-from decentral.runtime.node_building import build_node
-from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from tests.fault_schedules.methods.catalog import LR
 from tests.fault_schedules.methods.schedule import CALM_S, Crash
+from tests.fault_schedules.simulation.core_rank import CoreRank
+from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.observer import Observer
-from tests.fault_schedules.simulation.rank import Builder, Rank
 
 if TYPE_CHECKING:
     from tests.fault_schedules.methods.run import Run
@@ -22,7 +22,7 @@ RESTART_S = 0.5
 """Seconds after which a process is started again that could not come back."""
 
 
-class Trainer(Rank):
+class Trainer(CoreRank):
     """Descends a quadratic of its own until the calm, and has no gradients from then on.
 
     Attributes:
@@ -30,7 +30,10 @@ class Trainer(Rank):
     """
 
     network: "Run"
-    takes_part = False
+
+    def __init__(self, run: "Run", host: Host, *, returns: bool) -> None:
+        super().__init__(host, run.first_model, run.method.layout, LR, returns=returns)
+        self.takes_part = False
 
     def train(self) -> None:
         run = self.network
@@ -43,38 +46,38 @@ class Trainer(Rank):
             run.crash(Crash(self.number, run.now_s, run.now_s + RESTART_S))
             return
         with suppress(ExcludedNodeError, LostMeetingError):
-            self.node.drain()
+            self.replica.drain()
         run.recovery.finished.add(self)
 
     def _connect(self) -> None:
         run = self.network
         topology = run.schedule.topology
-        builder = Builder(self.world, topology, 0)
-        info = RunInfo(0, 0, self.number, topology.nodes, run.transport.timeout_s, survive=True)
-        driver = builder.build(info, builder.connect(), TransferWatch(info))
-        driver.health.has_guard = False  # a refused step would be missing in the ledgers
+        self.connect(topology)
+        self.driver.health.has_guard = False  # a refused step would be missing in the ledgers
         rows = cache(partial(topology.row, self.number))
-        peer = Peer(self.number, topology.nodes, rows, run.method.layout, run.schedule.seed, survives=True)
-        x = run.first_model.clone()
-        driver.neighbors.decode = lambda payload, _: run.algorithm.decode_payload(payload, x, peer)
-        self.node = build_node(run.algorithm, x, peer, driver)
+        peer = Peer(self.number, topology.nodes, rows, self.model.layout, run.schedule.seed, survives=True)
+        self.build_replica(replace(run.method.algorithm, local=self.local).for_topology(topology), peer)
 
     def _prepare(self) -> None:
         if self.membership.is_left_out:
             self._set_part(takes_part=False)
-        self.node.prepare()
+        self.replica.prepare()
         self._set_part(takes_part=True)
 
     def _step(self) -> None:
         run = self.network
         run.tell(Observer.on_begin, self)
-        effect = self.node.begin()
-        while effect is not None:
+        self.replica.begin()
+        while (request := self.replica.request) is not None:
             self.sleep(run.step_s[self.number] * run.random.uniform(0.5, 1.5))
-            gradient = effect.at - run.optima[self.number] if run.now_s < CALM_S else torch.zeros_like(effect.at)
-            if isinstance(effect, Gradient):
+            gradient = request.at - run.optima[self.number] if run.now_s < CALM_S else torch.zeros_like(self.x)
+            loss = gradient @ gradient / 2
+            if isinstance(request, Gradient):
                 run.tell(Observer.on_gradient, self, gradient)
-            effect = self.node.answer(effect.imitate(LossAndGradient(effect.at @ effect.at, gradient)))
+                self.set_gradient(gradient)
+                self.replica.step(loss)
+            else:
+                self.replica.answer(request.imitate(LossAndGradient(loss, gradient)))
         run.tell(Observer.on_step, self)
 
     def end(self) -> None:

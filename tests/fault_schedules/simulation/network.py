@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from decentral.config import Transport
+from decentral.runtime.coordination.meeting import LOOK_S
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import Observer
@@ -37,9 +38,11 @@ class Network(Observer):
     Attributes:
         random: for a schedule's own draws, which notices and the store's entries do not disturb.
         origin_s: the time at which the methods' clocks show 0.
+        shortest_pause_s: how long a pause of the product's code takes at least; more polls would only cost CPU time.
         offers: by the text of `offer_state`, the process that offers a state, and the state as bytes.
     """
 
+    shortest_pause_s = LOOK_S + 0.001  # so that no rounding makes a meeting skip a look
     bridge_weights: Sequence[float] = ()
 
     def __init__(self, seed: int, graph: nx.Graph, transport: Transport, delay_s: float) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from decentral.errors import ExcludedNodeError
+from decentral.runtime.coordination.meeting import LOOK_S
 from decentral.runtime.handover import Handover, Return
 from decentral.runtime.survival.protocol.link_policy import RETRY_INTERVAL_S
 from decentral.runtime.survival.protocol.notices import LinkRequest
@@ -12,7 +13,7 @@ from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.state_transfer import NEVER
 from tests.fault_schedules.simulation.links import Link
 from tests.fault_schedules.simulation.observer import Observer
-from tests.fault_schedules.simulation.threads import SHORTEST_PAUSE_S, Lock
+from tests.fault_schedules.simulation.threads import Lock
 
 if TYPE_CHECKING:
     from tests.fault_schedules.simulation.process import Process
@@ -78,7 +79,7 @@ class Readmission:
         self._network.tell(Observer.on_connect, self._process, other)
         return link
 
-    def come_back(self, _present_state: Handover | None = None) -> Return:
+    def come_back(self, _present_state: Handover) -> Return:
         network = self._network
         membership = self.membership
         liveness = self._host.liveness
@@ -118,7 +119,7 @@ class Readmission:
             other.readmission._state_requests.append(request)
             deadline_s = self._network.now_s + self._network.transport.timeout_s
             while request.is_open and self._network.now_s < deadline_s:
-                self._process.sleep(SHORTEST_PAUSE_S)
+                self._process.sleep(LOOK_S)
         return request
 
     def close(self, _deadline: float) -> None:

@@ -55,8 +55,8 @@ class Responses:
         self._process.has_readers = True
         self.check()
         self.responder = effect.responder
-        self._flush = effect.flush
         self._unlink_lost()
+        self._flush = effect.flush
         self._linked = {link.neighbor: link for link in self._process.list_links()}
         self.send(effect.responder.settle(self._clock_s))
         self.read_inbox()

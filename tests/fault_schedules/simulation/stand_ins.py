@@ -8,8 +8,8 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -22,7 +22,6 @@ from decentral.runtime.transport import state_offer
 from decentral.runtime.transport.links import CLOSED, BrokenLinkError
 from decentral.runtime.transport.messaging import channel, exchanges, messages, pushes, responses
 from tests.fault_schedules.simulation import effects, threads
-from tests.fault_schedules.simulation.network import Network
 from tests.fault_schedules.simulation.rank import Builder, Rank
 
 _PACKAGES = "decentral.runtime.", "decentral.integrations."
@@ -44,47 +43,50 @@ def _fetch_state(rank: Rank, offer: bytes, *_: object) -> Handover:
     return Handover.from_bytes(state)
 
 
-def _choose_stand_ins(clock: Callable[[], float]) -> dict[Any, Any]:
-    """Return the stand-in of each class and function that has one."""
-    return {
-        time.monotonic: clock,
-        time.perf_counter: clock,
-        time.monotonic_ns: lambda: round(1e9 * clock()),
-        time.sleep: threads.sleep,
-        threading.Thread: threads.Thread,
-        threading.Event: threads.Event,
-        threading.Lock: threads.Lock,
-        queue.SimpleQueue: threads.SimpleQueue,
-        channel.Channel: effects.Channel,
-        exchanges.Exchanges: effects.Exchanges,
-        messages.NodeMessages: effects.NodeMessages,
-        pushes.Pushes: effects.Pushes,
-        responses.Responses: lambda channel, *_: channel.process.responses,
-        state_offer.offer_state: _offer_state,
-        state_offer.fetch_state: _fetch_state,
-        building.SurvivalBuilder: Builder,
-        weakref.finalize: lambda *_: SimpleNamespace(),  # its registry would keep the whole network alive
-        return_freed_memory: lambda: None,  # takes longer than the rest of `wrap`
-    }
+_STAND_INS: dict[Any, Any] = {
+    time.monotonic: threads.read_clock,
+    time.perf_counter: threads.read_clock,
+    time.monotonic_ns: lambda: round(1e9 * threads.read_clock()),
+    time.sleep: threads.sleep,
+    threading.Thread: threads.Thread,
+    threading.Event: threads.Event,
+    threading.Lock: threads.Lock,
+    queue.SimpleQueue: threads.SimpleQueue,
+    channel.Channel: effects.Channel,
+    exchanges.Exchanges: effects.Exchanges,
+    messages.NodeMessages: effects.NodeMessages,
+    pushes.Pushes: effects.Pushes,
+    responses.Responses: lambda channel, *_: channel.process.responses,
+    state_offer.offer_state: _offer_state,
+    state_offer.fetch_state: _fetch_state,
+    building.SurvivalBuilder: Builder,
+    weakref.finalize: lambda *_: SimpleNamespace(),  # its registry would keep the whole network alive
+    return_freed_memory: lambda: None,  # takes longer than the rest of `wrap`
+}
+"""What takes the place of each class and function, under whatever name a module of `_PACKAGES` has imported it."""
 
 
 @cache
 def _find_uses(_module_count: int) -> list[tuple[ModuleType, str, Any]]:
     """Return each module that has something with a stand-in, with its name there, and the original."""
-    originals = {*map(id, _choose_stand_ins(time.monotonic))}
+    originals = {*map(id, _STAND_INS)}
     modules = [module for name, module in [*sys.modules.items()] if name.startswith(_PACKAGES)]
     return [(each, name, value) for each in modules for name, value in vars(each).items() if id(value) in originals]
 
 
 @contextmanager
-def _replace_originals(clock: Callable[[], float]) -> Iterator[None]:
-    stand_ins = _choose_stand_ins(clock)
+def use_stand_ins() -> Iterator[None]:
+    """Let ranks run in virtual time, without a line for the user. Build and run each `Rank` within this context."""
+    disabled_level = logging.root.manager.disable
+    logging.disable()
     uses = _find_uses(len(sys.modules))
     for module, name, original in uses:
-        setattr(module, name, stand_ins[original])
+        setattr(module, name, _STAND_INS[original])
     try:
-        yield
+        with warnings.catch_warnings(action="ignore"):
+            yield
     finally:
+        logging.disable(disabled_level)
         for module, name, original in uses:
             setattr(module, name, original)
 
@@ -103,18 +105,3 @@ def collect_afterwards() -> Iterator[None]:
         gc.collect(0)
         if was_enabled:
             gc.enable()
-
-
-@contextmanager
-def use_stand_ins(network: Network) -> Iterator[None]:
-    """Let the product's code run in the time of a network, without a line for the user; close the network afterwards.
-
-    Build and run all processes of the class `Rank` within this context.
-    """
-    with ExitStack() as stack:
-        stack.enter_context(_replace_originals(lambda: network.now_s))
-        stack.enter_context(warnings.catch_warnings(action="ignore"))
-        stack.callback(logging.disable, logging.root.manager.disable)
-        logging.disable()
-        stack.callback(network.close)
-        yield

@@ -16,9 +16,6 @@ from greenlet import getcurrent, greenlet
 if TYPE_CHECKING:
     from tests.fault_schedules.simulation.process import Process
 
-SHORTEST_PAUSE_S = 0.251
-"""The least time that a pause of the product's code takes. Polling each millisecond would only cost CPU time."""
-
 
 class _ScheduleEnd(GeneratorExit):
     """Unwinds a thread after its schedule. As a GeneratorExit, it may also leave a generator that is being closed."""
@@ -115,7 +112,13 @@ def get_thread() -> Thread:
 
 
 def sleep(seconds: float) -> None:
-    get_thread().process.sleep(max(seconds, SHORTEST_PAUSE_S))
+    process = get_thread().process
+    process.sleep(max(seconds, process.network.shortest_pause_s))
+
+
+def read_clock() -> float:
+    """Return the virtual time of the simulated thread that is running."""
+    return get_thread().process.network.now_s
 
 
 class Signal:
@@ -136,7 +139,7 @@ class Signal:
             return False
         thread = get_thread()
         network = thread.process.network
-        until_s = inf if timeout_s is None else network.now_s + max(timeout_s, SHORTEST_PAUSE_S)
+        until_s = inf if timeout_s is None else network.now_s + max(timeout_s, network.shortest_pause_s)
         self._waiting[thread] = None
         while not (holds := condition()) and network.now_s < until_s:
             thread.suspend(until_s)

@@ -18,6 +18,7 @@ from decentral.compression.fusion.fused_pass import FusedPass
 from tests.fault_schedules.simulation.links import Link, Packet
 from tests.fault_schedules.simulation.observer import require
 from tests.fault_schedules.simulation.process import Process
+from tests.fault_schedules.simulation.stand_ins import collect_afterwards, use_stand_ins
 from tests.fault_schedules.streams.ledger import Account, Ledger, find_components
 from tests.fault_schedules.streams.schedule import STANDSTILL_S, Fault, Schedule, draw_schedule
 from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
@@ -42,9 +43,10 @@ class Run(PatientNetwork):
     def __init__(self, schedule: Schedule) -> None:
         super().__init__(schedule.seed, schedule.nodes)
         self.schedule = schedule
+        self.shortest_pause_s = max(self.shortest_pause_s, schedule.calm_s / 50)
         self.ledger = Ledger(schedule, self.counts)
         self.nodes: dict[int, Streamer] = {}
-        self._done: set[Streamer] = set()  # that have taken their last step of the segment
+        self._done: set[Streamer] = set()  # that have ended the segment
         self._returning = 0  # processes
         nodes, generator = range(schedule.nodes), np.random.default_rng(schedule.seed)
         starts, self.optima = generator.uniform(-1, 1, (2, schedule.nodes, schedule.size))
@@ -63,7 +65,7 @@ class Run(PatientNetwork):
             x = torch.tensor(starts[0 if schedule.starts_equal else number])
             node = Streamer(self.boot(number), schedule.mixer, x)
             self._add_node(node)
-            node.run(self._train, node)
+            node.run(self._start, node)
         self.link_all(self.nodes)
         if schedule.task == "straight":
             self.call_at(schedule.calm_s - STANDSTILL_S / 2, self.ledger.met.clear)
@@ -73,12 +75,13 @@ class Run(PatientNetwork):
 
     def finish(self) -> None:
         while self.nodes:
-            require(self.events, "deadlock: a segment does not end")
+            is_in_time = self.now_s < self.schedule.calm_s + 2 * MOST_CALM_S
+            require(self.events and is_in_time, "deadlock: a segment does not end")
             self.advance()
             require(self.counts["messages"] < MOST_MESSAGES, f"messages go on for ever; {self._unmet}")
             if self.ledger.copiers - self.may_copy:
                 self._check_copiers()
-            if (self.ends or self.is_over) and self._is_quiet():
+            if self._done and self._done.issuperset(self.nodes.values()):
                 self._check_drained()
                 if self.is_over:
                     return
@@ -107,13 +110,13 @@ class Run(PatientNetwork):
     def on_loss(self, process: Process, neighbor: int) -> None:
         self.ledger.see_loss(process.number, neighbor)
 
-    def _is_quiet(self) -> bool:
-        """Whether a segment ends: all nodes are done, no message is in flight, and no responder has a time to wake."""
-        return all(node in self._done and node.is_quiet for node in self.nodes.values())
-
     def _has_step(self, node: Streamer) -> bool:
         is_over = self.is_over or (self.ends and self.now_s >= self.ends[0][node.number])
         return node.responses.responder is None or not is_over
+
+    def _start(self, node: Streamer) -> None:
+        node.join()
+        self._train(node)
 
     def _train(self, node: Streamer) -> None:
         """Take the steps of one segment, and then serve the others."""
@@ -122,24 +125,25 @@ class Run(PatientNetwork):
                 node.sleep_until(node.frozen_until_s)
             if not self._has_step(node):
                 break
-            node.begin_step(self.counts["segments"])
+            node.begin_step()
             step_s = self.schedule.speeds[node.number][min(int(3 * self.now_s / self.schedule.calm_s), 2)]
             node.sleep(step_s * self.random.uniform(0.9, 1.1))
             while self.now_s < node.paused_until_s:
                 node.sleep_until(node.paused_until_s + 0.1 * self.random.random())
             self._end_step(node, step_s)
+        node.replica.drain()
         self._done.add(node)
-        node.serve()
 
     def _end_step(self, node: Streamer, step_s: float) -> None:
-        task, x = self.schedule.task, node.x.numpy()
+        task = self.schedule.task
+        x = node.x.numpy()
+        change = np.zeros_like(x)
         if task != "still":
             optimum = self.optima[node.number if self.now_s < self.schedule.calm_s else 0]
             change = LR * (optimum - x) if task == "quadratic" else self.optima[0]
-            x += change
             self.ledger.accounts[node.number].model.numpy()[:] += change
         self.steps[node.number].append((self.now_s, step_s))
-        node.end_step()
+        node.end_step(torch.from_numpy(change))
         self.counts["steps"] += 1
         self._check_bounds(node.number, x)
         self._judge_at_random(node)
@@ -182,12 +186,12 @@ class Run(PatientNetwork):
             node.frozen_until_s = max(node.frozen_until_s, fault.until_s)
 
     def _restart(self, dead: Streamer) -> None:
-        node = Streamer(dead.host, self.schedule.mixer, torch.zeros_like(dead.x))
+        node = Streamer(dead.host, self.schedule.mixer, torch.zeros_like(dead.x), returns=True)
         self._returning += 1
         node.run(self._come_back, node)
 
     def _come_back(self, node: Streamer) -> None:
-        node.rejoin()
+        node.join()
         self._returning -= 1
         self.may_copy.add(node.number)
         self._add_node(node)
@@ -243,6 +247,7 @@ class Run(PatientNetwork):
 
     def _check_drained(self) -> None:
         for number, node in self.nodes.items():
+            require(node.is_quiet, f"the segment has ended, but messages to node {number} are left")
             state = node.state
             left = [name for name in ("holds", "overdue", "waiting", "pending") if getattr(state, name)]
             left += ["a late member"] * any(neighbor.overdue for neighbor in state.pace.neighbors.values())
@@ -260,6 +265,8 @@ class Run(PatientNetwork):
         self._done.clear()
 
 
+@collect_afterwards()
+@use_stand_ins()
 def run_schedule(seed: int) -> Counter[str]:
     """Run the faults of a seed, and return the counts of faults and events.
 

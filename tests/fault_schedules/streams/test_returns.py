@@ -1,5 +1,6 @@
 """What a new process of a node needs, for lack of which only one random schedule in thousands would fail."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
@@ -9,18 +10,24 @@ from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.rearrangement import leave_group
 from decentral.topology.auto.plan import Plan
 from decentral.topology.topology import Topology
+from tests.fault_schedules.simulation.stand_ins import use_stand_ins
 from tests.fault_schedules.streams.streamer import PatientNetwork, Streamer
 
 SIZE = 8
 
 
-def train(node: Streamer, returns: bool = False) -> None:
-    if returns:
-        node.rejoin()
+@pytest.fixture(autouse=True)
+def _in_virtual_time() -> Iterator[None]:
+    with use_stand_ins():
+        yield
+
+
+def train(node: Streamer) -> None:
+    node.join()
     while True:
-        node.begin_step(0)
+        node.begin_step()
         node.sleep(1)
-        node.end_step()
+        node.end_step(torch.zeros(SIZE))
 
 
 class SlowNetwork(PatientNetwork):
@@ -43,8 +50,8 @@ def start_group() -> tuple[PatientNetwork, list[Streamer]]:
 
 def restart(dead: Streamer) -> Streamer:
     dead.end()
-    node = Streamer(dead.host, dead.mixer, torch.zeros(SIZE))
-    node.run(train, node, True)
+    node = Streamer(dead.host, dead.mixer, torch.zeros(SIZE), returns=True)
+    node.run(train, node)
     dead.network.advance_to(dead.network.now_s + 5)
     return node
 
