@@ -71,6 +71,8 @@ class SurvivingNewestState(NewestState):
             self._may_be_newer = True
             self.driver.leave("it has come too late for the start")
             return False
+        if steps:  # a node that hangs before its first step would not notice that the others wait for it
+            self.driver.membership.give_up_others(steps, "it has not come to the start")
         self.driver.membership.update_standing(resumed_step=max(steps.values(), default=0))
         return True
 

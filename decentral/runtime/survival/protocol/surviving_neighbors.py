@@ -5,7 +5,7 @@ of the membership holds one lock, which the threads of the control links and of 
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from threading import Event, Thread
 from time import monotonic
 from typing import Any
@@ -111,6 +111,13 @@ class SurvivingNeighbors(Neighbors):
     def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:
         with self._lock:
             self._membership.refuse(faults, others)
+
+    def give_up_others(self, nodes: Collection[int], reason: str) -> None:
+        """Go on without the neighbors that are not among `nodes`."""
+        with self._lock:
+            for edge in self._membership.open_edges:
+                if edge.neighbor not in nodes:
+                    self._membership.give_up(edge, reason)
 
     def drop_all(self) -> None:
         """Close all links, whose neighbors then go on without this node."""
