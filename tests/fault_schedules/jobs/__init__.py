@@ -1,1 +1,1 @@
-"""Whole jobs under faults: meetings, the store's replicas, memberships, and streams or rounds. Begin with `rank.py`."""
+"""Whole jobs under faults, whose ranks run an ordinary script with streams or in rounds. Begin with `training.py`."""

@@ -237,14 +237,13 @@ class Job(Network):
             require(self._savers, "nobody saves the model")
 
 
-@collect_afterwards()
-def run_schedule(seed: int) -> Counter[str]:
-    """Run the job of a seed, and return the counts of faults and events.
+def run_job(schedule: Schedule) -> Job:
+    """Run a job to its end.
 
     Raises:
         InvariantError: an invariant does not hold.
     """
-    job = Job(draw_schedule(seed))
+    job = Job(schedule)
     with (
         patch.object(job_module, "_session", None),
         patch.object(last_model, "_write", job.rescue_model),
@@ -254,4 +253,10 @@ def run_schedule(seed: int) -> Counter[str]:
     ):
         job.start()
         job.finish()
-    return job.counts
+    return job
+
+
+@collect_afterwards()
+def run_schedule(seed: int) -> Counter[str]:
+    """Run the job of a seed, and return the counts of faults and events; raises as `run_job` does."""
+    return run_job(draw_schedule(seed)).counts

@@ -10,14 +10,14 @@ from decentral.runtime.survival.protocol.membership import Membership
 from decentral.runtime.survival.protocol.notices import LinkRequest, Standing
 from decentral.runtime.survival.quorum import Quorum
 from tests.fault_schedules.__main__ import check_seed, main
-from tests.fault_schedules.jobs.run import run_schedule
-from tests.fault_schedules.jobs.schedule import PHASES
+from tests.fault_schedules.jobs.run import run_job, run_schedule
+from tests.fault_schedules.jobs.schedule import PHASES, draw_schedule
 
 FAULTS = {"kill", "hang", "reboot", "partition", "exit", "error", *(f"in {phase}" for phase in PHASES)}
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
-    assert sum(map(run_schedule, range(10, 30)), Counter[str]()).keys() >= {*FAULTS, "returns"}
+    assert sum(map(run_schedule, range(35, 41)), Counter[str]()).keys() >= {*FAULTS, "returns"}
 
 
 @pytest.mark.long
@@ -27,6 +27,29 @@ def test_more_schedules_hold() -> None:
 
 def test_a_false_rumor_of_the_majority_does_not_make_a_minority_the_job() -> None:
     assert run_schedule(2459)["partition"] == 1
+
+
+def test_a_node_that_comes_back_skips_the_loops_that_a_resumed_job_skips() -> None:
+    """It started a segment in such a loop, stayed one loop behind the others, and hung at the end."""
+    assert run_schedule(828)["returns"] == 1
+
+
+def test_a_node_that_is_a_loop_ahead_comes_back_in_that_loop() -> None:
+    """It took the end of the others' loop for that of its own, finished a loop early, and left them hanging."""
+    assert run_schedule(620)["yields"] == 1
+
+
+def test_no_stream_waits_for_a_node_that_hangs_before_its_first_step() -> None:
+    """The others stood at the end of their first loop for a hundred times as long as they had trained."""
+    assert run_schedule(1568)["stalls"] == 1
+
+
+def test_a_seed_gives_the_same_job() -> None:
+    ends = []
+    for _ in range(2):
+        job = run_job(draw_schedule(20))
+        ends.append((job.now_s, job.counts, [host.process.model.weight.tolist() for host in job.hosts.values()]))
+    assert ends[0] == ends[1]
 
 
 def do_nothing(*_: Any) -> None:

@@ -58,7 +58,7 @@ class Network(Observer):
         self.observers: list[Observer] = [self]
         self.events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self.threads: list[Thread] = []
-        self.offers: dict[str, tuple[Any, Any]] = {}
+        self.offers: dict[str, tuple[Any, bytes]] = {}
         self._delay_s = delay_s
         self._delays = Random(f"delays {seed}")
         self._order = count()

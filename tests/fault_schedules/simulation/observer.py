@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 if TYPE_CHECKING:
+    from tests.fault_schedules.simulation.core_rank import CoreRank
     from tests.fault_schedules.simulation.links import Packet
     from tests.fault_schedules.simulation.process import Process
 
@@ -42,20 +43,20 @@ class Observer:
     def on_yield(self, follower: "Process", guide: "Process") -> None:
         """A process has left its part of the job, to come back at the step of another part."""
 
-    def on_up(self, rank: Any) -> None:
+    def on_up(self, rank: "CoreRank") -> None:
         """A node has its first model, or has come back."""
 
-    def on_down(self, rank: Any) -> None:
+    def on_down(self, rank: "CoreRank") -> None:
         """A node's process has ended, or begins to come back."""
 
-    def on_begin(self, rank: Any) -> None:
+    def on_begin(self, rank: "CoreRank") -> None:
         """A node is about to step, and has forgotten the neighbors that it has lost."""
 
-    def on_gradient(self, rank: Any, gradient: Tensor) -> None:
+    def on_gradient(self, rank: "CoreRank", gradient: Tensor) -> None:
         """A node gets a gradient `(d,)`."""
 
-    def on_step(self, rank: Any) -> None:
+    def on_step(self, rank: "CoreRank") -> None:
         """A node has finished a step."""
 
     def on_turn(self) -> None:
-        """A thread has run until it has to wait."""
+        """A training thread has run until it has to wait."""
