@@ -66,9 +66,9 @@ def forget_the_quorum(request: LinkRequest) -> Standing:
 
 
 MUTATIONS = {
-    "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, 0, "hang"),
-    "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), 690, "a minority's step"),
-    "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, 0, "both save"),
+    "heartbeats suffice to be waited for": (Membership, "begin_wait", do_nothing, 77, "hang"),
+    "the faster part keeps its step": (LinkRequest, "standing", property(forget_the_quorum), 720, "a minority's step"),
+    "both halves are the job": (Quorum, "is_reached", count_half_as_the_job, 63, "both save"),
 }
 """What is replaced and by what, the seed from which to search, and words of the violation."""
 
