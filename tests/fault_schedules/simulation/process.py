@@ -11,7 +11,7 @@ from decentral.runtime.survival.protocol.notices import Failure, Rumor
 from decentral.runtime.transport.links import CLOSED
 from tests.fault_schedules.simulation.hosts import Host
 from tests.fault_schedules.simulation.links import Inbox, Link
-from tests.fault_schedules.simulation.observer import Observer
+from tests.fault_schedules.simulation.observer import Observer, require
 from tests.fault_schedules.simulation.readmission import Readmission
 from tests.fault_schedules.simulation.responses import Responses
 from tests.fault_schedules.simulation.threads import Signal, Thread, get_thread
@@ -74,7 +74,9 @@ class Process(Listener):
             link.close()
 
     def on_rumor(self, rumor: Rumor) -> None:
-        self.host.liveness.record(rumor, is_certain=rumor.node == self.number and rumor.is_gone)
+        is_own_end = rumor.node == self.number and rumor.is_gone
+        require(self.membership.is_left_out or not is_own_end, f"node {self.number} takes a false rumor for its end")
+        self.host.liveness.record(rumor, is_certain=is_own_end)
 
     def on_failure(self, failure: Failure) -> None:
         self.host.ending.decide(Cause(*failure))
