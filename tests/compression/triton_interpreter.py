@@ -1,6 +1,5 @@
 """Where tests run Triton's kernels: on a GPU, or else in its interpreter, by a fixture that a test file imports."""
 
-import os
 import sys
 from collections.abc import Iterator
 
@@ -15,7 +14,8 @@ def interpreter() -> Iterator[None]:
     """Triton with the interpreter, where there is no GPU."""
     with pytest.MonkeyPatch.context() as patched:
         if PLACE == "cpu":
-            if "triton" in sys.modules and os.environ.get("TRITON_INTERPRET") != "1":
+            triton = sys.modules.get("triton")
+            if triton is not None and isinstance(triton.language.sum, triton.JITFunction):
                 pytest.skip("triton was imported without its interpreter; run this file in a process of its own")
             patched.setenv("TRITON_INTERPRET", "1")
         import decentral.compression.kernels.launch  # noqa: F401
