@@ -9,6 +9,8 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from decentral.compression.kernels.cache_folder import use_host_cache
+
 __all__ = ["OPTIONS", "TILE", "align", "float64_bits", "kernel", "launch", "tl", "to_int32"]
 
 OPTIONS = {"enable_fp_fusion": False}
@@ -26,6 +28,7 @@ def kernel(function: Callable[..., Any]) -> Any:
 
 def launch(function: Any, programs: int, device: torch.device, *arguments: Any, **constants: Any) -> None:
     """Launch a kernel with this number of programs, on the current stream of the device."""
+    use_host_cache()
     with torch.cuda.device(device.index if device.type == "cuda" else -1):
         function[(programs,)](*arguments, **constants, **OPTIONS)
 
