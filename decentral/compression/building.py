@@ -7,10 +7,11 @@ from typing import Annotated, Any
 
 import torch
 from pydantic import TypeAdapter
+from torch import Tensor
 
 from decentral.compression.compressor import Compressor, Space
 from decentral.compression.random_key import RandomKey
-from decentral.compression.triton_trial import can_run_kernels
+from decentral.compression.triton_trial import can_run_kernels, runs_on_kernels
 from decentral.config import compression as config
 from decentral.config.options import InFile
 from decentral.config.section import Section
@@ -68,6 +69,24 @@ def check_gpu_support(compression: CompressorSpec, compressor: Compressor, devic
         Notice,
         stacklevel=find_stack_level(),
     )
+
+
+def compile_kernels(compressor: Compressor, like: Tensor) -> None:
+    """Compile all kernels that a compressor can launch on the GPU of `like`, if any. It takes no memory there."""
+    if not (compressor.fits_kernels and runs_on_kernels(like)):
+        return
+    from decentral.compression.kernels.launch import compile_only
+
+    kernels = compressor.load_kernels()
+    x = torch.empty(compressor.space.size, dtype=torch.float32, device="meta")
+    message = compressor.allocate_message("meta")
+    key = RandomKey(0, 0, 0)
+    with compile_only(like.device):
+        for reference, target in ((None, None), (x, x), (None, x)):  # plain, of a difference, and of a residual
+            kernels.encode(x, reference, target, 1.0, message, key)
+        parts = kernels.parse(message, key).parts
+        for total, adding in ((x, False), (x, True), (x.double(), True)):
+            kernels.decode(parts, total, 1.0, adding, key)
 
 
 @cache

@@ -16,6 +16,11 @@ def runs_on_kernels(x: Tensor) -> bool:
     return x.is_cuda and can_run_kernels(x.device)
 
 
+def prepare_kernels(x: Tensor) -> None:
+    """Try Triton on the GPU of a vector, if it is on one. Call it before the first step, which would otherwise wait."""
+    runs_on_kernels(x)
+
+
 @cache
 def can_run_kernels(gpu: torch.device) -> bool:
     """Return whether Triton works on a GPU. If it does not, notify the user once."""
@@ -26,14 +31,17 @@ def can_run_kernels(gpu: torch.device) -> bool:
 
 
 def find_triton_obstacle(gpu: torch.device) -> str | None:
-    """Compile and launch two small kernels; return a line for the user if that fails, and else None."""
+    """Compile and launch the kernels that no option changes; return a line for the user if that fails, or None."""
     try:
         from decentral.compression.kernels.casting import adopt_rounded_
         from decentral.compression.kernels.passes import run_on_gpu
+        from decentral.compression.kernels.resets import copy_flagged_
 
         vector = torch.zeros(16, dtype=torch.float32, device=gpu)
-        adopt_rounded_(vector, vector.bfloat16(), keeps_remainder=False)
-        run_on_gpu(build_outline((("zero_", (0,), 0),), (0,)), Operands([1.0], [vector], []), vector)
+        for keeps_remainder in (False, True):
+            adopt_rounded_(vector, vector.bfloat16(), keeps_remainder=keeps_remainder)
+        copy_flagged_(vector, vector, torch.ones(1, dtype=torch.bool, device=gpu), (0, len(vector)), 0)
+        run_on_gpu(build_outline((("zero_", (0,), 0),), (0,)), Operands([1.0], [vector], []), vector, may_wait=True)
     except Exception as error:  # noqa: BLE001  each missing tool, header or library has an error of another class
         cause = shorten(f"{type(error).__name__}: {error}", 120)
         return (

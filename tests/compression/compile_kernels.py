@@ -1,27 +1,42 @@
-"""Compile every kernel for compute capability 9.0, which takes no GPU, from the arguments that it is started with.
+"""Launch kernels on a GPU that need not be there, and print as JSON what Triton has compiled for each case.
 
-The interpreter lets through what the compiler refuses. Prints a line for each kernel and its constants: how many fused
-multiply-adds, flushes of subnormals and divisions that are not rounded to the nearest its assembly has. Run without
-TRITON_INTERPRET; nothing is executed, so no message is one.
+    python -m tests.compression.compile_kernels sm_90 trial groups trees
+
+The interpreter lets through what the compiler refuses, so run it without TRITON_INTERPRET. Vectors are in main memory,
+and go where those on a GPU go. No kernel is executed, so their numbers mean nothing.
 """
 
-import re
+import json
 import sys
+import threading
+import warnings
+from functools import cache
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
+import networkx as nx
 import torch
-import triton
-from triton.backends.compiler import GPUTarget
-from triton.compiler import ASTSource
 
-from decentral.compression import Space, build_compressor, compressor
+from decentral.compression import Space, build_compressor, building, compressor, triton_trial
 from decentral.compression.fusion import fused_pass
-from decentral.compression.kernels import casting, launch, passes, quantized, resets, sign, sparse
+from decentral.compression.stream_code_table import CODES
+from decentral.compression.trees import bucket
+from decentral.compression.trees.memory import TreeMemory
+from decentral.compression.trees.norms import Matrix
+from decentral.runtime.trees.average import TreeAverage, TreeRank
+from decentral.topology.trees.routes import Routes
+from tests.algorithms.contract.small_experiments import DIGITS, prepared, simulated
 from tests.compression.block_vectors import WIDTHS
-from tests.compression.entries import KEY, drawn
-from tests.compression.fused_operations import run_all_operations
+from tests.compression.entries import KEY
+from tests.compression.fused_operations import mix_with_neighbors_, run_all_operations, run_owner_pass
+from tests.compression.offline_gpu import OfflineGPU
 
-SUBJECTS = [
+CPU = torch.device("cpu")
+COMPRESSORS: list[dict[str, Any]] = [
     {"name": "none"},
     {"name": "bf16"},
     {"name": "fp16"},
@@ -31,59 +46,150 @@ SUBJECTS = [
     {"name": "int8", "block": 5000},
     {"name": "top-k", "values": "fp16"},
 ]
-POINTED = {
-    torch.float32: "fp32",
-    torch.float64: "fp64",
-    torch.uint8: "u8",
-    torch.int8: "i8",
-    torch.int16: "i16",
-    torch.int32: "i32",
-    torch.int64: "i64",
+TREES = {1: torch.float16, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64, 16: torch.float32, 32: torch.bfloat16}
+BUCKETS = [[Matrix(1, 1)], [Matrix(64, 64)] * 16, [Matrix(33, 301), Matrix(77, 1)]]
+JOBS: list[dict[str, Any]] = [
+    {"name": "streaming", "schedule": {"pass_steps": 1}},
+    {"name": "qg-dsgdm"},
+    {"name": "dsgd", "compression": "fp16"},
+    {"name": "ef14", "compression": "bf16"},
+    {"name": "choco", "compression": "sign", "consensus_step": 0.3},
+]
+
+
+def use_kernels() -> None:
+    """Send all vectors to the kernels, after the trial that a GPU gets."""
+    original = triton_trial.runs_on_kernels
+    try_triton = cache(triton_trial.find_triton_obstacle)
+
+    def runs_on_kernels(x: torch.Tensor) -> bool:
+        assert try_triton(CPU) is None, try_triton(CPU)
+        return not x.is_meta
+
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("decentral.") and vars(module).get("runs_on_kernels") is original:
+            module.runs_on_kernels = runs_on_kernels
+    fused_pass.is_fusible = lambda _: False
+    compressor.check_later = lambda *_: None
+
+
+def wait_for_compiler() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "decentral compiler":
+            thread.join()
+
+
+def run_trial() -> None:
+    triton_trial.runs_on_kernels(torch.zeros(1))
+
+
+def run_groups() -> None:
+    """Average in groups of many sizes, with vectors and messages of many lengths and addresses."""
+    for members, size, skipped in ((2, 4096, 0), (3, 4096, 0), (4, 9001, 0), (17, 1, 1), (33, 4096, 2)):
+        mean, *offers = torch.zeros(members, skipped + CODES[4].count_bytes(size), dtype=torch.uint8)[:, skipped:]
+        run_owner_pass(torch.zeros(skipped + size)[skipped:], 4, mean, offers)
+        wait_for_compiler()
+
+
+def run_degrees() -> None:
+    for degree in (3, 4, 7, 15):
+        mix_with_neighbors_(torch.zeros(9001), [*torch.zeros(degree, 9001)])
+        wait_for_compiler()
+
+
+def run_passes() -> None:
+    for bits in WIDTHS:
+        values = torch.zeros(9001)
+        run_all_operations(fused_pass.begin_pass(values), bits, values, has_norm=False)
+
+
+def fail_to_compile() -> None:
+    """Run a pass twice whose compilation fails, and require its result and one notice."""
+    x = torch.ones(8)
+    with warnings.catch_warnings(record=True) as notices, patch("triton.compiler.compiler.get_cache_manager") as opened:
+        warnings.simplefilter("always")
+        opened.side_effect = OSError("Stale file handle")
+        for _ in range(2):
+            fused = fused_pass.begin_pass(x)
+            fused.scale(x, x, 3.0)
+            fused.run()
+            wait_for_compiler()
+    assert x.tolist() == [9.0] * 8
+    assert ["(OSError: Stale file handle), so slower code" in str(notice.message) for notice in notices] == [True]
+
+
+def run_compressors() -> None:
+    """Prepare each compressor, and use it in every way, also at odd addresses and with weights of 0."""
+
+    def init(subject: dict[str, Any]) -> compressor.Compressor:
+        built = build_compressor(subject, Space(9001, torch.float32))
+        building.compile_kernels(built, torch.zeros(0))
+        return built
+
+    for built in map(init, COMPRESSORS):
+        for skipped, weight in ((0, 0.5), (1, 0.0)):
+            x = torch.zeros(skipped + 9001)[skipped:]
+            message = torch.zeros(skipped + built.message_bytes, dtype=torch.uint8)[skipped:]
+            built.encode(x, message, KEY)
+            built.encode_difference(x, x.clone(), message, KEY, step=weight)
+            built.encode_residual(x, message, KEY)
+            built.decode(message, x, KEY)
+            for total in (x, x.double()):
+                built.add(total, {0: weight}, {0: message}, KEY)
+
+
+def run_trees() -> None:
+    """Build a rank's average, and then average several buckets on several graphs, in several steps."""
+    from decentral.compression.kernels.tree_codec import TritonCodec
+
+    bucket.choose_codec = lambda _: TritonCodec
+    packings = [
+        Routes.of_graph(graph).packing for graph in (nx.path_graph(2), nx.cycle_graph(5), nx.complete_graph(16))
+    ]
+    for bits, dtype in TREES.items():
+        TreeAverage(TreeRank(packings[0], 0), bits, SimpleNamespace(device=CPU), [torch.zeros(1, dtype=dtype)])
+        for packing, matrices in product(packings, BUCKETS):
+            program = bucket.BucketProgram(
+                bucket.BucketRoutes(matrices, packing, 0, bits), len(packing.parents[0]), CPU
+            )
+            for step, skipped in ((1, 0), (2, 1), (16, 0)):
+                gradient = torch.zeros(skipped + sum(matrix.size for matrix in matrices), dtype=dtype)[skipped:]
+                for stage in program.list_stages(gradient, gradient.float(), TreeMemory().nonfinite, step):
+                    stage.compute()
+
+
+def run_jobs() -> None:
+    """Simulate the first steps of a method of each kind that launches kernels."""
+    for algorithm in JOBS:
+        changes = {"algorithm": algorithm, "nodes": 3, "topology": "complete", "rounds": 3, "diagnostics": []}
+        with TemporaryDirectory() as folder:
+            simulated(prepared(Path(folder), DIGITS, changes)[0])
+
+
+CASES = {
+    "trial": run_trial,
+    "groups": run_groups,
+    "degrees": run_degrees,
+    "passes": run_passes,
+    "failure": fail_to_compile,
+    "compressors": run_compressors,
+    "trees": run_trees,
+    "jobs": run_jobs,
 }
-seen = set()
 
 
-def type_of(argument: Any) -> Any:
-    if isinstance(argument, tuple):
-        return tuple(map(type_of, argument))
-    if isinstance(argument, torch.Tensor):
-        return f"*{POINTED[argument.dtype]}"
-    if isinstance(argument, float):
-        return "fp32"
-    return "i32" if -(1 << 31) <= argument < 1 << 31 else "i64"
+def main(target: str, *cases: str) -> None:
+    gpu = OfflineGPU(target)
+    use_kernels()
+    results = {}
+    for case in cases:
+        CASES[case]()
+        wait_for_compiler()
+        results[case] = {"compilations": [*gpu.compilations], "launches": dict(gpu.launches)}
+        gpu.compilations.clear()
+        gpu.launches.clear()
+    json.dump(results, sys.stdout)
 
 
-def compiled(function: Any, programs: int, device: torch.device, *arguments: Any, **constants: Any) -> None:
-    """In the place of `launch`."""
-    signature = dict(zip(function.arg_names, map(type_of, arguments), strict=False))
-    signature |= dict.fromkeys(constants, "constexpr")
-    name = f"{function.fn.__module__.rpartition('.')[2]}.{function.fn.__name__}"
-    # HAS_REFERENCE and the like leave code out, so those with all of it stand for the others.
-    variant = (name, *signature.values(), *constants.values())
-    if variant in seen or not all(value for word, value in constants.items() if "HAS" in word):
-        return
-    seen.add(variant)
-    source = ASTSource(function, signature, constants)
-    assembly = triton.compile(source, GPUTarget("cuda", 90, 32), launch.OPTIONS).asm["ptx"]
-    found = [len(re.findall(pattern, assembly)) for pattern in (r"\bfma\.", r"\.ftz", r"div\.(full|approx)")]
-    sys.stdout.write(f"{name} {found[0]} {found[1]} {found[2]}\n")
-
-
-compressor.runs_on_kernels = lambda x: True  # type: ignore[attr-defined]
-for module in (casting, passes, quantized, resets, sign, sparse):
-    module.launch = compiled  # type: ignore[attr-defined]
-fused_pass.is_fusible = lambda _: False
-fused_pass.runs_on_kernels = lambda _: True
-for bits in WIDTHS:
-    run_all_operations(fused_pass.begin_pass(drawn(9001)), bits, drawn(9001), has_norm=False)
-resets.copy_flagged_(drawn(9), drawn(9), torch.tensor([True]), [0, 9], 0)
-for keeps_remainder in (False, True):
-    casting.adopt_rounded_(drawn(9001), drawn(9001).bfloat16(), keeps_remainder=keeps_remainder)
-for subject in SUBJECTS:
-    c = build_compressor(subject, Space(9001, torch.float32))
-    x, reference, message = drawn(9001), torch.zeros(9001), c.allocate_message()
-    kernels = c.load_kernels()
-    kernels.encode(x, reference, reference, 1.0, message, KEY)
-    parts = kernels.parse(c.allocate_message(), KEY).parts
-    for sums in (x, x.double()):
-        kernels.decode(parts, sums, 1.0, True, KEY)
+if __name__ == "__main__":
+    main(*sys.argv[1:])

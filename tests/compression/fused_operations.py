@@ -3,7 +3,8 @@
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.fused_pass import FusedPass
+from decentral.algorithms.updates.quasi_global_momentum import _take_mean
+from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
 from decentral.compression.stream_code_table import CODES
 from tests.compression.block_vectors import draw
 
@@ -16,6 +17,25 @@ def draw_awkward(size: int, dtype: torch.dtype) -> Tensor:
     values[1024:1280] = 1e-37
     values[600:601], values[800:801], values[1500:1501] = torch.nan, -torch.inf, 3e38
     return values
+
+
+def run_owner_pass(total: Tensor, bits: int, mean: Tensor, offers: list[Tensor]) -> None:
+    """Run the operations with which the owner of a fragment averages its members' offers."""
+    fused = begin_pass(total)
+    fused.add_decoded_(total, bits, offers)
+    fused.scale(total, total, 1 / (1 + len(offers)))
+    fused.encode(bits, mean, total)
+    fused.zero_(total)
+    fused.add_differences_(total, bits, mean, offers, -1.0)
+    fused.run()
+
+
+def mix_with_neighbors_(x: Tensor, neighbors: list[Tensor]) -> None:
+    """Replace x by the mean with its neighbors' vectors, as the quasi-global momentum does."""
+    vectors = dict(enumerate([x, *neighbors]))
+    fused = begin_pass(x)
+    _take_mean(fused, dict.fromkeys(vectors, 1 / len(vectors)), vectors, out=x)
+    fused.run()
 
 
 def run_all_operations(

@@ -54,6 +54,7 @@ def test_a_gpu_does_without_kernels_that_cannot_be_compiled(monkeypatch: pytest.
     kernels = SimpleNamespace(adopt_rounded_=Mock(side_effect=RuntimeError("Failed to find\nC compiler.")))
     monkeypatch.setitem(sys.modules, "decentral.compression.kernels.casting", kernels)
     monkeypatch.setitem(sys.modules, "decentral.compression.kernels.passes", Mock())
+    monkeypatch.setitem(sys.modules, "decentral.compression.kernels.resets", Mock())
     x = SimpleNamespace(is_cuda=True, is_cpu=False, is_meta=False, device=torch.device("meta"))
     with pytest.warns(Notice, match=r"cannot run on meta \(RuntimeError: Failed to find C compiler.\), so slower"):
         assert not runs_on_kernels(x)

@@ -4,13 +4,9 @@ Without a GPU, Triton's interpreter runs them on tensors in main memory, and the
 to. It is chosen when triton is first imported, for the whole process.
 """
 
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,24 +16,33 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.algorithms.compressed.choco import Choco
+from decentral.algorithms.updates import quasi_global_momentum
 from decentral.compression import (
     Compressor,
     MalformedMessageError,
     Space,
     build_compressor,
+    building,
     casting,
     compressor,
     remainders,
 )
 from decentral.compression.deferred_checks import check_counts
 from decentral.compression.fusion import fused_pass
+from decentral.compression.stream_code_table import CODES
 from decentral.errors import DivergedError
 from decentral.interface.resets import Resets
 from tests.algorithms.contract.problems import flat, graph
 from tests.algorithms.contract.runs import sgd, simulate
 from tests.compression.block_vectors import WIDTHS
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
-from tests.compression.fused_operations import draw_awkward, run_all_operations
+from tests.compression.fused_operations import (
+    GUARD,
+    draw_awkward,
+    mix_with_neighbors_,
+    run_all_operations,
+    run_owner_pass,
+)
 from tests.compression.remainder_checks import check_both_passes
 from tests.compression.triton_interpreter import PLACE, interpreter  # noqa: F401
 from tests.support.combinations import for_each
@@ -102,6 +107,13 @@ def test_the_host_waits_for_nothing(name: str) -> None:
             message = c.encode_difference(x, reference, c.allocate_message(PLACE), KEY)
             c.add(x, {0: 0.5}, {0: message}, KEY)
     assert reads == []
+
+
+@for_each(name=ENTRIES)
+def test_compiling_ahead_takes_no_real_vectors(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernels of each compressor must get by with meta tensors."""
+    monkeypatch.setattr(building, "runs_on_kernels", lambda _: True)
+    building.compile_kernels(made(name, SIZE), torch.empty(0, device=PLACE))
 
 
 def made(name: str, size: int) -> Compressor:
@@ -248,6 +260,36 @@ def test_choco_over_kernels_has_the_models_of_main_memory(compression: str) -> N
         assert final().tobytes() == expected.tobytes()
 
 
+def use_pass_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each pass wait for its kernel, so that torch never stands in."""
+    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
+    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
+    monkeypatch.delattr(fused_pass, "run_by_torch")
+    monkeypatch.setattr("decentral.compression.kernels.passes.request_kernel", lambda *_, **__: True)
+
+
+@pytest.mark.parametrize("bits", WIDTHS)
+def test_an_owner_averages_any_number_of_offers(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The offers have odd and even lengths and addresses, and the bytes after the mean must stay."""
+
+    def average(place: str) -> Iterator[Tensor]:
+        for size, members, skipped in ((1, 3, 0), (1029, 5, 0), (1032, 2, 1), (1040, 4, 1)):
+            nbytes = CODES[bits].count_bytes(size)
+            messages = torch.full((members, nbytes + 5), GUARD, dtype=torch.uint8)
+            for member in range(1, members):
+                messages[member, skipped : skipped + nbytes] = CODES[bits].pack(drawn(size, seed=member))
+            messages = messages.to(place)
+            mean, *offers = messages[:, skipped:]
+            total = drawn(size).to(place)
+            run_owner_pass(total, bits, mean, offers)
+            yield from (total, messages)
+
+    expected = [*average("cpu")]
+    use_pass_kernels(monkeypatch)
+    for found, required in zip(average(PLACE), expected, strict=True):
+        assert same_bits(found.cpu(), required)
+
+
 @pytest.mark.parametrize("bits", WIDTHS)
 def test_a_fused_pass_has_the_bytes_of_main_memory(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def run_passes(place: str) -> Iterator[Tensor]:
@@ -256,12 +298,20 @@ def test_a_fused_pass_has_the_bytes_of_main_memory(bits: int, monkeypatch: pytes
             yield from run_all_operations(fused_pass.begin_pass(values), bits, values, has_norm=False)[0]
 
     expected = [*run_passes("cpu")]
-    monkeypatch.setattr(fused_pass, "is_fusible", lambda _: False)
-    monkeypatch.setattr(fused_pass, "runs_on_kernels", lambda _: True)
-    monkeypatch.delattr(fused_pass, "run_by_torch")
+    use_pass_kernels(monkeypatch)
     for found, required in zip(run_passes(PLACE), expected, strict=True):
         np.testing.assert_array_equal(found.cpu().numpy(), required.numpy())
         assert found._version > 0
+
+
+def test_a_pass_for_each_neighbor_has_the_bits_of_one_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected, *neighbors = (drawn(1100, seed=node) for node in range(6))
+    found = expected.to(PLACE, copy=True)
+    mix_with_neighbors_(expected, neighbors)
+    use_pass_kernels(monkeypatch)
+    monkeypatch.setattr(quasi_global_momentum, "runs_on_kernels", lambda _: True)
+    mix_with_neighbors_(found, [neighbor.to(PLACE) for neighbor in neighbors])
+    assert same_bits(found.cpu(), expected)
 
 
 def test_torch_runs_the_passes_that_have_no_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,24 +338,3 @@ def test_an_anchor_moves_in_the_parameters_that_were_reset() -> None:
         found = torch.zeros_like(x, device=PLACE)
         copy_flagged_(found[part], x.to(PLACE)[part], resets.flags.to(PLACE), resets.bounds, part.start)
         assert torch.equal(found.cpu(), expected)
-
-
-@pytest.mark.timeout(600)
-@pytest.mark.processes
-@pytest.mark.unforked
-def test_all_kernels_compile_and_round_each_operation_by_itself(tmp_path: Path) -> None:
-    """The interpreter takes what the compiler refuses, such as a global name in a kernel's annotations."""
-    settings = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.compression.compile_kernels"],
-        env={**settings, "TRITON_CACHE_DIR": str(tmp_path)},
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        timeout=540,
-    )
-    assert done.returncode == 0, done.stderr
-    lines = done.stdout.splitlines()
-    assert len({line.split()[0] for line in lines}) == 18
-    # The one `add_` of each pass is fused, as in main memory, and a thread has 8 numbers.
-    assert [line for line in lines if not line.endswith(" 0 0 0")] == ["passes._run_pass 8 0 0"] * len(WIDTHS)

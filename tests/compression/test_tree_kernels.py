@@ -1,9 +1,5 @@
 """The GPU's codec of the tree all-reduce has the bits of the reference. Without a GPU, Triton's interpreter runs it."""
 
-import os
-import subprocess
-import sys
-from collections import Counter
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -184,24 +180,3 @@ def test_launches_do_not_depend_on_the_number_of_pieces(monkeypatch: pytest.Monk
         kernels.encode(operands, 0, len(kernels.pieces))
         kernels.decode(operands)
         assert len(launches) == expected
-
-
-@pytest.mark.timeout(600)
-@pytest.mark.processes
-@pytest.mark.unforked
-@pytest.mark.parametrize("target", ["sm_80", "sm_90", "gfx942"])
-def test_each_kernel_compiles_once_and_rounds_each_operation_by_itself(target: str, tmp_path: Path) -> None:
-    """Neither the step, nor the graph, nor the bucket's parameters may cause another compilation."""
-    cases = ["1:float16", "2:bfloat16", "4:float32", "8:float64", "16:float32", "32:bfloat16"]
-    settings = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.compression.compile_tree_kernels", target, *cases],
-        env={**settings, "TRITON_CACHE_DIR": str(tmp_path)},
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        timeout=540,
-    )
-    assert done.returncode == 0, done.stderr
-    rotating = dict.fromkeys(["measure_rows 0", "measure_columns 0", "_encode_levels 0", "_decode_levels 0"], 4)
-    assert Counter(done.stdout.splitlines()) == rotating | {"_encode_floats 0": 2, "_decode_floats 0": 2}

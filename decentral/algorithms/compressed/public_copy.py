@@ -30,6 +30,7 @@ from decentral.compression import (
     Space,
     build_compressor,
     check_gpu_support,
+    compile_kernels,
     to_section,
     warm_up,
 )
@@ -200,6 +201,7 @@ def build_compiled_compressor(
     if not (x.is_cpu or x.is_meta):
         check_gpu_support(section, compressor, x.device)
     if not x.is_meta:
+        compile_kernels(compressor, x)
         warm_up(section, x.dtype, sum_dtype, x.device)
     return compressor
 

@@ -13,7 +13,16 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import MessageMixer
 from decentral.algorithms.payload_decoding import COMPRESSED_LIMITS, decode_messages
-from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor, to_section, warm_up
+from decentral.compression import (
+    Compressor,
+    CompressorSpec,
+    RandomKey,
+    Space,
+    build_compressor,
+    compile_kernels,
+    to_section,
+    warm_up,
+)
 from decentral.config.options import Internal
 from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.guarantees import Guarantee, Limits
@@ -43,9 +52,11 @@ class Rounded(MessageMixer):
         return build_compressor(self.compression, space)
 
     def init(self, x: Tensor, peer: Peer) -> RoundedState:
+        compressor = self.build_compressor(Space.of(x, peer.layout))
         if not x.is_meta:
+            compile_kernels(compressor, x)
             warm_up(to_section(self.compression), x.dtype, device=x.device)
-        return RoundedState(self.build_compressor(Space.of(x, peer.layout)).allocate_message(x.device))
+        return RoundedState(compressor.allocate_message(x.device))
 
     def encode(self, state: RoundedState, x: Tensor, peer: Peer) -> Payload:
         self.build_compressor(Space.of(x, peer.layout)).encode(x, state.message, RandomKey.of(peer))

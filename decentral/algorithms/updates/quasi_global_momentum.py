@@ -16,6 +16,7 @@ from torch import Tensor
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.triton_trial import prepare_kernels, runs_on_kernels
 from decentral.interface.algorithm import buffer
 from decentral.interface.effects import PieceWork
 from decentral.interface.optimizer import GradientPart
@@ -50,6 +51,7 @@ class MomentumRule(Rescaling, UpdateRule):
     nesterov: bool
 
     def init(self, x: Tensor, peer: Peer) -> MomentumBuffers:  # noqa: ARG002
+        prepare_kernels(x)
         return MomentumBuffers(buffer(x), x.new_empty(0))
 
     def follow_jump(self, state: GossipState) -> None:
@@ -134,15 +136,27 @@ def _take_mean(fused: FusedPass, weights: Mapping[int, float], vectors: Mapping[
     """Add to a pass the operations of `weighted_sum`, with the same roundings, for weights that sum to 1."""
     nodes, factors = order_terms(*weights.items())
     first = vectors[nodes[0]]
-    total = fused.create_temporary()
+    # A GPU would need another kernel for each number of neighbors. With more than a ring's, each gets its own pass.
+    is_divided = len(nodes) > 3 and runs_on_kernels(out)
+    total = torch.zeros_like(out) if is_divided else fused.create_temporary()
     term = fused.create_temporary()
     for node, factor in zip(nodes[1:], factors[1:], strict=True):
-        fused.scale(term, first)
-        fused.add_(term, vectors[node], -1.0)
-        fused.scale(term, term, factor)
-        fused.add_(total, term)
+        if is_divided:
+            own_pass = begin_pass(out)
+            _add_term_(own_pass, total, own_pass.create_temporary(), first, vectors[node], factor)
+            own_pass.run()
+        else:
+            _add_term_(fused, total, term, first, vectors[node], factor)
     fused.scale(out, first)
     fused.add_(out, total, -1.0)
+
+
+def _add_term_(fused: FusedPass, total: Vector, term: Vector, first: Tensor, other: Tensor, factor: float) -> None:
+    """Add to a pass `total += factor * (first - other)`, which overwrites `term`."""
+    fused.scale(term, first)
+    fused.add_(term, other, -1.0)
+    fused.scale(term, term, factor)
+    fused.add_(total, term)
 
 
 def read_sgd_options(group: Mapping[str, Any]) -> dict[str, Any]:

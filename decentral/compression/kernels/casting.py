@@ -14,6 +14,7 @@ from decentral.compression.kernels.device_functions import (
     update_target,
 )
 from decentral.compression.kernels.launch import TILE, align, float64_bits, kernel, launch, tl
+from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.compression.random_key import RandomKey
 
 _FORMATS = {"bf16": (torch.int16, 0x7F80), "fp16": (torch.int16, 0x7C00), "none": (torch.int32, 0x7F800000)}
@@ -86,15 +87,15 @@ def adopt_rounded_(vector: Tensor, rounded: Tensor, *, keeps_remainder: bool) ->
 def _adopt(
     vector: tl.tensor, patterns: tl.tensor, size: tl.tensor, KEEPS_REMAINDER: tl.constexpr, TILE: tl.constexpr
 ) -> None:
-    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    inside = at < size
-    value = tl.load(vector + at, mask=inside, other=0)
-    rounded = _to_values(tl.load(patterns + at, mask=inside, other=0), "bf16")
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    value = load_tile(vector, first, offsets, count)
+    rounded = _to_values(load_tile(patterns, first, offsets, count), "bf16")
     nearest = _to_values(_to_patterns(value, "bf16"), "bf16")
     if KEEPS_REMAINDER:
-        tl.store(vector + at, (value - nearest) + rounded, mask=inside)
+        store_tile(vector, first, offsets, count, (value - nearest) + rounded)
     else:
-        tl.store(vector + at, rounded, mask=inside & ((nearest != rounded) | (value != value)))
+        tl.store(vector + first + offsets, rounded, mask=(offsets < count) & ((nearest != rounded) | (value != value)))
 
 
 @kernel
@@ -135,14 +136,14 @@ def _encode(
     FORMAT: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    inside = at < size
-    u = load_difference(x, reference, at, inside, HAS_REFERENCE)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    u = load_difference(x, reference, first, offsets, count, HAS_REFERENCE)
     count_unsendable(unsendable, magnitude_keys(u), LIMIT)
     patterns = _to_patterns(u, FORMAT)
-    tl.store(out + at, patterns, mask=inside)
+    store_tile(out, first, offsets, count, patterns)
     if HAS_TARGET:
-        update_target(target, at, inside, weight, _to_values(patterns, FORMAT), True)
+        update_target(target, first, offsets, count, weight, _to_values(patterns, FORMAT), True)
 
 
 @kernel
@@ -154,8 +155,9 @@ def _count_infinite(
     INFINITY: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    keys = tl.load(patterns + at, mask=at < size, other=0).to(tl.int32) & highest
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    keys = load_tile(patterns, first, offsets, count).to(tl.int32) & highest.to(tl.int32)
     count_unsendable(beyond, keys, INFINITY)
 
 
@@ -169,7 +171,7 @@ def _decode(
     FORMAT: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    inside = at < size
-    values = _to_values(tl.load(patterns + at, mask=inside, other=0), FORMAT)
-    update_target(target, at, inside, weight, values, ADDING)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    values = _to_values(load_tile(patterns, first, offsets, count), FORMAT)
+    update_target(target, first, offsets, count, weight, values, ADDING)

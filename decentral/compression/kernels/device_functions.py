@@ -1,16 +1,49 @@
 """Device functions of the kernels, equal to `compression.compiled_passes` and the hash of keys, bit for bit."""
 
-from decentral.compression.kernels.launch import kernel, tl
+import torch
+
+from decentral.compression.kernels.launch import IS_INTERPRETED, kernel, tl
+from decentral.compression.kernels.tiles import load_tile, store_tile
+
+IS_PTX = tl.constexpr(torch.version.hip is None and not IS_INTERPRETED)
+"""Whether kernels are compiled for NVIDIA's GPUs."""
+
+
+@kernel
+def divide(dividend: tl.tensor, divisor: tl.tensor) -> tl.tensor:
+    """Return the float32 nearest to the quotient. In Triton 3.4, `tl.div_rn` flushes subnormal numbers to zero."""
+    if IS_PTX:
+        quotient = tl.inline_asm_elementwise(
+            "div.rn.f32 $0, $1, $2;", "=f,f,f", [dividend, divisor], tl.float32, True, 1
+        )
+    else:
+        quotient = tl.div_rn(dividend, divisor)
+    return quotient
+
+
+@kernel
+def square_root(square: tl.tensor) -> tl.tensor:
+    """Return the float32 nearest to the root. In Triton 3.4, `tl.sqrt_rn` flushes subnormal numbers to zero."""
+    if IS_PTX:
+        root = tl.inline_asm_elementwise("sqrt.rn.f32 $0, $1;", "=f,f", [square], tl.float32, True, 1)
+    else:
+        root = tl.sqrt_rn(square)
+    return root
 
 
 @kernel
 def load_difference(
-    x: tl.tensor, reference: tl.tensor, at: tl.tensor, inside: tl.tensor, HAS_REFERENCE: tl.constexpr
+    x: tl.tensor,
+    reference: tl.tensor,
+    first: tl.tensor,
+    offsets: tl.tensor,
+    count: tl.tensor,
+    HAS_REFERENCE: tl.constexpr,
 ) -> tl.tensor:
-    """Return `(x - reference)[at]`, and 0 outside the vector."""
-    u = tl.load(x + at, mask=inside, other=0.0)
+    """Return a tile of `x - reference`; see `load_tile`."""
+    u = load_tile(x, first, offsets, count)
     if HAS_REFERENCE:
-        u = u - tl.load(reference + at, mask=inside, other=0.0)
+        u = u - load_tile(reference, first, offsets, count)
     return u
 
 
@@ -30,15 +63,25 @@ def count_unsendable(unsendable: tl.tensor, keys: tl.tensor, LIMIT: tl.constexpr
 
 @kernel
 def update_target(
-    target: tl.tensor, at: tl.tensor, inside: tl.tensor, weight: tl.tensor, values: tl.tensor, ADDING: tl.constexpr
+    target: tl.tensor,
+    first: tl.tensor,
+    offsets: tl.tensor,
+    count: tl.tensor,
+    weight: tl.tensor,
+    values: tl.tensor,
+    ADDING: tl.constexpr,
 ) -> None:
-    """Compute `target[at] += weight * values`, or `<- values`. The weight is passed as the bits of a float64."""
+    """Compute `target += weight * values` in a tile, or `target <- values`; see `load_tile` and `add_weighted`."""
     if ADDING:
-        old = tl.load(target + at, mask=inside)
-        factor = weight.to(tl.int64).to(tl.float64, bitcast=True).to(old.dtype)
-        tl.store(target + at, old + factor * values.to(old.dtype), mask=inside)
-    else:
-        tl.store(target + at, values.to(target.dtype.element_ty), mask=inside)
+        values = add_weighted(load_tile(target, first, offsets, count), weight, values)
+    store_tile(target, first, offsets, count, values.to(target.dtype.element_ty))
+
+
+@kernel
+def add_weighted(total: tl.tensor, weight: tl.tensor, values: tl.tensor) -> tl.tensor:
+    """Return `total + weight * values` in the dtype of `total`. The weight is passed as the bits of a float64."""
+    factor = weight.to(tl.int64).to(tl.float64, bitcast=True).to(total.dtype)
+    return total + factor * values.to(total.dtype)
 
 
 @kernel

@@ -1,11 +1,11 @@
 """Device functions that write and read a message of `BlockLevels`, with the bytes of `block_levels.py`.
 
-Each takes the N numbers from `first` on, of a message for `size` numbers of BITS bits. A message may begin at any
-address, so it is read and written byte by byte.
+Each takes the N numbers from `first` on, of a message for `size` numbers of BITS bits. A message begins at an even
+address, and is read and written in words of 16 bits. Wider ones would not fit its codes, which follow the scales.
 """
 
 import decentral.compression.block_levels as block_levels
-from decentral.compression.kernels.device_functions import magnitude_keys
+from decentral.compression.kernels.device_functions import divide, magnitude_keys
 from decentral.compression.kernels.launch import kernel, tl
 
 BLOCK = tl.constexpr(block_levels.BLOCK)
@@ -15,6 +15,8 @@ TWO_BIT_UNIT = tl.constexpr(block_levels.TWO_BIT_UNIT)
 LEAST_SCALE = tl.constexpr(block_levels.LEAST_SCALE)
 MOST_SCALE = tl.constexpr(block_levels.MOST_SCALE)
 NAN = tl.constexpr(0x7FC00000)
+GROUP = tl.constexpr(4)
+"""Consecutive numbers that a thread holds. It reads their words itself, so that threads need not exchange them."""
 ROUNDING_TERM = tl.constexpr(1.5 * 2**23)  # a sum with it has no bits for a fraction
 
 
@@ -30,110 +32,148 @@ def write_blocks(
     blocks = tl.reshape(tl.where(inside, values, 0.0), [ROWS, LENGTH])
     if BITS == 1:
         counts = tl.minimum(size - first - tl.arange(0, ROWS) * LENGTH, LENGTH).to(tl.float32)
-        scales = _round_scales(tl.div_rn(sum_halves(tl.abs(blocks), ROWS), counts) * 2.0)
+        scales = _round_scales(divide(sum_halves(tl.abs(blocks), ROWS), counts) * 2.0)
         levels = tl.where(blocks > 0, 0.5, -0.5)
     elif BITS == 2:
         estimates = _round_scales(_find_extremes(blocks) * TWO_BIT_UNIT)
         levels = tl.minimum(tl.maximum(_round_levels(blocks, estimates), -1.0), 2.0)
         squares = tl.maximum(tl.sum(levels * levels, 1), 1.0)  # exact in any order
-        scales = _round_scales(tl.div_rn(sum_halves(levels * blocks, ROWS), squares))
+        scales = _round_scales(divide(sum_halves(levels * blocks, ROWS), squares))
     else:
         largest = tl.max(magnitude_keys(blocks), 1).to(tl.float32, bitcast=True)  # as integers, NaN is the largest
         scales = _round_scales(largest * (1 / OFFSET))
         levels = _round_levels(blocks, scales)
     codes = tl.where(inside, tl.reshape(levels + OFFSET, [N]).to(tl.int32), 0)
     scale_count = (size - 1) // LENGTH + 1
+    words = message.to(tl.pointer_type(tl.int16))
+    rows = first // LENGTH + tl.arange(0, ROWS)
     # Other threads of this program may read the same bytes, in an earlier or a later operation of the pass.
     tl.debug_barrier()
-    _store_integers(message, scales.to(tl.int32, bitcast=True) >> 16, first // LENGTH, scale_count, 16, ROWS)
-    _store_integers(message + 2 * scale_count, codes, first, size, BITS, N)
+    tl.store(words + rows, (scales.to(tl.int32, bitcast=True) >> 16).to(tl.int16), mask=rows < scale_count)
+    _store_codes(words + scale_count, codes, first, size, BITS, N)
     tl.debug_barrier()
 
 
 @kernel
 def add_decoded(
     total: tl.tensor,
-    message: tl.tensor,
+    messages: tl.tensor,
+    count: tl.tensor,
     factor: tl.tensor,
     first: tl.tensor,
     size: tl.tensor,
     BITS: tl.constexpr,
     N: tl.constexpr,
 ) -> tl.tensor:
-    """Return `total + factor * decoded`, `(N,)`."""
-    values, _ = _read_blocks(message, first, size, BITS, N)
-    return total + tl.reshape(values, [N]) * factor
+    """Add `factor * decoded` to `total: (N,)` for each of `count` messages, which follow each other; return the sum."""
+    words = messages.to(tl.pointer_type(tl.int16))
+    sums = _split_groups(total, N)
+    while count > 0:
+        values, _ = _read_blocks(words, first, size, BITS, N)
+        added = ()
+        for place in tl.static_range(GROUP):
+            added += (sums[place] + values[place] * factor,)  # type: ignore[assignment]
+        sums = added
+        words += _count_words(size, BITS)
+        count -= 1
+    return _join_groups(sums, N)
 
 
 @kernel
-def add_difference(
+def add_differences(
     total: tl.tensor,
     message: tl.tensor,
     subtracted: tl.tensor,
+    count: tl.tensor,
     factor: tl.tensor,
     first: tl.tensor,
     size: tl.tensor,
     BITS: tl.constexpr,
     N: tl.constexpr,
 ) -> tl.tensor:
-    """Return `total + factor * (message - subtracted)`, `(N,)`, as `BlockLevels.add_difference_` computes it."""
-    values, scales = _read_blocks(message, first, size, BITS, N)
-    others, other_scales = _read_blocks(subtracted, first, size, BITS, N)
-    if BITS == 16:
-        difference = values - others
-        difference = tl.where(tl.abs(difference) <= (scales + other_scales) * 2.0, 0.0, difference)
-        total = total + tl.reshape(difference, [N]) * factor
-    else:
-        total = total + tl.reshape(values, [N]) * factor - tl.reshape(others, [N]) * factor
-    return total
+    """Add `factor * (message - other)` to `total: (N,)` for each of the `count` others in `subtracted`; return the sum.
+
+    The arithmetic is that of `BlockLevels.add_difference_`.
+    """
+    values, scales = _read_blocks(message.to(tl.pointer_type(tl.int16)), first, size, BITS, N)
+    words = subtracted.to(tl.pointer_type(tl.int16))
+    sums = _split_groups(total, N)
+    while count > 0:
+        others, other_scales = _read_blocks(words, first, size, BITS, N)
+        added = ()
+        for place in tl.static_range(GROUP):
+            if BITS == 16:
+                difference = values[place] - others[place]
+                is_rounding = tl.abs(difference) <= (scales + other_scales) * 2.0
+                result = sums[place] + tl.where(is_rounding, 0.0, difference) * factor
+            else:
+                result = sums[place] + values[place] * factor - others[place] * factor
+            added += (result,)  # type: ignore[assignment]
+        sums = added
+        words += _count_words(size, BITS)
+        count -= 1
+    return _join_groups(sums, N)
 
 
 @kernel
-def _read_blocks(
-    message: tl.tensor, first: tl.tensor, size: tl.tensor, BITS: tl.constexpr, N: tl.constexpr
-) -> tl.tuple:
-    """Return the decoded numbers, a block in each row, and the scales `(rows, 1)`."""
+def _split_groups(values: tl.tensor, N: tl.constexpr) -> tl.tuple:
+    """Return the first, second, third and fourth number of each group. As columns, they would pass shared memory."""
+    even, odd = tl.split(tl.reshape(values, [N // GROUP, 2, 2]))
+    first, third = tl.split(even)
+    second, fourth = tl.split(odd)
+    return first, second, third, fourth
+
+
+@kernel
+def _join_groups(places: tl.tuple, N: tl.constexpr) -> tl.tensor:
+    """Undo `_split_groups`."""
+    return tl.reshape(tl.join(tl.join(places[0], places[2]), tl.join(places[1], places[3])), [N])
+
+
+@kernel
+def _count_words(size: tl.tensor, BITS: tl.constexpr) -> tl.tensor:
+    """Return the words of a message, of which the last may have only one byte."""
+    LENGTH: tl.constexpr = WIDE_BLOCK if BITS == 16 else BLOCK
+    return (size - 1) // LENGTH + 1 + (size.to(tl.int64) * BITS + 15) // 16
+
+
+@kernel
+def _read_blocks(words: tl.tensor, first: tl.tensor, size: tl.tensor, BITS: tl.constexpr, N: tl.constexpr) -> tl.tuple:
+    """Return the decoded numbers of a message, as `_split_groups` would, and the scale of each group.
+
+    The last word may reach one byte beyond the message. An aligned word lies within one page, so that is harmless.
+    """
     LENGTH: tl.constexpr = WIDE_BLOCK if BITS == 16 else BLOCK
     OFFSET: tl.constexpr = 0.5 if BITS == 1 else (1 << (BITS - 1)) - 1.0
-    scale_count = (size - 1) // LENGTH + 1
-    patterns = _load_integers(message, first // LENGTH, scale_count, 16, N // LENGTH)
-    scales = (patterns << 16).to(tl.float32, bitcast=True)[:, None]
-    levels = _load_integers(message + 2 * scale_count, first, size, BITS, N).to(tl.float32) - OFFSET
-    return tl.reshape(levels, [N // LENGTH, LENGTH]) * scales, scales
+    count = tl.minimum(size - first, N).to(tl.int32)
+    groups = tl.arange(0, N // GROUP) * GROUP
+    patterns = tl.load(words + first // LENGTH + groups // LENGTH, mask=groups < count, other=0).to(tl.int32)
+    scales = (patterns << 16).to(tl.float32, bitcast=True)
+    start = words + (size - 1) // LENGTH + 1 + first * BITS // 16
+    values = ()
+    for place in tl.static_range(GROUP):
+        positions = (groups + place) * BITS
+        if place * BITS % 16 == 0:  # otherwise the number is in the word of the one before
+            word = tl.load(start + (positions >> 4), mask=groups + place < count, other=0).to(tl.int32)
+        codes = (word >> (positions & 15)) & ((1 << BITS) - 1)
+        values += ((codes.to(tl.float32) - OFFSET) * scales,)  # type: ignore[assignment]
+    return values, scales
 
 
 @kernel
-def _load_integers(
-    memory: tl.tensor, first: tl.tensor, count: tl.tensor, BITS: tl.constexpr, N: tl.constexpr
-) -> tl.tensor:
-    """Return N of `count` packed integers, from the index `first` on, as int32."""
-    start = memory + first * BITS // 8
-    if BITS == 16:
-        at = tl.arange(0, N)
-        low = tl.load(start + 2 * at, mask=at < count - first, other=0).to(tl.int32)
-        high = tl.load(start + 2 * at + 1, mask=at < count - first, other=0).to(tl.int32)
-        integers = low | (high << 8)
-    else:
-        at = tl.arange(0, N * BITS // 8)
-        packed = tl.load(start + at, mask=at * (8 // BITS) < count - first, other=0).to(tl.int32)
-        integers = tl.reshape(packed[:, None] >> (tl.arange(0, 8 // BITS) * BITS)[None, :], [N]) & ((1 << BITS) - 1)
-    return integers
-
-
-@kernel
-def _store_integers(
-    memory: tl.tensor, integers: tl.tensor, first: tl.tensor, count: tl.tensor, BITS: tl.constexpr, N: tl.constexpr
+def _store_codes(
+    words: tl.tensor, codes: tl.tensor, first: tl.tensor, size: tl.tensor, BITS: tl.constexpr, N: tl.constexpr
 ) -> None:
-    """Write N of `count` packed integers, from the index `first` on."""
-    start = memory + first * BITS // 8
-    if BITS == 16:
-        at = tl.arange(0, N)
-        tl.store(start + 2 * at, integers.to(tl.uint8), mask=at < count - first)
-        tl.store(start + 2 * at + 1, (integers >> 8).to(tl.uint8), mask=at < count - first)
-    else:
-        at = tl.arange(0, N * BITS // 8)
-        shifted = tl.reshape(integers, [N * BITS // 8, 8 // BITS]) << (tl.arange(0, 8 // BITS) * BITS)[None, :]
-        tl.store(start + at, tl.sum(shifted, 1).to(tl.uint8), mask=at * (8 // BITS) < count - first)
+    """Pack `codes: (N,)` into their part of the words that follow a message's scales."""
+    WORDS: tl.constexpr = N * BITS // 16
+    shifted = tl.reshape(codes, [WORDS, 16 // BITS]) << (tl.arange(0, 16 // BITS) * BITS)[None, :]
+    packed = tl.sum(shifted, 1)
+    nbytes = (tl.minimum(size - first, N).to(tl.int32) * BITS + 7) // 8
+    at = tl.arange(0, WORDS)
+    start = words + first * BITS // 16
+    tl.store(start + at, packed.to(tl.int16), mask=at < nbytes // 2)
+    if nbytes % 2 == 1:  # the message ends within a word
+        tl.store(start.to(tl.pointer_type(tl.uint8)) + 2 * at, packed.to(tl.uint8), mask=at == nbytes // 2)
 
 
 @kernel
@@ -162,5 +202,5 @@ def _round_scales(scales: tl.tensor) -> tl.tensor:
 
 @kernel
 def _round_levels(blocks: tl.tensor, scales: tl.tensor) -> tl.tensor:
-    levels = (blocks * tl.div_rn(1.0, scales)[:, None] + ROUNDING_TERM) - ROUNDING_TERM
+    levels = (blocks * divide(1.0, scales)[:, None] + ROUNDING_TERM) - ROUNDING_TERM
     return tl.where(tl.abs(scales)[:, None] > 0, levels, 0.0)

@@ -1,21 +1,38 @@
 """Runs a `FusedPass` over float32 vectors on a GPU as one kernel, which needs no temporary memory.
 
 A program takes `NUMBERS` numbers of every vector through all operations, in registers. The operations are a constant
-of the kernel, so its loops and branches over them are gone once Triton has compiled it.
+of the kernel, so its loops and branches over them are gone once Triton has compiled it. The number of an operation's
+messages is none: they are copied to one buffer, over which a loop runs. So groups of all sizes share a kernel.
+
+Which sequences of operations a job needs depends on its course, as on a lost node or a new pace. So they are compiled
+in the background, while torch computes the same bits.
 """
 
+from collections.abc import Iterator
 from functools import lru_cache
+from itertools import groupby
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from decentral.compression.fusion.outline import Operands, Outline
-from decentral.compression.kernels.launch import kernel, launch, tl
-from decentral.compression.kernels.level_codes import add_decoded, add_difference, write_blocks
+from decentral.compression.fusion.outline import Operands, Outline, build_outline
+from decentral.compression.fusion.torch_pass import run_by_torch
+from decentral.compression.kernels.launch import kernel, launch, request_kernel, tl
+from decentral.compression.kernels.level_codes import add_decoded, add_differences, write_blocks
+from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.compression.stream_code_table import CODES
 
 NUMBERS = 1024
 """Numbers that one program processes; a multiple of the length of all blocks."""
+
+
+class _Plan(NamedTuple):
+    """A pass in which the messages that one operation adds or subtracts count as one operand, a run."""
+
+    outline: Outline
+    factors: tuple[float, ...]
+    runs: list[list[Tensor]]  # in the place of `Operands.messages`
 
 
 def is_supported(outline: Outline, operands: Operands, like: Tensor) -> bool:
@@ -28,16 +45,79 @@ def is_supported(outline: Outline, operands: Operands, like: Tensor) -> bool:
     )
 
 
-def run_on_gpu(outline: Outline, operands: Operands, like: Tensor) -> None:
-    """Begin a pass on the current stream of the GPU. Triton compiles each outline at its first use."""
+def run_on_gpu(outline: Outline, operands: Operands, like: Tensor, *, may_wait: bool = False) -> None:
+    """Begin a pass on the current stream of the GPU. Unless it `may_wait`, torch stands in while Triton compiles."""
     size = like.numel()
     for message, bits in zip(operands.messages, outline.message_bits, strict=True):
         assert message.dtype is torch.uint8
         assert message.nbytes >= CODES[bits].count_bytes(size)
-    arguments = (tuple(operands.vectors), tuple(operands.messages), tuple(map(float, operands.factors)), size)
-    constants = _build_constants(outline, len(operands.vectors))
-    launch(_run_pass, -(-size // NUMBERS), like.device, *arguments, **constants)
+    plan = _plan_runs(outline, operands)
+    vectors = tuple(operands.vectors)
+    numbers = (tuple(map(len, plan.runs)), plan.factors, size)
+    constants = _build_constants(plan.outline, len(vectors))
+    firsts = tuple(run[0] for run in plan.runs)
+    if not (may_wait or request_kernel(_run_pass, like.device, vectors, firsts, *numbers, **constants)):
+        run_by_torch(outline, operands, like)
+        return
+    buffers = _gather_runs(plan, size)
+    launch(_run_pass, -(-size // NUMBERS), like.device, vectors, buffers, *numbers, **constants)
+    for index in plan.outline.written_messages:
+        if buffers[index].data_ptr() != firsts[index].data_ptr():
+            firsts[index][: len(buffers[index])] = buffers[index]
     torch.autograd.graph.increment_version(outline.list_written(operands))  # torch has not seen the writes
+
+
+def _plan_runs(outline: Outline, operands: Operands) -> _Plan:
+    """Divide each operation's messages into runs, and repeat the operation for each of them."""
+    written = {operands.messages[index].data_ptr() for index in outline.written_messages}
+    operations = []
+    factors = []
+    operand_counts = []
+    runs: list[list[Tensor]] = []
+    for operation, part, factor in zip(outline.operations, outline.messages, operands.factors, strict=True):
+        for operation_runs in _list_operands(operation[0], operands.messages[part], written):
+            operations.append(operation)
+            factors.append(float(factor))
+            operand_counts.append(len(operation_runs))
+            runs += operation_runs
+    return _Plan(build_outline(tuple(operations), tuple(operand_counts)), tuple(factors), runs)
+
+
+def _list_operands(name: str, messages: list[Tensor], written: set[int]) -> list[list[list[Tensor]]]:
+    """Return the runs of an operation, for each time that the kernel performs it."""
+    if name == "add_differences_":
+        return [[messages[:1], run] for run in _split_runs(messages[1:], written)]
+    return [[run] for run in _split_runs(messages, written)] or [[]]
+
+
+def _split_runs(messages: list[Tensor], written: set[int]) -> Iterator[list[Tensor]]:
+    """Yield consecutive messages together. One that the pass writes stays alone, since its copy would be outdated."""
+    for is_written, run in groupby(messages, lambda message: message.data_ptr() in written):
+        if is_written:
+            yield from ([message] for message in run)
+        else:
+            yield [*run]
+
+
+def _gather_runs(plan: _Plan, size: int) -> tuple[Tensor, ...]:
+    """Return a buffer for each run, in which its messages follow each other at even addresses. Equal runs share one."""
+    buffers: dict[tuple[int, ...], Tensor] = {}
+    gathered = []
+    for run, bits in zip(plan.runs, plan.outline.message_bits, strict=True):
+        key = (bits, *(message.data_ptr() for message in run))
+        if len(run) == 1 and run[0].data_ptr() % 2 == 0:
+            buffers[key] = run[0]
+        elif key not in buffers:
+            buffers[key] = _join_messages(run, CODES[bits].count_bytes(size))
+        gathered.append(buffers[key])
+    return tuple(gathered)
+
+
+def _join_messages(messages: list[Tensor], nbytes: int) -> Tensor:
+    """Concatenate the first `nbytes` of each message. If that number is odd, put a byte between them."""
+    first, *others = (message[:nbytes] for message in messages)
+    padding = [first[:1]] if nbytes % 2 else []
+    return torch.cat([first, *(part for message in others for part in (*padding, message))])
 
 
 @lru_cache(maxsize=1 << 10)
@@ -50,7 +130,7 @@ def _build_constants(outline: Outline, vectors: int) -> dict[str, object]:
         "TARGETS": tuple(places[0] % count for _, places, _ in operations),
         "SOURCES": tuple(places[1] % count if len(places) > 1 else vectors for _, places, _ in operations),
         "BITS": tuple(bits for _, _, bits in operations),
-        "STARTS": (0, *(part.stop for part in outline.messages)),
+        "STARTS": tuple(part.start for part in outline.messages),
         "WRITTEN": tuple(place in outline.written_vectors for place in range(count)),
         "N": NUMBERS,
     }
@@ -59,22 +139,23 @@ def _build_constants(outline: Outline, vectors: int) -> dict[str, object]:
 @kernel
 def _run_pass(
     vectors: tl.tuple,
-    messages: tl.tuple,
+    runs: tl.tuple,
+    counts: tl.tuple,  # the messages of each run
     factors: tl.tuple,
     size: tl.tensor,
     NAMES: tl.constexpr,  # this and the next four have an item for each operation; Triton 3.4 takes no nested tuples
     TARGETS: tl.constexpr,  # the index of its first operand among the values
     SOURCES: tl.constexpr,  # that of its second operand, or of the zeros
     BITS: tl.constexpr,
-    STARTS: tl.constexpr,  # the index of its first message; at the end, the number of all messages
+    STARTS: tl.constexpr,  # the index of its first run
     WRITTEN: tl.constexpr,  # for each value, whether it is stored
     N: tl.constexpr,
 ) -> None:
-    first = tl.program_id(0).to(tl.int64) * N
-    at = first + tl.arange(0, N)
+    first, count = locate_tile(size, N)
+    offsets = tl.arange(0, N)
     values = (tl.zeros([N], tl.float32),) * len(WRITTEN)
     for place in tl.static_range(len(vectors)):  # the compiler drops a load whose numbers are only overwritten
-        values = _replace(values, place, tl.load(vectors[place] + at, mask=at < size, other=0.0))
+        values = _replace(values, place, load_tile(vectors[place], first, offsets, count))
     for i in tl.static_range(len(NAMES)):
         target = values[TARGETS[i]]
         source = values[SOURCES[i]]
@@ -83,20 +164,21 @@ def _run_pass(
         elif NAMES[i] == "add_":
             target = tl.fma(source, factors[i], target)  # rounded once, as in main memory
         elif NAMES[i] == "encode":
-            write_blocks(messages[STARTS[i]], target - source, first, size, BITS[i], N)
+            write_blocks(runs[STARTS[i]], target - source, first, size, BITS[i], N)
         elif NAMES[i] == "add_decoded_":
-            for j in tl.static_range(tl.constexpr(STARTS[i]), tl.constexpr(STARTS[i + 1])):
-                target = add_decoded(target, messages[j], factors[i], first, size, BITS[i], N)
+            target = add_decoded(target, runs[STARTS[i]], counts[STARTS[i]], factors[i], first, size, BITS[i], N)
         elif NAMES[i] == "add_differences_":
-            for j in tl.static_range(tl.constexpr(STARTS[i] + 1), tl.constexpr(STARTS[i + 1])):
-                target = add_difference(target, messages[STARTS[i]], messages[j], factors[i], first, size, BITS[i], N)
+            target = add_differences(
+                target, runs[STARTS[i]], runs[STARTS[i] + 1], counts[STARTS[i] + 1], factors[i], first, size, BITS[i], N
+            )
         else:
             tl.static_assert(NAMES[i] == "copy_" or NAMES[i] == "zero_")
             target = source
         values = _replace(values, TARGETS[i], target)
+    tl.debug_barrier()  # another thread may have to read a number that this one overwrites
     for place in tl.static_range(len(vectors)):
         if WRITTEN[place]:
-            tl.store(vectors[place] + at, values[place], mask=at < size)
+            store_tile(vectors[place], first, offsets, count, values[place])
 
 
 @kernel

@@ -9,6 +9,7 @@ from torch import Tensor
 from decentral.compression.gpu_dispatch import Parsed
 from decentral.compression.kernels.device_functions import (
     count_unsendable,
+    divide,
     load_difference,
     magnitude_keys,
     random_bits_16,
@@ -16,6 +17,7 @@ from decentral.compression.kernels.device_functions import (
 )
 from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl, to_int32
 from decentral.compression.kernels.sign import has_invalid_scale
+from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.compression.random_key import RandomKey, halves
 
 MAX_BLOCK = TILE
@@ -94,7 +96,7 @@ def _round_to_levels(
     u: tl.tensor, scale: tl.tensor, at: tl.tensor, low: tl.tensor, high: tl.tensor, RANDOM: tl.constexpr
 ) -> tl.tensor:
     divisor = tl.where(scale > 0, scale, 1.0)
-    inverse = tl.where(scale > 0, tl.div_rn(tl.full(divisor.shape, 127.0, tl.float32), divisor) * (1 - 2.0**-22), 0.0)
+    inverse = tl.where(scale > 0, divide(tl.full(divisor.shape, 127.0, tl.float32), divisor) * (1 - 2.0**-22), 0.0)
     if RANDOM:  # floor(t + r) as the integer part of t + (128 + r)
         raised = (random_bits_16(low, high, at) | 0x43000000).to(tl.float32, bitcast=True)
         return (u * inverse + raised).to(tl.int32) - 128
@@ -106,8 +108,9 @@ def _round_to_levels(
 def _write_levels(
     u: tl.tensor,
     scale: tl.tensor,
-    at: tl.tensor,
-    inside: tl.tensor,
+    first: tl.tensor,
+    offsets: tl.tensor,
+    count: tl.tensor,
     target: tl.tensor,
     weight: tl.tensor,
     codes: tl.tensor,
@@ -117,10 +120,10 @@ def _write_levels(
     HAS_TARGET: tl.constexpr,
     RANDOM: tl.constexpr,
 ) -> None:
-    levels = _round_to_levels(u, scale, at, low, high, RANDOM)
-    tl.store(codes + at, levels.to(tl.uint8), mask=inside)
+    levels = _round_to_levels(u, scale, first + offsets, low, high, RANDOM)
+    store_tile(codes, first, offsets, count, levels.to(tl.uint8))
     if HAS_TARGET:
-        update_target(target, at, inside, weight, levels.to(tl.float32) * (scale * unit), True)
+        update_target(target, first, offsets, count, weight, levels.to(tl.float32) * (scale * unit), True)
 
 
 @kernel
@@ -144,16 +147,18 @@ def _encode_blocks(
     WIDTH: tl.constexpr,
 ) -> None:
     block = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)
+    first, count = locate_tile(size, ROWS * SPAN)
     column = tl.arange(0, WIDTH)[None, :]
-    at = block[:, None] * SPAN + column
-    inside = (column < SPAN) & (at < size)
-    u = load_difference(x, reference, at, inside, HAS_REFERENCE)
+    offsets = tl.arange(0, ROWS)[:, None] * SPAN + column
+    if SPAN < WIDTH:
+        offsets = tl.where(column < SPAN, offsets, count)
+    u = load_difference(x, reference, first, offsets, count, HAS_REFERENCE)
     keys = magnitude_keys(u)
     count_unsendable(unsendable, keys, 0x7F800000)
     scale = _scale_of(tl.max(keys, axis=1))
     tl.store(scales + block, scale, mask=block * SPAN < size)
     spread = tl.broadcast_to(scale[:, None], (ROWS, WIDTH))
-    _write_levels(u, spread, at, inside, target, weight, codes, unit, low, high, HAS_TARGET, RANDOM)
+    _write_levels(u, spread, first, offsets, count, target, weight, codes, unit, low, high, HAS_TARGET, RANDOM)
 
 
 @kernel
@@ -169,18 +174,18 @@ def _compute_maxima(
 ) -> None:
     program = tl.program_id(0).to(tl.int64)
     block = program // parts
-    inner = (program % parts) * TILE + tl.arange(0, TILE)
-    at = block * SPAN + inner
-    u = load_difference(x, reference, at, (inner < SPAN) & (at < size), HAS_REFERENCE)
+    skipped = (program % parts) * TILE
+    first = block * SPAN + skipped
+    count = tl.minimum(SPAN - skipped, size - first)
+    u = load_difference(x, reference, first, tl.arange(0, TILE), count, HAS_REFERENCE)
     tl.atomic_max(maxima + block, tl.max(magnitude_keys(u)))
 
 
 @kernel
-def _block_indices(tile: tl.tensor, SPAN: tl.constexpr, TILE: tl.constexpr) -> tl.tensor:
+def _block_indices(first: tl.tensor, SPAN: tl.constexpr, TILE: tl.constexpr) -> tl.tensor:
     """Return each number's block, divided in 32 bits, since 64-bit division would cost more than all the rest."""
-    begin = tile * TILE
-    within = (begin % SPAN).to(tl.uint32) + tl.arange(0, TILE).to(tl.uint32)
-    return begin // SPAN + (within // SPAN).to(tl.int64)
+    within = (first % SPAN).to(tl.uint32) + tl.arange(0, TILE).to(tl.uint32)
+    return first // SPAN + (within // SPAN).to(tl.int64)
 
 
 @kernel
@@ -202,21 +207,21 @@ def _encode_tiles(
     SPAN: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    tile = tl.program_id(0).to(tl.int64)
-    at = tile * TILE + tl.arange(0, TILE)
-    inside = at < size
-    u = load_difference(x, reference, at, inside, HAS_REFERENCE)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    u = load_difference(x, reference, first, offsets, count, HAS_REFERENCE)
     count_unsendable(unsendable, magnitude_keys(u), 0x7F800000)
     scale = _scale_of(
-        tl.load(scales + _block_indices(tile, SPAN, TILE), mask=inside, other=0.0).to(tl.int32, bitcast=True)
+        tl.load(scales + _block_indices(first, SPAN, TILE), mask=offsets < count, other=0.0).to(tl.int32, bitcast=True)
     )
-    _write_levels(u, scale, at, inside, target, weight, codes, unit, low, high, HAS_TARGET, RANDOM)
+    _write_levels(u, scale, first, offsets, count, target, weight, codes, unit, low, high, HAS_TARGET, RANDOM)
 
 
 @kernel
 def _count_lowest(codes: tl.tensor, lowest: tl.tensor, size: tl.tensor, TILE: tl.constexpr) -> None:
-    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    levels = tl.load(codes + at, mask=at < size, other=0).to(tl.int32)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    levels = load_tile(codes, first, offsets, count).to(tl.int32)
     count_unsendable(lowest, -levels, 128)
 
 
@@ -232,9 +237,8 @@ def _decode(
     SPAN: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    tile = tl.program_id(0).to(tl.int64)
-    at = tile * TILE + tl.arange(0, TILE)
-    inside = at < size
-    levels = tl.load(codes + at, mask=inside, other=0).to(tl.float32)
-    worth = tl.load(scales + _block_indices(tile, SPAN, TILE), mask=inside, other=0.0) * unit
-    update_target(target, at, inside, weight, levels * worth, ADDING)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    levels = load_tile(codes, first, offsets, count).to(tl.float32)
+    worth = tl.load(scales + _block_indices(first, SPAN, TILE), mask=offsets < count, other=0.0) * unit
+    update_target(target, first, offsets, count, weight, levels * worth, ADDING)

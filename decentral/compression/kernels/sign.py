@@ -20,6 +20,7 @@ from decentral.compression.kernels.device_functions import (
     update_target,
 )
 from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
+from decentral.compression.kernels.tiles import load_tile, locate_tile, store_tile
 from decentral.compression.random_key import RandomKey
 
 
@@ -114,14 +115,15 @@ def _encode(
     TILE: tl.constexpr,
 ) -> None:
     tile = tl.program_id(0).to(tl.int64)
-    byte = tile * (TILE // 8) + tl.arange(0, TILE // 8)
+    begin, count = locate_tile(size, TILE)
+    byte = tl.arange(0, TILE // 8)
     bit = tl.arange(0, 8)[None, :]
-    at = byte[:, None] * 8 + bit
-    inside = at < size
-    u = load_difference(x, reference, at, inside, HAS_REFERENCE)
+    offsets = byte[:, None] * 8 + bit
+    at = begin + offsets
+    u = load_difference(x, reference, begin, offsets, count, HAS_REFERENCE)
     count_unsendable(unsendable, magnitude_keys(u), 0x7F800000)
     signs = (u.to(tl.uint32, bitcast=True) >> 31) << bit.to(tl.uint32)
-    tl.store(out + byte, tl.sum(signs, axis=1).to(tl.uint8), mask=byte * 8 < size)
+    store_tile(out, begin // 8, byte, (count + 7) // 8, tl.sum(signs, axis=1).to(tl.uint8))
     magnitudes = tl.abs(u).to(tl.float64)
     for tensor in range(tl.load(first + tile), tl.load(last + tile) + 1):
         own = (at >= tl.load(starts + tensor)) & (at < tl.load(starts + tensor + 1))
@@ -159,12 +161,14 @@ def _decode(
     TILE: tl.constexpr,
 ) -> None:
     tile = tl.program_id(0).to(tl.int64)
-    at = tile * TILE + tl.arange(0, TILE)
-    inside = at < size
-    negative = (tl.load(bits + at // 8, mask=inside, other=0).to(tl.uint32) >> (at % 8).to(tl.uint32)) & 1
+    begin, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    at = begin + offsets
+    packed = load_tile(bits, begin // 8, tl.arange(0, TILE // 8), (count + 7) // 8).to(tl.uint32)
+    negative = tl.reshape(packed[:, None] >> tl.arange(0, 8).to(tl.uint32)[None, :], [TILE]) & 1
     begun = tl.load(first + tile)
     scale = tl.zeros((TILE,), tl.float32) + tl.load(scales + begun)
     for tensor in range(begun + 1, tl.load(last + tile) + 1):
         scale = tl.where(at >= tl.load(starts + tensor), tl.load(scales + tensor), scale)
     values = (scale.to(tl.uint32, bitcast=True) | (negative << 31)).to(tl.float32, bitcast=True)
-    update_target(target, at, inside, weight, values, ADDING)
+    update_target(target, begin, offsets, count, weight, values, ADDING)

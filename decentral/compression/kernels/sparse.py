@@ -14,12 +14,13 @@ from torch import Tensor
 
 from decentral.compression.gpu_dispatch import GPUKernels, Parsed
 from decentral.compression.kernels.device_functions import (
+    add_weighted,
     count_unsendable,
     load_difference,
     magnitude_keys,
-    update_target,
 )
 from decentral.compression.kernels.launch import TILE, float64_bits, kernel, launch, tl
+from decentral.compression.kernels.tiles import load_tile, locate_tile
 from decentral.compression.random_key import RandomKey
 from decentral.compression.sparse import Part
 
@@ -161,13 +162,14 @@ def _count(
     MASK: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    tile = tl.program_id(0).to(tl.int64)
-    at = tile * TILE + tl.arange(0, TILE)
-    keys = magnitude_keys(load_difference(x, reference, at, at < size, HAS_REFERENCE))
+    tile = tl.program_id(0)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    keys = magnitude_keys(load_difference(x, reference, first, offsets, count, HAS_REFERENCE))
     count_unsendable(unsendable, keys, 0x7F800000)
     threshold = tl.load(least)
-    is_above = ((keys & MASK) > threshold) & (at < size)
-    is_equal = ((keys & MASK) == threshold) & (at < size)
+    is_above = ((keys & MASK) > threshold) & (offsets < count)
+    is_equal = ((keys & MASK) == threshold) & (offsets < count)
     tl.store(above + tile, tl.sum(is_above.to(tl.int32)).to(tl.int64))
     tl.store(equal + tile, tl.sum(is_equal.to(tl.int32)).to(tl.int64))
 
@@ -187,19 +189,20 @@ def _gather(
     MASK: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    tile = tl.program_id(0).to(tl.int64)
-    at = tile * TILE + tl.arange(0, TILE)
-    u = load_difference(x, reference, at, at < size, HAS_REFERENCE)
+    tile = tl.program_id(0)
+    first, count = locate_tile(size, TILE)
+    offsets = tl.arange(0, TILE)
+    u = load_difference(x, reference, first, offsets, count, HAS_REFERENCE)
     keys = magnitude_keys(u) & MASK
     threshold = tl.load(least)
     room = tl.load(missing)
-    is_above = ((keys > threshold) & (at < size)).to(tl.int32)
-    is_equal = ((keys == threshold) & (at < size)).to(tl.int32)
+    is_above = ((keys > threshold) & (offsets < count)).to(tl.int32)
+    is_equal = ((keys == threshold) & (offsets < count)).to(tl.int32)
     larger = tl.load(above_before + tile) + tl.cumsum(is_above, axis=0) - is_above
     alike = tl.load(equal_before + tile) + tl.cumsum(is_equal, axis=0) - is_equal
     kept = (is_above > 0) | ((is_equal > 0) & (alike < room))
     place = larger + tl.minimum(alike, room)
-    tl.store(indices + place, at, mask=kept)
+    tl.store(indices + place, first + offsets, mask=kept)
     tl.store(values + place, u, mask=kept)
 
 
@@ -207,9 +210,11 @@ def _gather(
 def _pack(
     indices: tl.tensor, lows: tl.tensor, words: tl.tensor, k: tl.tensor, WIDTH: tl.constexpr, TILE: tl.constexpr
 ) -> None:
-    i = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    inside = i < k
-    index = tl.load(indices + i, mask=inside, other=0)
+    first, count = locate_tile(k, TILE)
+    offsets = tl.arange(0, TILE)
+    i = first + offsets
+    inside = offsets < count
+    index = load_tile(indices, first, offsets, count)
     for byte in tl.static_range(WIDTH):
         tl.store(lows + i * WIDTH + byte, (index >> (8 * byte)).to(tl.uint8), mask=inside)
     place = (index >> (8 * WIDTH)) + i
@@ -227,6 +232,10 @@ def _scatter(
     ADDING: tl.constexpr,
     TILE: tl.constexpr,
 ) -> None:
-    i = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    at = tl.load(indices + i, mask=i < k, other=0)
-    update_target(target, at, i < k, weight, tl.load(values + i, mask=i < k), ADDING)
+    first, count = locate_tile(k, TILE)
+    offsets = tl.arange(0, TILE)
+    places = target + load_tile(indices, first, offsets, count)
+    results = load_tile(values, first, offsets, count)
+    if ADDING:
+        results = add_weighted(tl.load(places, mask=offsets < count), weight, results)
+    tl.store(places, results, mask=offsets < count)

@@ -5,7 +5,7 @@ Each works on `(BLOCKS, 64)` elements. Memory of bfloat16 is passed as int16, an
 
 import decentral.compression.trees.block_codes as block_codes
 import decentral.compression.trees.rotation as rotation
-from decentral.compression.kernels.device_functions import magnitude_keys
+from decentral.compression.kernels.device_functions import divide, magnitude_keys, square_root
 from decentral.compression.kernels.launch import kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK, HALVINGS, LEAST_SCALE, MOST_SCALE, sum_halves
 
@@ -46,6 +46,12 @@ def list_offsets() -> tl.tensor:
 
 
 @kernel
+def locate_floats(messages: tl.tensor, first: tl.tensor) -> tl.tensor:
+    """Return pointers to the blocks from `first` on, in messages of 16 or 32 bits that begin at a multiple of 16."""
+    return tl.multiple_of(messages + first * BLOCK, 16) + list_offsets()
+
+
+@kernel
 def clamp_below(values: tl.tensor, least: tl.tensor) -> tl.tensor:
     """Return the maximum with a bound. NaN stays, as in torch; `tl.maximum` would replace it."""
     return tl.where(values < least, least, values)
@@ -79,7 +85,7 @@ def read_message(messages: tl.tensor, first: tl.tensor, count: tl.tensor, BITS: 
     """Return `count` decoded blocks of the messages from the block `first` on, and zeros after them."""
     inside = tl.arange(0, BLOCKS)[:, None] < count
     if BITS >= 16:
-        values = load_floats(messages + first * BLOCK + list_offsets(), inside)
+        values = load_floats(locate_floats(messages, first), inside)
     else:
         WORDS: tl.constexpr = BLOCK * BITS // 16
         starts = messages + first * (WORDS + 1) + tl.arange(0, BLOCKS)[:, None] * (WORDS + 1)
@@ -112,16 +118,16 @@ def _quantize(values: tl.tensor, BITS: tl.constexpr) -> tl.tuple:
     HALF: tl.constexpr = 2.0 ** (BITS - 1)
     largest = tl.max(magnitude_keys(values), 1).to(tl.float32, bitcast=True)  # as integers, NaN is the largest
     largest = clamp_below(largest, LEAST_SCALE)
-    units = values * tl.div_rn(1.0, largest)[:, None]
+    units = values * divide(1.0, largest)[:, None]
     squares = sum_halves(units * units, BLOCKS)
     if BITS == 2:
-        gains = tl.sqrt_rn(tl.div_rn(1.0, clamp_below(squares, LEAST_SUM)) * TWO_BIT_SQUARES)
+        gains = square_root(divide(1.0, clamp_below(squares, LEAST_SUM)) * TWO_BIT_SQUARES)
         unrounded = units * gains[:, None] + HALF
     else:
         unrounded = units * (HALF * WITHIN_LEVELS) + HALF
     codes = tl.where(unrounded > 0, tl.minimum(unrounded, 2 * HALF - 1), 0.0).to(tl.int32)
     projections = sum_halves(_to_levels(codes, BITS) * units, BLOCKS)
-    scales = tl.div_rn(squares, clamp_below(projections, LEAST_SUM)) * largest
+    scales = divide(squares, clamp_below(projections, LEAST_SUM)) * largest
     scale_bits = tl.where(scales < MOST_SCALE, (scales.to(tl.int32, bitcast=True) + 0x8000) >> 16, BFLOAT16_NAN)
     return codes, scale_bits[:, None]
 

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 import decentral.compression.trees.codec as reference
-from decentral.compression.kernels.launch import kernel, tl
+from decentral.compression.kernels.device_functions import divide
+from decentral.compression.kernels.launch import compile_only, kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK
 from decentral.compression.kernels.task_table import TaskTable, find_task
 from decentral.compression.kernels.tree_blocks import (
@@ -20,6 +21,7 @@ from decentral.compression.kernels.tree_blocks import (
     draw_signs,
     list_offsets,
     load_floats,
+    locate_floats,
     multiply_by_hadamard,
     read_message,
     store_floats,
@@ -38,7 +40,6 @@ from decentral.compression.trees.block_codes import has_error_feedback, is_rotat
 from decentral.compression.trees.codec import Codec, Operands, Piece, Slot
 
 FEEDBACK = tl.constexpr(reference.FEEDBACK)
-KEPT_RATIO = tl.constexpr(reference.KEPT_RATIO)
 KEPT_RATIO = tl.constexpr(reference.KEPT_RATIO)
 FIELDS = tl.constexpr(len(Piece._fields))
 FIRST, COUNT, MESSAGE, INBOX, CHILDREN, STRIDE = (
@@ -91,8 +92,25 @@ class TritonCodec(Codec):
 
     def _view_memory(self, operands: Operands) -> tuple[Tensor, Tensor]:
         """Return the gradient and the messages in the dtypes that the kernels take."""
+        assert operands.messages.data_ptr() % 16 == 0
         messages = operands.messages.view(torch.float32 if self.bits == 32 else torch.int16)
         return _view_for_kernels(operands.gradient), messages
+
+
+def compile_codec(bits: int, dtype: torch.dtype, gpu: torch.device) -> None:
+    """Compile all kernels that `TritonCodec` launches for gradients of a dtype, whatever their buckets and trees."""
+    meta = torch.device("meta")
+    slot = Slot(start=0, rows=1, columns=1, norms=0)
+    piece = Piece(*slot, first=0, blocks=1, message=0, inbox=0, children=0, stride=0)
+    codec = TritonCodec([slot], [piece], bits, 1, meta)
+    dtypes = (dtype, torch.uint8, torch.uint8, torch.float32, torch.int32)
+    gradient, norms, messages, errors, nonfinite = (torch.empty(4, dtype=kind, device=meta) for kind in dtypes)
+    operands = Operands(gradient, norms, messages, errors, nonfinite, step=1)
+    with compile_only(gpu):
+        if is_rotated(bits):
+            codec.measure(operands)
+        codec.encode(operands, 0, 1)
+        codec.decode(operands)
 
 
 def _view_for_kernels(gradient: Tensor) -> Tensor:
@@ -124,7 +142,7 @@ def _encode_levels(
         fed_back = clamp_below(kept * FEEDBACK, scales * -nodes)
         fed_back = tl.where(fed_back > scales * nodes, scales * nodes, fed_back)
         values += fed_back
-    rotated = multiply_by_hadamard(tl.div_rn(values, tl.maximum(scales, LEAST_DIVISOR)) * signs)
+    rotated = multiply_by_hadamard(divide(values, tl.maximum(scales, LEAST_DIVISOR)) * signs)
     total = _add_children(rotated, messages, piece, skipped, count, BITS)
     sent = write_levels(messages, tl.load(piece + MESSAGE) + skipped, count, total, BITS)
     if HAS_FEEDBACK:
@@ -168,8 +186,8 @@ def _encode_floats(
     piece, skipped, count = _find_blocks(table, low, high)
     at, inside = _locate_elements(piece, skipped, count)
     total = _add_children(load_floats(gradient + at, inside) * factor, messages, piece, skipped, count, BITS)
-    message = messages + (tl.load(piece + MESSAGE) + skipped) * BLOCK
-    store_floats(message + list_offsets(), total, list_offsets() < count * BLOCK)
+    message = locate_floats(messages, tl.load(piece + MESSAGE) + skipped)
+    store_floats(message, total, list_offsets() < count * BLOCK)
 
 
 @kernel

@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 
 import decentral.compression.trees.norms as reference
-from decentral.compression.kernels.device_functions import magnitude_keys
+from decentral.compression.kernels.device_functions import divide, magnitude_keys
 from decentral.compression.kernels.launch import kernel, tl
 from decentral.compression.kernels.level_codes import BLOCK
 from decentral.compression.kernels.task_table import TaskTable, find_task
@@ -107,7 +107,7 @@ def _measure_rows(
         inside = (row[:, None] < rows) & (column < columns)
         sums += tl.abs(load_floats(matrix + row[:, None] * columns + column, inside))
         first_column += WIDTH
-    means = tl.div_rn(tl.sum(sums, 1), columns.to(tl.float32))
+    means = divide(tl.sum(sums, 1), columns.to(tl.float32))
     tl.store(codes + row, _encode_norms(magnitude_keys(means)), mask=row < rows)
 
 
@@ -125,12 +125,12 @@ def _measure_columns(
         row = first_row + tl.arange(0, HEIGHT)[:, None]
         values = load_floats(matrix + row * columns + column[None, :], (row < rows) & (column[None, :] < columns))
         row_norms = tl.maximum(_load_norms(codes + row, row < rows), LEAST_DIVISOR)
-        relative = tl.abs(values) * tl.div_rn(1.0, row_norms)  # the reciprocal of a power of two is exact
+        relative = tl.abs(values) * divide(1.0, row_norms)  # the reciprocal of a power of two is exact
         sums += relative
         largest = tl.maximum(largest, relative)
         peak_keys = tl.maximum(peak_keys, magnitude_keys(values))
         first_row += HEIGHT
-    means = tl.div_rn(tl.sum(sums, 0), rows.to(tl.float32))
+    means = divide(tl.sum(sums, 0), rows.to(tl.float32))
     weights = tl.where(magnitude_keys(means) < INFINITY_KEY, tl.maximum(means, tl.max(largest, 0) * (1 / OUTLIER)), 1.0)
     weight_bits = tl.minimum(tl.maximum(magnitude_keys(weights), LEAST_WEIGHT), LARGEST_WEIGHT)
     tl.store(codes + rows + column, _shift_upward(weight_bits - LEAST_WEIGHT, WEIGHT_SHIFT), mask=column < columns)

@@ -13,6 +13,7 @@ from torch.futures import Future
 
 from decentral.compression.trees.block_codes import has_error_feedback
 from decentral.compression.trees.bucket import BucketProgram, BucketRoutes
+from decentral.compression.trees.dispatch import prepare_codec
 from decentral.compression.trees.memory import TreeMemory, mark_if_nonfinite_
 from decentral.compression.trees.norms import Matrix
 from decentral.runtime.trees.hosts import cut_shard, surround_with_node
@@ -86,6 +87,10 @@ class TreeAverage:
         self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
         self._programs: dict[tuple[Matrix, ...], BucketProgram] = {}
         self._last_index = inf
+        if self._terms > 1:
+            dtypes = {parameter.dtype for parameter in self._numbers}
+            for dtype in {torch.float32} if len(place.node_ranks) > 1 else dtypes:  # a node's ranks sum in float32
+                prepare_codec(self._bits, torch.empty(0, dtype=dtype, device=lanes.device))
 
     def average_bucket(self, bucket: GradBucket, memory: TreeMemory) -> Future[Tensor]:
         """Begin to average a bucket of DDP; return the future that a communication hook returns."""

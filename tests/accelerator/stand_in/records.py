@@ -82,10 +82,11 @@ def _read_counter(name: str) -> int:
 
 def skip_triton_kernels() -> None:
     """Let Triton seem to work in this process. Each of its launches counts as one, and computes nothing."""
-    from triton import JITFunction
+    from decentral.compression.kernels import launch
 
     add_launch = ctypes.CDLL(os.environ[LIBRARY_VARIABLE]).stand_in_add_launch
-    JITFunction.run = lambda *_, **__: add_launch()
+    launch.load_binary = lambda *_: defaultdict(lambda: lambda *_: add_launch())
+    launch.request_binary = lambda *_: True
 
 
 def stall(is_stalled: bool) -> None:

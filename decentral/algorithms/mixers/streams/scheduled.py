@@ -30,6 +30,7 @@ from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.timetable import Stage, Timetable
 from decentral.compression.fusion.fused_pass import decode_message
 from decentral.compression.stream_code_table import CODES, FULL_BITS
+from decentral.compression.triton_trial import prepare_kernels
 from decentral.config.options import Internal
 from decentral.config.section import Section
 from decentral.errors import ConfigError
@@ -118,6 +119,7 @@ class ScheduledStreams(StreamMixer):
         return self._find_timetable(size, *self._find_given_pace(0), False).parts
 
     def init(self, x: Tensor, peer: Peer) -> ScheduledState:
+        prepare_kernels(x)
         fragments = len(self.split_model(len(x)))
         references = {
             index: StreamReference(x.clone(), [-1] * fragments)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.compression.remainders import adopt_changed_, adopt_step_
+from decentral.compression.triton_trial import prepare_kernels
 from decentral.interface.alignment import allocate_vector
 from decentral.interface.optimizer_state import iterate_state_entries, iterate_state_tensors, match_strides
 from decentral.interface.peer import Layout
@@ -54,6 +55,9 @@ class RoundedParameters:
 
     def __init__(self, parts: Sequence[tuple[ParameterHolder, Layout]], exact: ParameterHolder | None = None) -> None:
         self._parts = [_build_part(*part) for part in parts]
+        for part in self._parts:
+            if part.rounded.dtype == torch.bfloat16:
+                prepare_kernels(part.rounded)
         self._exact = [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
