@@ -239,9 +239,9 @@ class GossipOptimizer(Optimizer):
                 loss = closure()
             if loss is None and self._local.needs_closure:
                 raise ConfigError(f"the closure returned None; {type(self.inner).__name__} needs the loss")
-        # Before a late beginning, in which a node's ranks meet: one that has read its gradients awaits their average.
+        # A node of several ranks first averages their gradients, since one of its ranks may be waiting for that.
         self._watcher.gradients.finish()
-        self._watcher.begin_late()
+        self._watcher.begin_late()  # does nothing if a forward pass has begun the round, as it usually has
         self._watcher.optimizer_steps += 1
         value = torch.tensor(loss, device="cpu") if isinstance(loss, float) else loss
         self._watcher.step(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())

@@ -208,7 +208,10 @@ class Replica:
         self.answer(LossAndGradient(loss, gradient))
 
     def answer(self, result: object) -> None:
-        """Give the round the result of a request other than `Gradient`, and run it to its end or its next request."""
+        """Give the round the result of its request, and run it to its end or its next request.
+
+        For the request `Gradient`, call `step`, which builds the result and passes it to this method.
+        """
         self._advance(partial(self.node.answer, result))
 
     def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:

@@ -130,8 +130,8 @@ class Exchanges:
         Args:
             messages: payloads by receiver, and the nodes to receive from.
             overlapped: whether the node computes before it collects.
-            sends_in_place: whether the payload is one vector that gets new memory before it changes. If that vector
-                lies in a frame already, it is sent without a copy.
+            sends_in_place: whether to send the payload, one vector, without a copy if it lies in a frame of shared
+                memory. Neighbors then read that frame, so the caller must not overwrite it. Any other vector is copied.
 
         Raises:
             LostNeighborError: a neighbor is gone.
