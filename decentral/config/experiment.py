@@ -34,8 +34,8 @@ class Transport(Section):
     and needs one port on each host. It takes the place of gloo with `survive`, and under auto for asynchronous
     methods."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
-    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4); a large message gets
-    more time, one second for each 10 MB."""
+    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4); each 10 MB under way
+    add a second, and the time counts from the end of the previous transfer."""
     connect_timeout_s: float = Field(120.0, gt=0, le=86_400)
     """Seconds that processes wait for each other at the start."""
     interface: str | None = None

@@ -236,7 +236,8 @@ def _host_node(
     with ExitStack() as stack:
         if prepared.is_ddp:
             communication = prepared.build_communication(world, epoch)
-            group = ddp_group(world.job, epoch, has_averager=communication.takes_averager)
+            nbytes = sum(parameter.nbytes for parameter in objective.module.parameters())
+            group = ddp_group(world.job, epoch, has_averager=communication.takes_averager, nbytes=nbytes)
             communication.averager = stack.enter_context(group)
             communication.straggler = straggler
             stack.callback(communication.close)

@@ -184,9 +184,12 @@ def test_each_transfer_has_the_whole_timeout_and_a_waiting_host_keeps_it_itself(
     assert look_at(32) == "node 0 waited 32.0 s for node 3 in round 7 (Post, 8 bytes, NCCL)"
     events[0].set()
     assert [look_at(33), look_at(62)] == ["None", "None"]
-    assert not transfers[1].wait(-1.0)
+    now[0] = 64
+    with pytest.raises(LostNeighborError, match=r"waited 31\.0 s for node 1"):
+        watch.wait(transfers[1])
+    assert transfers[1].is_abandoned
     assert look_at(70) == "None"
-    assert look_at(73) == "node 0 waited 40.0 s for node 1 in round 7 (Post, 8 bytes, NCCL)"
+    assert look_at(75) == "node 0 waited 42.0 s for node 1 in round 7 (Post, 8 bytes, NCCL)"
 
 
 def test_the_gradients_of_ddp_are_watched_too(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,6 @@
 """What our groups assume of torch's NCCL backend: its options, its watchdog and its abort."""
 
 import os
-import time
 from datetime import timedelta
 
 import pytest
@@ -9,7 +8,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 
-from decentral.runtime.transport.links import FOR_EVER_S, NO_ANSWER, BrokenLinkError
+from decentral.errors import LostNeighborError
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.media import nccl
 from decentral.runtime.transport.media.process_group_links import StreamGroup, close_group
 from tests.accelerator.stand_in.records import read_records, stall
@@ -22,7 +24,7 @@ GPU = torch.device("cuda", 0)
 def test_a_group_is_made_outside_the_registry_and_connected_at_once() -> None:
     group = nccl.create_nccl_group(HashStore(), 0, 1, GPU, 7.0)
     assert len(read_records("connect")) == 1
-    assert group.options._timeout == timedelta(seconds=7)
+    assert group.options._timeout == timedelta(seconds=FOR_EVER_S)
     assert (group.options.is_high_priority_stream, group.options.config.max_ctas) == (True, nccl.MAX_BLOCKS)
     assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in os.environ
     assert not dist.is_initialized()
@@ -31,20 +33,22 @@ def test_a_group_is_made_outside_the_registry_and_connected_at_once() -> None:
 
 
 def test_torchs_watchdog_leaves_an_overdue_transfer_to_us() -> None:
-    """If it ended the process, our message would be lost. If it aborted, the GPU would go on with wrong numbers."""
-    group = StreamGroup(nccl.build_backend(GPU, 0.1), lambda: nccl.create_nccl_group(HashStore(), 0, 1, GPU, 0.1))
+    """It counted from when a transfer was queued, whatever its size, and then failed all later ones."""
+    group = StreamGroup(nccl.build_backend(GPU), lambda: nccl.create_nccl_group(HashStore(), 0, 1, GPU, 0.1))
+    watch = TransferWatch(RunInfo(1, 0, 0, 1, timeout_s=3.0))  # torch looks once a second
     x = torch.ones(2, device=GPU)
-    group.all_reduce(x, FOR_EVER_S)
-    group.last_transfer = None
+    group.all_reduce(x, 0.1)
     stall(True)
     try:
         group.all_reduce(x, 0.1)
-        while group._group.get_error().name != "TIMEOUT":
-            time.sleep(0.1)
-        with pytest.raises(BrokenLinkError, match=NO_ANSWER):
-            group.synchronize(1)
+        assert group.last_transfer is not None
+        watch.add(group.last_transfer, "all nodes", 0, "AllReduce", x.nbytes, group.name)
+        with pytest.raises(LostNeighborError, match="for all nodes in round 0"):
+            watch.synchronize()
+        assert group._group.get_error().name == "SUCCESS"
         assert not read_records("disconnect")
         group.close()
         assert read_records("disconnect")
     finally:
+        watch.close()
         stall(False)

@@ -92,12 +92,15 @@ class HostedDDP(HostedRank):
 
 
 @contextmanager
-def ddp_group(world: World, epoch: int, *, has_averager: bool = True) -> Iterator[GradientAverager | None]:
+def ddp_group(
+    world: World, epoch: int, *, has_averager: bool = True, nbytes: int = 0
+) -> Iterator[GradientAverager | None]:
     """Open torch's default process group, over gloo or NCCL, and destroy it when the context ends.
 
     Args:
         epoch: the number of this run within the job.
         has_averager: False if the caller has its own means to average gradients.
+        nbytes: of the model; a large one gets more time.
 
     Yields:
         The averager of gradients over shared memory; None if the process group averages them itself.
@@ -107,7 +110,7 @@ def ddp_group(world: World, epoch: int, *, has_averager: bool = True) -> Iterato
         LostNeighborError: another rank failed or timed out.
     """
     who = f"node {world.rank} lost another node"
-    with explain_ddp_errors(who, None), open_run_group(world, epoch):
+    with explain_ddp_errors(who, None), open_run_group(world, epoch, nbytes):
         group = world.prepare_groups(epoch).build_gradient_group() if has_averager else None
         if group is None:
             yield None

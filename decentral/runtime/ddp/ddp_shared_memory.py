@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
+from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.groups.collectives import ProcessGroup
 from decentral.runtime.transport.links import BrokenLinkError
 
@@ -18,7 +19,7 @@ class GradientAverager:
 
     Args:
         group: group of all ranks, for gradients alone.
-        timeout_s: seconds to wait for the other ranks in each bucket.
+        timeout_s: seconds to wait for the other ranks in each bucket, beyond the time of its bytes.
     """
 
     def __init__(self, group: ProcessGroup, ranks: int, timeout_s: float) -> None:
@@ -49,7 +50,7 @@ class GradientAverager:
 
     def allreduce(self, tensors: list[Tensor], _options: Any) -> Any:
         """Sum `tensors[0]` over all ranks in the caller's thread, since torch's hooks wait for sums in callbacks."""
-        self._group.all_reduce(tensors[0], self._timeout_s)
+        self._group.all_reduce(tensors[0], self._allow_s(tensors[0]))
         done = torch.futures.Future[list[Tensor]]()
         done.set_result(tensors)
         return SimpleNamespace(get_future=lambda: done)
@@ -57,16 +58,19 @@ class GradientAverager:
     def _average(self, gradients: Tensor, dtype: torch.dtype, future: torch.futures.Future[Tensor]) -> None:
         try:
             if self.failure is None and dtype == gradients.dtype:
-                self._group.average(gradients, gradients, self._ranks, self._timeout_s)
+                self._group.average(gradients, gradients, self._ranks, self._allow_s(gradients))
             elif self.failure is None:
                 # Divided first, as in torch's own hooks: a sum could exceed the range of fp16.
                 sent = gradients.to(dtype).div_(self._ranks)
-                self._group.all_reduce(sent, self._timeout_s)
+                self._group.all_reduce(sent, self._allow_s(sent))
                 gradients.copy_(sent)
         except BrokenLinkError as error:
             self.failure = error
         finally:
             future.set_result(gradients)
+
+    def _allow_s(self, bucket: Tensor) -> float:
+        return extend_timeout_s(self._timeout_s, 2 * bucket.nbytes)  # an all-reduce sends each byte about twice
 
     def _return_or_raise(self, gradients: Tensor) -> Tensor:
         if self.failure is not None:

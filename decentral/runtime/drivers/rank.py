@@ -280,8 +280,9 @@ class RankDriver(Driver):
 
     def synchronize(self) -> None:
         check_counts()
-        self._exchanges.synchronize()
-        self._collectives.synchronize()
+        self.watch.synchronize()
+        self._exchanges.check_arrived_headers()
+        self._collectives.check_headers()
 
     def finish_exchanges(self) -> None:
         self._exchanges.finish()
@@ -353,6 +354,7 @@ class RankDriver(Driver):
             # Neighbors may still collect the exchanges under way. This node needs no result, so a loss is no error.
             with suppress(LostNeighborError):
                 self._exchanges.finish()
+                self.watch.synchronize()
         self.watch.close()
 
     def _say_goodbye(self) -> None:

@@ -108,8 +108,8 @@ class RankCollectives:
         assert isinstance(group, StreamGroup | WorldGroup)
 
         def perform(frame: Tensor, out: Tensor) -> None:
-            self.run("Gather", frame.nbytes, partial(group.all_gather, frame, out=out), members)
-            self._watch_transfer("Gather", frame.nbytes, members)
+            self.run("Gather", out.nbytes, partial(group.all_gather, frame, out=out), members)
+            self._watch_transfer("Gather", out.nbytes, members)
 
         self._bytes_sent[self._node] += gather_bytes(payload, self._run.nodes)
         answer = self._gathers.perform(payload, perform, group.stream if isinstance(group, StreamGroup) else None)
@@ -138,10 +138,8 @@ class RankCollectives:
         if buffer is not x:
             x.copy_(buffer)
 
-    def synchronize(self) -> None:
-        """Wait until all sums and gathers are complete and checked."""
-        for members, group in self._groups.items():
-            self.run("evaluation", 0, group.synchronize, members)
+    def check_headers(self) -> None:
+        """Check the headers of the gathers on a GPU's stream, once the watch has waited for them."""
         self._gathers.check_headers(self._run.timeout_s)
 
     def _watch_transfer(self, kind: str, nbytes: int, members: tuple[int, ...] | None) -> None:
@@ -160,10 +158,13 @@ class RankCollectives:
 
         Args:
             kind: the operation's name in error messages.
-            nbytes: the size of this rank's tensor; a large operation gets more time.
+            nbytes: the size of the result; a large operation gets more time.
             perform: performs the operation, given a timeout in seconds.
             members: the nodes of the operation's group; None for the group of all ranks that measures.
         """
+        group = self._world_group if members is None else self._groups[members]
+        if group.last_transfer is not None:  # so that the host is at most one operation ahead of the GPU
+            self._watch.wait(group.last_transfer)
         began = monotonic()
         try:
             return perform(self._run.allowed_s(2 * nbytes))  # an all-reduce sends and receives each byte about twice
@@ -174,7 +175,6 @@ class RankCollectives:
                 raise LostMeetingError(
                     f"node {self._node} skips a measurement in round {self._round}: {error}"
                 ) from error
-            group = self._world_group if members is None else self._groups[members]
             whom = self._describe(members)
             raise LostNeighborError(
                 f"node {self._node} waited {monotonic() - began:.1f} s for {whom} in round {self._round}: {error} "

@@ -121,8 +121,8 @@ class TracedLink(Link):
     def is_sent(self, frame: Tensor) -> bool:
         return self._link.is_sent(frame)
 
-    def synchronize(self, timeout_s: float) -> None:
-        self._link.synchronize(timeout_s)
+    def check_arrived_headers(self) -> None:
+        self._link.check_arrived_headers()
 
     def release(self, frame: Tensor) -> None:
         self._link.release(frame)

@@ -85,9 +85,16 @@ def build_driver(
     transport = world.transport
     piece_device = _agree_on_device_type(world, epoch)
     lead = Lead() if runs_ahead else None
-    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device, lead)
+    load = 1.0 if topology is None else _compute_neighbor_load(topology, world.rank)
+    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device, lead, load)
     stream = None if world.backend is None else world.backend.stream
     return builder.build(info, links, TransferWatch(info, stream, partial(end_rank, world, epoch)))
+
+
+def _compute_neighbor_load(topology: Topology, node: int) -> float:
+    """Return a node's `RunInfo.neighbor_load`."""
+    graph = topology.graph
+    return max([1.0, *(len(graph[other]) / len(graph[node]) for other in graph[node])])
 
 
 def _choose_builder(world: World, topology: Topology | None, epoch: int) -> "_PlainBuilder | SurvivalBuilder":

@@ -17,13 +17,12 @@ from torch import Tensor
 
 from decentral.interface.effects import FRAME_ROOM, claim_frame
 from decentral.interface.peer import Payload
+from decentral.runtime.transport.deadlines import extend_timeout_s
 
 MAGIC = b"dctl"
 VERSION = 1
 HEADER_BYTES = 64
 _ALIGNMENT = 8
-SLOWEST_BYTES_PER_S = 10_000_000
-"""Rate of a 100 Mbit/s network, less its overhead."""
 
 _FIELDS = Struct("<QIIQQIQ")  # those of `Header`
 _HEAD = Struct("<4sHxxI")  # magic, version, checksum of the fields
@@ -52,6 +51,8 @@ class RunInfo:
         survive: whether the node goes on when another one fails.
         piece_device: the type of device for which all nodes cut and sum vectors; "cpu" if any computes there.
         lead: None unless the method lets nodes run ahead; each round of it then adds `timeout_s` to a wait.
+        neighbor_load: how many times as many links the busiest neighbor has as this node, and at least 1. A transfer
+            shares that neighbor's uplink with all of them.
     """
 
     digest: int
@@ -62,6 +63,7 @@ class RunInfo:
     survive: bool = False
     piece_device: str = "cpu"
     lead: Lead | None = None
+    neighbor_load: float = 1.0
 
     @property
     def id(self) -> tuple[int, int]:
@@ -69,9 +71,9 @@ class RunInfo:
         return self.digest, self.epoch
 
     def allowed_s(self, nbytes: int) -> float:
-        """Return the seconds to wait for a transfer: `timeout_s` plus the time of `nbytes` on a slow network."""
+        """Return the seconds to wait for a transfer, while this node's links carry `nbytes` in one direction."""
         rounds = 1 if self.lead is None else 1 + self.lead.rounds
-        return rounds * self.timeout_s + nbytes / SLOWEST_BYTES_PER_S
+        return extend_timeout_s(rounds * self.timeout_s, self.neighbor_load * nbytes)
 
 
 class Header(NamedTuple):

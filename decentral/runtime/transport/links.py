@@ -141,13 +141,8 @@ class Link(ABC):
         self.check(frame, expected)
         return payload_views(frame, like)
 
-    def synchronize(self, timeout_s: float) -> None:  # noqa: B027  most links leave nothing under way
-        """Wait until all exchanges are complete and checked, if the link performs them in the background.
-
-        Raises:
-            BrokenLinkError: the exchanges were not complete within `timeout_s` seconds.
-            FrameError: a frame is not the expected one.
-        """
+    def check_arrived_headers(self) -> None:  # noqa: B027  most links check each header at once
+        """Check the headers that `check` has left for later, as far as they have arrived; raises as `check`."""
 
     def deepen(self, size: int, depth: int) -> None:
         """Let `depth` messages of at most `size` bytes travel at once, each way; both ends call this before sending.

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.futures import Future
 
+from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.link_errors import BrokenLinkError
 from decentral.topology.trees.hops import Stage
 
@@ -65,7 +66,7 @@ class ThreadLanes(Lanes):
     Args:
         wires: for each lane, by the rank at the other end.
         close_wires: ends all waits on the wires; it is told whether a job is unfinished.
-        timeout_s: for each message.
+        timeout_s: for each message, beyond the time of its bucket's bytes; 0 leaves the deadline to the wires.
     """
 
     def __init__(
@@ -117,14 +118,16 @@ class ThreadLanes(Lanes):
         done.set_result(None)
 
     def _run(self, stages: Sequence[Stage[Tensor]], wires: Mapping[int, Wire]) -> None:
+        nbytes = sum(message.nbytes for stage in stages for _, message in (*stage.sends, *stage.receives))
+        timeout_s = self._timeout_s and extend_timeout_s(self._timeout_s, LANES * nbytes)
         # gloo and MPI send a long message only once its receive is posted, and that news would queue behind data.
         arrivals = [self._begin(stage.receives, lambda rank: wires[rank].receive_aside) for stage in stages]
         departures = []
         for stage, waits in zip(stages, arrivals, strict=True):
             stage.compute()
             departures += self._begin(stage.sends, lambda rank: wires[rank].send_aside)
-            self._wait(waits)
-        self._wait(departures)
+            self._wait(waits, timeout_s)
+        self._wait(departures, timeout_s)
 
     def _begin(
         self,
@@ -137,10 +140,10 @@ class ThreadLanes(Lanes):
                 waits.append((neighbor, find_call(neighbor)(message.view(torch.uint8))))
         return waits
 
-    def _wait(self, waits: Sequence[tuple[int, Callable[[float], None]]]) -> None:
+    def _wait(self, waits: Sequence[tuple[int, Callable[[float], None]]], timeout_s: float) -> None:
         for neighbor, wait in waits:
             with self._blame(neighbor):
-                wait(self._timeout_s)
+                wait(timeout_s)
 
     @contextmanager
     def _blame(self, neighbor: int) -> Iterator[None]:

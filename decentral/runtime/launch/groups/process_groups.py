@@ -91,7 +91,7 @@ class GroupBuilder:
         if device.type == "cpu" and self.backend is None:
             return None
         store = self._select_store(device.type, among)
-        local = nccl.build_backend(device, self.transport.timeout_s) if nccl.is_available(device) else self.backend
+        local = nccl.build_backend(device) if nccl.is_available(device) else self.backend
         backend = replace(self, store=store, backend=local)._agree_on_backend(among)
         if backend is None:
             return None

@@ -11,6 +11,7 @@ from decentral.runtime.launch.groups.address_backend import bind_backend
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import authenticate_group
+from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.media import nccl
 
@@ -34,7 +35,7 @@ def open_node_group(world: World, epoch: int) -> Iterator[GroupBuilder]:
         transport=groups.transport.model_copy(update={"timeout_s": FOR_EVER_S, "interface": interface}),
         one_machine=groups.one_machine,
         mpi_context=None,
-        backend=nccl.build_backend(device, FOR_EVER_S) if nccl.is_available(device) else None,
+        backend=nccl.build_backend(device) if nccl.is_available(device) else None,
         address="" if groups.one_machine else world.address,
     )
     with open_run_group(node_world, epoch):
@@ -47,8 +48,12 @@ def get_timeout_s(world: World) -> float:
 
 
 @contextmanager
-def open_run_group(world: World, epoch: int) -> Iterator[None]:
-    """Make the ranks of a world torch's default process group, for the context."""
+def open_run_group(world: World, epoch: int, nbytes: int = 0) -> Iterator[None]:
+    """Make the ranks of a world torch's default process group, for the context.
+
+    Args:
+        nbytes: of the gradients that a step averages. NCCL gets all of them at once, and torch counts from then.
+    """
     store = world.run_store(epoch, "ddp")
     backend = world.prepare_groups(epoch).choose_ddp_backend()
     try:
@@ -58,7 +63,7 @@ def open_run_group(world: World, epoch: int) -> Iterator[None]:
                 store=store,
                 rank=world.rank,
                 world_size=world.size,
-                timeout=timedelta(seconds=get_timeout_s(world)),
+                timeout=timedelta(seconds=extend_timeout_s(get_timeout_s(world), 2 * nbytes)),
                 device_id=world.compute_device if backend == "nccl" else None,  # or torch guesses the GPU
             )
         if backend == "gloo":

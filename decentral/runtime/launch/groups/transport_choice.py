@@ -28,7 +28,7 @@ def choose_backend(transport: Transport, device: torch.device) -> Backend | None
     """Return the NCCL backend if the ranks compute on GPUs and may use it, else None."""
     check_transport_device(transport, device)
     if transport.name in ("auto", "nccl") and not transport.survive and nccl.is_available(device):
-        return nccl.build_backend(device, transport.timeout_s)
+        return nccl.build_backend(device)
     return None
 
 

@@ -1,14 +1,18 @@
-"""Detects a neighbor that is lost during a transfer on the GPU, for which the host does not wait.
+"""Keeps the deadlines of transfers on the GPU, for which the host does not wait when it begins them.
 
-A thread that waits for the GPU, as in `loss.item()`, also waits for all earlier transfers, and cannot be interrupted.
-So a watching thread checks the deadline of the oldest unfinished transfer. Aborting an overdue transfer would let the
-training thread go on with numbers that never arrived, so the process ends instead.
+A stream performs its transfers in order, so only the oldest unfinished one has a deadline, as `deadlines.py` gives it.
+The training thread checks it in `TransferWatch.wait`, and raises an error.
+
+A thread that waits for the GPU elsewhere, as in `loss.item()`, also waits for all earlier transfers, and cannot be
+interrupted. So a watching thread checks the same deadline. Aborting an overdue transfer would let the training thread
+go on with numbers that never arrived, so the process ends instead.
 """
 
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from threading import Event, Thread
+from math import inf
+from threading import Event, Lock, Thread
 from time import monotonic, sleep
 from typing import NamedTuple
 
@@ -25,6 +29,8 @@ GRACE_S = 1.0
 """Seconds beyond a deadline in which the training thread may begin to wait for the transfer itself."""
 CLOSING_S = 10.0
 """Seconds in which a training thread that has given up waiting may report that, and close its links."""
+ROUNDS_AHEAD = 2
+"""The most rounds whose transfers may be unfinished when the host begins another exchange."""
 _NAP_S = 1e-4
 
 Explain = Callable[[LostNeighborError], LostNeighborError]
@@ -39,35 +45,31 @@ class Transfer:
 
     Attributes:
         done: the event that the stream reaches when the transfer is complete.
-        handled_until: a time of `monotonic` until which the watch leaves the deadline to the training thread.
-        round: the round in which it began, once `TransferWatch.add` has been told.
+        is_abandoned: whether the node has given up waiting for it, so that its process group must be aborted.
     """
 
     done: StreamEvent
-    handled_until: float = 0.0
-    round: int = 0
+    is_abandoned: bool = False
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait on the host; return whether the transfer is done within `timeout_s` seconds."""
+        """Wait for a transfer that no `TransferWatch` has; return whether it is done within `timeout_s` seconds."""
         deadline = monotonic() + timeout_s
-        self.handled_until = deadline + CLOSING_S
         while not self.done.query():
             if monotonic() > deadline:
                 return False
             sleep(_NAP_S)
-        self.handled_until = 0.0
         return True
 
 
 class _Watched(NamedTuple):
-    """A transfer, and what an error message says about it."""
+    """A transfer, the seconds that it may take, and what an error message says about it."""
 
     transfer: Transfer
     began: float
+    allowed_s: float
     whom: str
-    kind: str
-    nbytes: int
-    transport: str
+    round: int
+    details: str
 
 
 class TransferWatch:
@@ -90,14 +92,22 @@ class TransferWatch:
         self.waits_since: float | None = None
         self.explain: Explain = lambda error: error
         self._watched: deque[_Watched] = deque()
+        self._rounds: deque[tuple[int, Transfer]] = deque(maxlen=ROUNDS_AHEAD + 1)  # each one's last transfer
+        self._lock = Lock()  # of `_watched`
         self._last_done = 0.0
+        self._handled_until = 0.0  # until which the watching thread leaves the deadline to the training thread
         self._is_closed = Event()
         self._thread: Thread | None = None
 
     def add(self, transfer: Transfer, whom: str, round: int, kind: str, nbytes: int, transport: str) -> None:
         """Watch a transfer that has just begun; the other arguments describe it, such as `node 1` and `Post`."""
-        transfer.round = round
-        self._watched.append(_Watched(transfer, monotonic(), whom, kind, nbytes, transport))
+        details = f"{kind}, {decimal(nbytes)}, {transport}"
+        watched = _Watched(transfer, monotonic(), self._run.allowed_s(nbytes), whom, round, details)
+        with self._lock:
+            self._watched.append(watched)
+        if self._rounds and self._rounds[-1][0] == round:
+            self._rounds.pop()
+        self._rounds.append((round, transfer))
         if self._thread is None:
             self._thread = Thread(target=self._watch, name="decentral transfers", daemon=True)
             self._thread.start()
@@ -107,6 +117,39 @@ class TransferWatch:
         if self._stream is not None:
             with self._stream.activate():
                 self.add(Transfer(self._stream.record_event()), "all nodes", round, kind, nbytes, transport)
+
+    def wait(self, transfer: Transfer) -> None:
+        """Wait in the training thread for a transfer that has been added.
+
+        Raises:
+            LostNeighborError: it, or a transfer before it, is overdue.
+        """
+        self._handled_until = inf
+        error = None
+        try:
+            while not transfer.done.query():
+                if (error := self._find_overdue(0.0)) is not None:
+                    self._abandon()
+                    raise error
+                sleep(_NAP_S)
+        finally:
+            self._handled_until = 0.0 if error is None else monotonic() + CLOSING_S
+
+    def _abandon(self) -> None:
+        with self._lock:
+            for watched in self._watched:
+                watched.transfer.is_abandoned = True
+
+    def limit_lead(self) -> None:
+        """Wait until at most ROUNDS_AHEAD rounds have unfinished transfers; raises as `wait`."""
+        if len(self._rounds) > ROUNDS_AHEAD:
+            self.wait(self._rounds[0][1])
+            self._rounds.popleft()
+
+    def synchronize(self) -> None:
+        """Wait until all transfers are finished; raises as `wait`."""
+        if self._rounds:
+            self.wait(self._rounds[-1][1])
 
     def _watch(self) -> None:
         allow_calls_during_capture()
@@ -120,23 +163,27 @@ class TransferWatch:
                 return
 
     def _look(self) -> LostNeighborError | None:
-        """Forget finished transfers; return an error if the oldest of the others is overdue."""
-        while self._watched and self._watched[0].transfer.done.query():
-            self._watched.popleft()
-            self._last_done = monotonic()
-        if not self._watched:
-            self.waits_since = None
-            return None
-        oldest = self._watched[0]
-        now = monotonic()
-        since = max(oldest.began, self._last_done)
-        self.waits_since = since
-        handled_until = max(watched.transfer.handled_until for watched in self._watched.copy())
-        if now < max(since + self._run.allowed_s(oldest.nbytes) + GRACE_S, handled_until):
+        """Return the error of an overdue transfer, unless the training thread raises it."""
+        error = self._find_overdue(GRACE_S)
+        return None if monotonic() < self._handled_until else error
+
+    def _find_overdue(self, grace_s: float) -> LostNeighborError | None:
+        """Forget finished transfers; return an error if the oldest of the others is `grace_s` past its deadline."""
+        with self._lock:
+            while self._watched and self._watched[0].transfer.done.query():
+                self._watched.popleft()
+                self._last_done = monotonic()
+            if not self._watched:
+                self.waits_since = None
+                return None
+            oldest = self._watched[0]
+            self.waits_since = max(oldest.began, self._last_done)
+            waited_s = monotonic() - self.waits_since
+        if waited_s < oldest.allowed_s + grace_s:
             return None
         return LostNeighborError(
-            f"node {self._run.node} waited {now - since:.1f} s for {oldest.whom} in round {oldest.transfer.round} "
-            f"({oldest.kind}, {decimal(oldest.nbytes)}, {oldest.transport})"
+            f"node {self._run.node} waited {waited_s:.1f} s for {oldest.whom} in round {oldest.round} "
+            f"({oldest.details})"
         )
 
     def close(self) -> None:

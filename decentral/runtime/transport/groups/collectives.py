@@ -54,9 +54,6 @@ class ProcessGroup(ABC):
         self.all_reduce(out, timeout_s)
         out.div_(ranks)
 
-    def synchronize(self, timeout_s: float) -> None:  # noqa: B027  most backends leave nothing under way
-        """Wait until all sums are complete, if the backend computes them in the background."""
-
     @abstractmethod
     def close(self) -> None:
         """Close the connections."""

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.bitwise_equality import to_bytes
+from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import FOR_EVER_S, BrokenLinkError
 from decentral.runtime.transport.media.process_group_links import close_group
@@ -170,7 +171,8 @@ class NodeRanks:
             backend.allgather([[*rows]], [rows[self.index]]).wait()
             return
         with self._wait("the gathering of its model") as group:
-            gathered = group.all_gather(rows[self.index].cpu(), self._timeout_s, rows if rows.is_cpu else None)
+            timeout_s = extend_timeout_s(self._timeout_s, rows.nbytes)
+            gathered = group.all_gather(rows[self.index].cpu(), timeout_s, rows if rows.is_cpu else None)
         if not rows.is_cpu:
             rows.copy_(gathered)
 
@@ -181,7 +183,7 @@ class NodeRanks:
             return
         on_host = x.cpu()
         with self._wait("a sum") as group:
-            group.all_reduce(on_host.view(-1), self._timeout_s)
+            group.all_reduce(on_host.view(-1), extend_timeout_s(self._timeout_s, 2 * x.nbytes))
         if not x.is_cpu:
             x.copy_(on_host)
 
@@ -191,7 +193,7 @@ class NodeRanks:
             return
         content = to_bytes(x)
         with self._wait("a broadcast") as group:
-            group.broadcast(content, self._timeout_s)
+            group.broadcast(content, extend_timeout_s(self._timeout_s, 2 * x.nbytes))
         if content.data_ptr() != x.data_ptr():
             x.copy_(content.view(x.dtype).view(x.shape))
 

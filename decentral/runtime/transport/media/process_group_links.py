@@ -8,14 +8,12 @@ perform it, and it completes. The edges of one color run at once.
 
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
 Headers are copied to the host after the transfer and checked when they have arrived, a round or two later, so a
-refused frame may have been used by then. If the host would run more than two rounds ahead, or needs a result, it
-waits with a deadline, which detects a lost neighbor. While it waits elsewhere, a `TransferWatch` keeps that deadline.
+refused frame may have been used by then. A `TransferWatch` keeps the deadlines.
 """
 
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from threading import Thread
 from typing import Any, NamedTuple
@@ -36,8 +34,6 @@ from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError, Finish
 MakeGroup = Callable[[Store, int, int, float], Any]
 """`make_group(store, rank, size, connect_s)` creates a process group outside torch's global registry."""
 
-_AHEAD = 2
-"""The most rounds whose exchanges may be unfinished on the GPU when the host begins another exchange."""
 _CLOSING_S = 5.0
 
 
@@ -98,18 +94,17 @@ class ProcessGroupLink(Link):
         self._buffers = StreamFramePool(backend.stream)
         self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # by a received frame's address: its header on the host
         self._unchecked: deque[_Unchecked] = deque()
-        self._begun: deque[Transfer] = deque()  # those that `_limit_lead` has not waited for
         self._broken = False
         self._shake_hands(connect_s)
 
     def _shake_hands(self, connect_s: float) -> None:
         """Create the communicator by its first operation now, in this edge's turn in the global order."""
         transfer = self._transfer(self._stream.allocate(1), self._stream.allocate(1), connect_s)
-        self._wait_for(transfer, connect_s)
-        self._begun.clear()
+        if not transfer.wait(connect_s):
+            self._broken = True
+            raise BrokenLinkError(NO_ANSWER)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
-        self._limit_lead()
         if not incoming:
             return partial(self._finish, self._transfer(outgoing, None, self._timeout_s), None)
         frame = self._buffers.acquire(incoming)
@@ -132,7 +127,6 @@ class ProcessGroupLink(Link):
             self._broken = True
             raise BrokenLinkError(describe_error(error)) from error
         self.last_transfer = Transfer(self._stream.record_event())
-        self._begun.append(self.last_transfer)
         return self.last_transfer
 
     def _finish(self, transfer: Transfer, incoming: Tensor | None, timeout_s: float) -> Tensor | None:  # noqa: ARG002  the host does not wait here
@@ -144,9 +138,9 @@ class ProcessGroupLink(Link):
     def check(self, frame: Tensor, expected: Header) -> None:
         transfer, header = self._headers.pop(frame.data_ptr())
         self._unchecked.append(_Unchecked(transfer, (header, expected)))
-        self._check_arrived_headers()
+        self.check_arrived_headers()
 
-    def _check_arrived_headers(self) -> None:
+    def check_arrived_headers(self) -> None:
         while self._unchecked and self._unchecked[0].transfer.done.query():
             _, headers = self._unchecked.popleft()
             if headers is None:
@@ -157,32 +151,15 @@ class ProcessGroupLink(Link):
             except FrameError as error:
                 raise FrameError(f"{error} (in the frame of round {expected.round})") from error
 
-    def _limit_lead(self) -> None:
-        """Wait until the host is at most `_AHEAD` rounds ahead of the GPU, however many exchanges a round has."""
-        # Rounds go back when a script loads an earlier state.
-        while self._begun and not 0 <= self._begun[-1].round - self._begun[0].round < _AHEAD:
-            self._wait_for(self._begun.popleft(), self._timeout_s)
-
-    def synchronize(self, timeout_s: float) -> None:
-        if self._unchecked:
-            self._wait_for(self._unchecked[-1].transfer, timeout_s)
-        self._check_arrived_headers()
-
-    def _wait_for(self, transfer: Transfer, timeout_s: float) -> None:
-        if not transfer.wait(timeout_s):
-            self._broken = True
-            raise BrokenLinkError(NO_ANSWER)
-
     def release(self, frame: Tensor) -> None:
         self._buffers.release(frame)
 
     def close(self) -> None:
-        close_group(self._group, self._broken)
+        close_group(self._group, self._broken or _is_abandoned(self.last_transfer))
         self._group = None
         self._buffers.close()
         self._headers.clear()
         self._unchecked.clear()
-        self._begun.clear()
 
 
 class StreamGroup(ProcessGroup):
@@ -208,10 +185,9 @@ class StreamGroup(ProcessGroup):
         self._perform(AllgatherOptions(), timeout_s, lambda options: self._group.allgather([[*out]], [own], options))
 
     def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any], Any]) -> None:
-        options.timeout = timedelta(seconds=timeout_s)
+        # The options get no timeout: torch would count it from now, and not from the end of the previous transfer.
         try:
             self.connect()
-            self.synchronize(timeout_s)
             with self.stream.activate():
                 self.stream.wait_for_work(begin(options), timeout_s)
         except (RuntimeError, BrokenLinkError) as error:
@@ -220,15 +196,14 @@ class StreamGroup(ProcessGroup):
         self.last_transfer = Transfer(self.stream.record_event())
         self.stream.make_compute_wait(self.last_transfer.done)
 
-    def synchronize(self, timeout_s: float) -> None:
-        if self.last_transfer is not None and not self.last_transfer.wait(timeout_s):
-            self._broken = True
-            raise BrokenLinkError(NO_ANSWER)
-
     def close(self) -> None:
-        close_group(self._group, self._broken)
+        close_group(self._group, self._broken or _is_abandoned(self.last_transfer))
         self._group = None
         self.last_transfer = None
+
+
+def _is_abandoned(transfer: Transfer | None) -> bool:
+    return transfer is not None and transfer.is_abandoned
 
 
 def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | None, other: int) -> list[Any]:

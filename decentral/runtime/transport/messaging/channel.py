@@ -20,6 +20,7 @@ from torch import Tensor
 
 from decentral.errors import MissingEnvironmentError
 from decentral.interface.peer import Payload
+from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.frames import (
     HEADER_BYTES,
     FrameError,
@@ -259,10 +260,16 @@ class Channel:
         sent = sum(connection.sent_count for connection in intact)
         return sent, read
 
+    def extend_timeout_s(self, timeout_s: float) -> float:
+        """Return the seconds to wait for a message, while the longest frame may travel over each link."""
+        return extend_timeout_s(timeout_s, self.neighbors.run.neighbor_load * len(self.connections) * self.size)
+
     def begin_close(self, graceful: bool) -> float:
         """Stop announcing broken links; return the time of `monotonic` until which to wait for close frames."""
         self._is_closing.set()
-        return monotonic() + (self.neighbors.run.timeout_s if graceful else FAILED_CLOSE_TIMEOUT_S)
+        return monotonic() + (
+            self.extend_timeout_s(self.neighbors.run.timeout_s) if graceful else FAILED_CLOSE_TIMEOUT_S
+        )
 
     def join(self, deadline: float) -> None:
         """Wait until all threads have ended, or the deadline, a time of `monotonic`, has passed."""

@@ -54,6 +54,11 @@ class _Posted:
     finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor
     links: dict[int, Link] = field(default_factory=dict)  # by neighbor; a link that is replaced since is not waited for
 
+    @property
+    def nbytes(self) -> int:
+        """The most bytes that the exchange carries in one direction, over all its links."""
+        return self.header.frame_bytes * len(self.finishers)
+
 
 def _find_body(payload: Payload) -> Tensor | None:
     """Return a long payload as bytes, if it lies in main memory as it would in a frame; otherwise None."""
@@ -83,6 +88,7 @@ class Exchanges:
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
+        self._posted_bytes = 0  # of those exchanges, which share the links and the uplink
         self.is_used = False  # whether the run has had an exchange
         self._sent: list[_Outgoing] = []  # frames of this round's finished exchanges
         self._received_frames: list[tuple[Link, Tensor]] = []  # whose payloads the step may still read
@@ -137,6 +143,7 @@ class Exchanges:
             LostNeighborError: a neighbor is gone.
             RuntimeError: the payloads differ in shape or dtype, or the node has no link to a receiver or source.
         """
+        self._watch.limit_lead()
         ticket = Ticket()
         self.is_used = True
         self._overlaps = overlapped
@@ -155,6 +162,7 @@ class Exchanges:
             raise RuntimeError(
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
             )
+        self._posted_bytes += posted.nbytes
         self._bytes_sent[self._node] += len(messages.to) * posted.header.frame_bytes
         self._sequence += 1
         return ticket
@@ -210,7 +218,7 @@ class Exchanges:
             return ticket.received
         posted = self._posted[ticket]  # kept if a neighbor is lost: other frames may still be in flight
         began = monotonic()
-        deadline = began + self._run.allowed_s(posted.header.frame_bytes * len(posted.finishers))
+        deadline = began + self._run.allowed_s(self._posted_bytes)
         received = {}
         refused = {}
         awaited = [j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]]
@@ -229,6 +237,7 @@ class Exchanges:
             self._neighbors.refuse(refused, others=len(received))
         self._check_untouched(posted)
         del self._posted[ticket]
+        self._posted_bytes -= posted.nbytes
         self._sent += posted.outgoing
         return received
 
@@ -346,18 +355,11 @@ class Exchanges:
         self._pinned_memory.pin(frame, like)
         return self._pinned_memory.move_to_devices(payload, like)
 
-    def synchronize(self) -> None:
-        """Wait until all collected exchanges are complete and checked.
-
-        Raises:
-            LostNeighborError: a neighbor did not answer in time, or sent another message.
-        """
-        operation = Operation("evaluation", monotonic(), 0)
+    def check_arrived_headers(self) -> None:
+        """Check the headers that links on a GPU's stream have left for later; raises LostNeighborError."""
         for neighbor, link in self.links.items():
             try:
-                link.synchronize(operation.began + self._run.timeout_s - monotonic())
-            except BrokenLinkError as error:
-                self._neighbors.lose(neighbor, str(error), operation)
+                link.check_arrived_headers()
             except FrameError as error:
                 self._neighbors.refuse({neighbor: str(error)})
 

@@ -111,7 +111,7 @@ class NodeMessages:
         began = monotonic()
         header = self._channel.build_header(self._neighbors.round, connection.sent_count, kind, effect.payload)
         try:
-            self._send_frame(connection, header, effect.payload, self._timeout_s)
+            self._send_frame(connection, header, effect.payload, self._channel.extend_timeout_s(self._timeout_s))
         except BrokenLinkError as error:
             if self._neighbors.run.survive:
                 return  # the link's reader finds the fault too, after the neighbor's last message
@@ -164,7 +164,7 @@ class NodeMessages:
         self.end_round()
         operation = Operation("Receive", monotonic())
         until = operation.began + (patience_s if effect.wait else 0.0)  # when to return None
-        max_wait_s = self._timeout_s if timeout_s is None else timeout_s
+        max_wait_s = self._channel.extend_timeout_s(self._timeout_s if timeout_s is None else timeout_s)
         deadline = operation.began + max_wait_s if until == inf else inf  # when to raise
         while (pending := self._pop_due()) is None:
             # A node that waits until a given time may then act on its last message. It is idle only after that.
@@ -179,7 +179,7 @@ class NodeMessages:
                 return None
             if monotonic() >= deadline:
                 raise LostNeighborError(
-                    f"node {self._node} waited {self._timeout_s:.1f} s for a message from any of its neighbors in "
+                    f"node {self._node} waited {max_wait_s:.1f} s for a message from any of its neighbors in "
                     f"round {self._neighbors.round} (Receive, {self._neighbors.describe_links()}); raise "
                     "transport.timeout_s if a round takes longer"
                 )

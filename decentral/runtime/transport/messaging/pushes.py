@@ -133,7 +133,7 @@ class Pushes:
         pause_s, max_pause_s = POLL_INTERVALS_S if self.windows else (RECHECK_INTERVAL_S, RECHECK_INTERVAL_S)
         began = monotonic()
         lost_before = len(self._neighbors.lost)
-        max_wait_s = self._timeout_s if timeout_s is None else timeout_s
+        max_wait_s = self._channel.extend_timeout_s(self._timeout_s if timeout_s is None else timeout_s)
         while True:
             # Looked up before reading, so that the neighbors' last pushes are read before the error below.
             all_left = not any(connection.is_open for connection in self._channel.connections.values())
@@ -198,7 +198,8 @@ class Pushes:
         for connection in self._channel.connections.values():
             if not connection.is_open:
                 # A sender thread reports NO_ANSWER after it has waited for the whole timeout.
-                waited_s = self._timeout_s if str(connection.fault) == NO_ANSWER else 0.0
+                is_overdue = str(connection.fault) == NO_ANSWER
+                waited_s = self._channel.extend_timeout_s(self._timeout_s) if is_overdue else 0.0
                 self._channel.handle_end(connection, Operation(kind, monotonic() - waited_s))
 
     def _update_outboxes(self) -> None:
