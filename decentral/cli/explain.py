@@ -123,10 +123,10 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
     from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
     from decentral.experiment.setup.participation import describe_participation
-    from decentral.runtime.transport.gpu.devices import NCCL_LINK_BYTES
+    from decentral.runtime.transport.gpu.devices import COMMUNICATOR_BYTES
     from decentral.topology.analysis.summary import analyze_topology
 
-    links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)
+    has_nccl = prepared.plan.has_nccl_links(transport, prepared.task.device_name)
     memories = [memory_bytes(prepared, node) for node in prepared.busiest_nodes]
     traffic = prepared.algorithm.describe_traffic(prepared.nodes) or None
     return {
@@ -136,7 +136,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
         else {"name": prepared.experiment_topology.name} | analyze_topology(prepared.experiment_topology).as_dict(),
         "bytes_per_round_busiest_node": max(bytes_per_round(prepared, node) for node in prepared.busiest_nodes),
         "memory_bytes_busiest_node": max(memories, key=lambda memory: sum(memory.values()))
-        | ({"NCCL": links * NCCL_LINK_BYTES} if links else {}),
+        | ({"NCCL": COMMUNICATOR_BYTES} if has_nccl else {}),
         "control": None if prepared.is_asynchronous else traffic,
         "free_run": traffic if prepared.is_asynchronous else None,
         "participation": describe_participation(prepared.algorithm, prepared.topology),

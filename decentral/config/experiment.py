@@ -29,10 +29,10 @@ class Transport(Section):
     """Transport of messages, over one link per edge of the graph."""
 
     name: TransportName = "auto"
-    """auto chooses for each edge: NCCL between different GPUs, shared memory on one host, MPI under mpirun, and
-    otherwise gloo. All-reduce and DDP use NCCL or shared memory if all ranks can, and otherwise gloo. tcp is encrypted,
-    and needs one port on each host. It takes the place of gloo with `survive`, and under auto for asynchronous
-    methods."""
+    """auto chooses for each edge: NCCL between ranks with a GPU of their own, shared memory on one host, MPI under
+    mpirun, and otherwise gloo. All-reduce and DDP use NCCL or shared memory if all ranks can, and otherwise gloo. tcp
+    is encrypted, and needs one port on each host. It takes the place of gloo with `survive`, and under auto for
+    asynchronous methods."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
     """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4); each 10 MB under way
     add a second, and the time counts from the end of the previous transfer."""

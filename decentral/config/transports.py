@@ -15,7 +15,7 @@ class TransportEntry(NamedTuple):
     Attributes:
         opener: `module:function` of an `Opener`, which `runtime/transport/connect.py` describes. None if the transport
             refuses the edges that are left.
-        uses_nccl: whether NCCL links neighbors that compute on different GPUs.
+        uses_nccl: whether NCCL links neighbors that have a GPU of their own.
         uses_shared_memory: whether shared memory links neighbors on the same host.
     """
 

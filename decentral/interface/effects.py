@@ -152,6 +152,8 @@ class Post(Effect[Ticket]):
     """Start an exchange without waiting for it, to overlap communication with computation."""
 
     messages: ExchangeMessages
+    # Whether another Post follows at once, with which NCCL then sends this one. All nodes must group their posts alike.
+    has_more: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -42,6 +42,20 @@ def gossip() -> None:
     assert decentral.neighbors(device=own.device).mix(own).item() == 0.5
 
 
+def receive_late() -> None:
+    decentral.init("nccl", timeout_s=60)
+    choose_gpu()
+    own = torch.ones(2, device="cuda")
+    dist.all_reduce(own)
+    if decentral.rank() == 0:
+        dist.batch_isend_irecv([dist.P2POp(dist.isend, own, 1)])
+        Path("sent").touch()
+    else:
+        time.sleep(0.5)
+        assert not Path("sent").exists()
+        dist.batch_isend_irecv([dist.P2POp(dist.irecv, own, 0)])
+
+
 def stream_beside_a_graph() -> None:
     decentral.init(timeout_s=60)
     choose_gpu()

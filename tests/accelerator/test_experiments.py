@@ -56,6 +56,28 @@ def test_each_family_trains_under_each_launcher(
     torch.testing.assert_close(real, simulated, rtol=0, atol=0 if IS_ON_STAND_IN else 1e-4)
 
 
+@pytest.mark.timeout(900)
+def test_each_rank_has_one_communicator_for_its_links_and_sends_only_to_neighbors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each edge had a communicator. On the stand-in, 16 nodes stream on a hypercube, with a delay."""
+    nodes = 16 if IS_ON_STAND_IN else count_ranks(4) // 2 * 2
+    if IS_ON_STAND_IN:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(nodes))))
+    algorithm = {"name": "streaming", "schedule": {"pass_steps": 8, "delay": 2}}
+    experiment = build_experiment(algorithm, nodes) | {"topology": "hypercube", "rounds": 12}
+    transport = {"name": "nccl", "timeout_s": 600, "connect_timeout_s": 600}
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump(experiment | {"transport": transport}))
+    assert "(NCCL)" in run_job("-m decentral train run.yaml --out real", nodes, tmp_path)
+    real = read_models(decentral.RunResult(tmp_path / "real"), nodes)
+    simulated = read_models(decentral.simulate(experiment, out=tmp_path / "simulated"), nodes)
+    torch.testing.assert_close(real, simulated, rtol=0, atol=1e-4)
+    if IS_ON_STAND_IN:
+        assert sorted(record.gpu for record in read_records("link")) == list(range(nodes))
+        edges = {(i, j) for i in range(nodes) for j in range(nodes) if (i ^ j).bit_count() == 1}
+        assert {(record.gpu, record.subject) for record in read_records("send")} == edges
+
+
 @pytest.mark.parametrize("way", FURTHER_WAYS)
 def test_ranks_have_the_models_of_the_simulator(way: str, tmp_path: Path) -> None:
     experiment = build_experiment(FURTHER_WAYS[way], 2)

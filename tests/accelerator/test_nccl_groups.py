@@ -2,6 +2,7 @@
 
 import os
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.media import nccl
 from decentral.runtime.transport.media.process_group_links import StreamGroup, close_group
+from tests.accelerator.jobs import run_job
 from tests.accelerator.stand_in.records import read_records, stall
 
 pytestmark = pytest.mark.stand_in
@@ -30,6 +32,11 @@ def test_a_group_is_made_outside_the_registry_and_connected_at_once() -> None:
     assert not dist.is_initialized()
     group.allreduce([torch.ones(2, device=GPU)]).wait()
     close_group(group, broken=False)
+
+
+def test_the_stand_in_completes_a_send_only_with_its_receive(tmp_path: Path) -> None:
+    """Otherwise ranks whose groups wait for each other in a cycle would pass."""
+    run_job("-m tests.accelerator.script_cases receive_late", 2, tmp_path)
 
 
 def test_torchs_watchdog_leaves_an_overdue_transfer_to_us() -> None:

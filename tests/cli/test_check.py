@@ -278,16 +278,7 @@ def test_a_model_whose_outputs_do_not_fit_the_classes(decentral: Command, small:
     assert (good.code, good.json["parameters"]) == (0, 650)
 
 
-def test_a_graph_with_too_many_links_between_gpus_is_refused(decentral: Command, small: Path) -> None:
-    dense = ("-s", "nodes=64", "-s", "topology=complete", "-s", "partition=iid", "-s", "baselines=[]")
-    result = decentral("explain", str(small), *dense, "-s", "device=cuda")
-    assert result.code == 2
-    assert "found 63 neighbors of a node on a GPU; NCCL takes 400.0 MB of its memory for each" in result.line
-    assert decentral("explain", str(small), *dense).code == 0
-
-
 def test_the_memory_of_links_between_gpus_is_counted(decentral: Command, small: Path) -> None:
     documents = [decentral("explain", str(small), "--json", *more).json for more in ([], ["-s", "device=cuda"])]
     memory = [document["methods"][0]["memory_bytes_busiest_node"] for document in documents]
-    degree = documents[0]["methods"][0]["topology"]["degree_max"]
-    assert memory[1] == memory[0] | {"NCCL": degree * 400_000_000}
+    assert memory[1] == memory[0] | {"NCCL": 400_000_000}

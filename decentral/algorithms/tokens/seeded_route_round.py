@@ -7,7 +7,7 @@ A round is divided into slots; slot v ends with the hops after each token's v-th
 its slot, in order of the tokens' numbers; then all nodes exchange the tokens that hop. An exchange carries at most one
 token along each direction of an edge; if two tokens take the same one, another exchange follows. All nodes begin every
 exchange of a round, even if they have no part in it, which costs nothing on any link: so both ends of a link number its
-exchanges alike. These numbers, and the colors within each, order all operations of all links, so there is no deadlock.
+exchanges alike. These numbers order all operations of all links, so there is no deadlock.
 
 What a node does depends on the routes, never on timing: all drivers give the same bits, with any number of tokens and
 visits. With one token, or one visit in a round, they are the bits of `token_round`.

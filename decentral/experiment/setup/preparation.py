@@ -433,7 +433,7 @@ def prepare_main_method(
 
 def check_transport_support(prepared: PreparedRun, transport: Transport | None = None) -> None:
     """Raise ConfigError unless a method can run on real processes, with a transport, by default the experiment's."""
-    prepared.plan.check_transport(transport or prepared.experiment.transport, prepared.task.device_name)
+    prepared.plan.check_transport(transport or prepared.experiment.transport)
     check_node_ranks(prepared.experiment, prepared.algorithm, prepared.method.algorithm.name, prepared.task)
 
 

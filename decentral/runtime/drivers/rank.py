@@ -226,8 +226,8 @@ class RankDriver(Driver):
                 if received and self._run.lead is not None:
                     self._run.lead.rounds = 0
                 return received
-            case Post(messages=messages):
-                return self._exchanges.post(messages, overlapped=True)
+            case Post(messages=messages, has_more=has_more):
+                return self._exchanges.post(messages, overlapped=True, has_more=has_more)
             case Collect(ticket=ticket):
                 return self._exchanges.collect(ticket, "Collect")
             case AllReduce():

@@ -54,7 +54,6 @@ class TracedLink(Link):
         self._round = timeline.round
         began = perf_counter_ns()
         finish = self._link.start_exchange(outgoing, incoming, overlapped)
-        self.last_transfer = self._link.last_transfer
         if outgoing is not None:
             ended = perf_counter_ns()
             self._total_bytes += outgoing.numel()

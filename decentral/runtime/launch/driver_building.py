@@ -31,7 +31,6 @@ from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.neighbors import Neighbors
 from decentral.runtime.transport.store.operations import is_first_to_ask
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
-from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
 
 if TYPE_CHECKING:
@@ -120,15 +119,7 @@ class _PlainBuilder:
             return Links()
         world = self.world if has_exchanges else replace(self.world, backend=None)
         connector = world.build_connector(self.epoch, largest, pushed)
-        neighbors = self.topology.neighbors(world.rank)
-        if world.backend is None:  # only NCCL links need an order of edges, and coloring a large graph takes long
-            return connector.connect(neighbors)
-        colors = {}  # of the edge to each neighbor
-        for color, edges in enumerate(split_into_matchings(self.topology.graph)):
-            for i, j in edges:
-                if world.rank in (i, j):
-                    colors[j if i == world.rank else i] = color
-        return connector.connect(neighbors, colors)
+        return connector.connect(self.topology.neighbors(world.rank))
 
     def build(self, run: RunInfo, links: Links, watch: TransferWatch) -> RankDriver:
         """Build the driver over the links that `connect` has made."""

@@ -432,7 +432,7 @@ class World:
             make_mpi_link=make_mpi_link,
             largest=largest,
             backend=self.backend,
-            transfer_timeout_s=transport.timeout_s,
+            nodes=self.size,
             pinned=self.compute_device.type == "cuda",
             port=self.port if self.links_by_tcp else None,
             address="" if self.one_machine else (self.address or socket.gethostname()),

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 
 import torch
-from rich.filesize import decimal
 from torch import Tensor
 
 from decentral.config import KeyPath, Transport
@@ -28,7 +27,6 @@ from decentral.runtime.planning.method_loading import bind_to_graph, check_optim
 from decentral.runtime.planning.method_trial import try_method
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
-from decentral.runtime.transport.gpu.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
 from decentral.topology.mixing import Row
 from decentral.topology.schedule import CACHED_MATRICES
 from decentral.topology.topology import Topology
@@ -120,18 +118,16 @@ class NodePlan:
         plan = replace(self, topology=self.topology and replace(self.topology, participation=None))
         try_method(self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given)
 
-    def count_nccl_links(self, transport: Transport, device_name: str) -> int:
-        """Return the largest number of links between GPUs that a node may have; 0 if the run uses none."""
+    def has_nccl_links(self, transport: Transport, device_name: str) -> bool:
+        """Whether nodes on a device would have a communicator of NCCL for their links."""
         is_on_gpus = device_name.startswith("cuda") and transport.name in ("auto", "nccl")
-        if not is_on_gpus or transport.survive or self.topology is None or not self.has_nccl_exchanges(transport):
-            return 0
-        return max(len(self.topology.neighbors(node)) for node in range(self.nodes))
+        return is_on_gpus and not transport.survive and self.topology is not None and self.has_nccl_exchanges(transport)
 
-    def check_transport(self, transport: Transport, device_name: str) -> None:
-        """Check that real processes on a device can use a transport; simulated nodes need not.
+    def check_transport(self, transport: Transport) -> None:
+        """Check that real processes can use a transport; simulated nodes need not.
 
         Raises:
-            ConfigError: the transport is NCCL and cannot carry the messages, or nodes have too many neighbors for it.
+            ConfigError: the transport is NCCL and cannot carry the messages.
         """
         if self.is_asynchronous and transport.name == "nccl":
             problem = "NCCL's links need both ends at once, and its nodes do not wait; use transport: gloo, or auto"
@@ -141,12 +137,6 @@ class NodePlan:
                 f"{self.keys.name} waits for a message of any neighbor, and NCCL receives only from a named one; use "
                 "transport: auto, or route: seeded in `algorithm:`",
                 (*transport.path, "name"),
-            )
-        if (degree := self.count_nccl_links(transport, device_name)) > MAX_NCCL_LINKS:
-            raise ConfigError(
-                f"found {degree} neighbors of a node on a GPU; NCCL takes {decimal(NCCL_LINK_BYTES)} of its memory for "
-                f"each, so at most {MAX_NCCL_LINKS} are accepted: choose a sparser graph, or transport: gloo",
-                self.keys.topology or None,
             )
 
     def estimate_frame_bytes(self, x: Tensor) -> int:

@@ -1,10 +1,11 @@
 """Connects a node to its neighbors at the start of a run, and chooses the kind of link for each edge.
 
 `World.build_connector` builds a `Connector`, which follows the transport's line in `config/transports.py`: NCCL between
-different GPUs, then shared memory within the host, then the transport's opener for the neighbors that are left. The two
-ends of an edge find each other through the job's key-value store.
+nodes that have a GPU of their own, then shared memory within the host, then the transport's opener for the neighbors
+that are left. The two ends of an edge find each other through the job's key-value store.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -17,13 +18,13 @@ from typing import Any, NamedTuple
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config.transports import TRANSPORTS
-from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
+from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.transport.authentication import authenticate, read_secret
 from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
 from decentral.runtime.transport.media.gloo import GlooLink
-from decentral.runtime.transport.media.process_group_links import Backend, ProcessGroupLink, StreamFramePool
+from decentral.runtime.transport.media.process_group_links import Backend, Communicator, ProcessGroupLink
 from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,
     LocalListener,
@@ -52,10 +53,11 @@ does not answer by then, the opener raises `connector.build_error(neighbor, erro
 
 
 class LinkGroup(NamedTuple):
-    """Links of one node that send from the same frame pool, in the order in which an exchange starts them."""
+    """Links of one node that send from the same frame pool."""
 
     links: dict[int, Link]
     frame_pool: FramePool
+    communicator: Communicator | None = None  # launches the links' exchanges, if they are NCCL's
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ class Links:
         for link_group in self.groups:
             for link in link_group.links.values():
                 link.close()
+            if link_group.communicator is not None:
+                link_group.communicator.close()
             link_group.frame_pool.close()
 
 
@@ -95,6 +99,12 @@ def count_seconds_left(deadline: float) -> float:
 def describe_memory(backend: Backend | None, node: int) -> str:
     """Name the memory in which a node computes: its GPU, or MAIN_MEMORY. NCCL links only nodes on different GPUs."""
     return MAIN_MEMORY if backend is None else backend.memory_id or f"node {node}"
+
+
+def describe_any(nodes: Iterable[int]) -> str:
+    """Name the nodes of which one has failed, as `node 1` or `node 1, 3 or 5`; NCCL does not tell which."""
+    *others, last = sorted(nodes)
+    return f"node {', '.join(map(str, others))} or {last}" if others else f"node {last}"
 
 
 def separate_hosts_error(node: int, other: int) -> MissingEnvironmentError:
@@ -117,30 +127,21 @@ class Connector:
     make_mpi_link: MakeLink | None = None  # None in a process without MPI
     largest: int = 0  # bytes of the largest frame expected, for links that post receives ahead; 0 to post none
     backend: Backend | None = None  # NCCL, or a stand-in for it; None if the node cannot use NCCL
-    transfer_timeout_s: float = 30.0  # for one exchange over NCCL
+    nodes: int = 0  # of the run; with a backend, all of them call `connect` together
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
     port: Port | None = None  # if given, encrypted TCP through this port replaces the transport's opener
     address: str = ""  # of this host, for error messages
     pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # slows a link down, in an emulated network
     is_bulk: bool = True  # whether links over TCP carry so much that they may need several connections
 
-    def connect(self, neighbors: Iterable[int], colors: Mapping[int, int] | None = None) -> Links:
+    def connect(self, neighbors: Iterable[int]) -> Links:
         """Connect to each neighbor.
-
-        Args:
-            colors: by neighbor, the color of the edge in an edge coloring of the whole graph. Without colors, edges are
-                used in ascending order, which is equally safe but slower.
 
         Raises:
             LostNeighborError: a neighbor did not answer in time.
             MissingEnvironmentError: the transport cannot reach a neighbor.
         """
-
-        def color_and_edge(neighbor: int) -> tuple[int, list[int]]:
-            return (colors or {}).get(neighbor, 0), sorted((self.node, neighbor))
-
-        # Every node takes its edges in the same global order, so no two can wait for each other.
-        ordered = sorted(neighbors, key=color_and_edge)
+        ordered = sorted(neighbors)  # one order of edges for all nodes, so no two can wait for each other
         deadline = monotonic() + self.timeout_s
         gpu_group = self._connect_between_gpus(ordered, deadline)
         link_groups = [] if gpu_group is None else [gpu_group]
@@ -158,41 +159,44 @@ class Connector:
         return SharedFramePool(f"decentral-node-{self.node}") if shared else FramePool(self.pinned)
 
     def _connect_between_gpus(self, neighbors: Sequence[int], deadline: float) -> LinkGroup | None:
-        """Link by NCCL, in the given order, the neighbors that compute on other GPUs; None if there are none."""
+        """Join the communicator of the nodes with a GPU of their own, and link the neighbors in it; None if outside."""
         if not TRANSPORTS[self.transport].uses_nccl:
             return None
-        our_memory = describe_memory(self.backend, self.node)
-        self.store.set(f"memory/{self.node}", our_memory)  # also without a GPU: neighbors may have one
+        self.store.set(f"memory/{self.node}", describe_memory(self.backend, self.node))  # others may have a GPU
         if self.backend is None:
             return None
-        memories = {other: self.read_key(f"memory/{other}", other, deadline) for other in neighbors}
-        unreachable = [other for other, memory in memories.items() if memory in (our_memory, MAIN_MEMORY)]
-        if unreachable and self.transport == "nccl":
-            other = unreachable[0]
-            if memories[other] == MAIN_MEMORY:
-                reason = f"node {other} computes on the CPU"
-            else:
-                reason = f"nodes {self.node} and {other} share the GPU {our_memory}, which NCCL refuses"
-            raise MissingEnvironmentError(f"transport: nccl, but {reason}; use auto, which links them through the host")
-        links: dict[int, Link] = {}
+        members = self._list_gpu_owners(deadline)
+        if self.node not in members or len(members) == 1:
+            return None
+        linked = sorted({*neighbors} & {*members})
+        communicator = None
         try:
-            for neighbor in neighbors:
-                if neighbor not in unreachable:
-                    links[neighbor] = self._connect_process_group(neighbor, self.backend, deadline)
-        except DecentralError:
-            for link in links.values():
-                link.close()
-            raise
-        return LinkGroup(links, StreamFramePool(self.backend.stream)) if links else None
-
-    def _connect_process_group(self, neighbor: int, backend: Backend, deadline: float) -> ProcessGroupLink:
-        low, high = sorted((self.node, neighbor))
-        edge = PrefixStore(f"colored/{low}-{high}", self.store)
-        rank_in_pair = int(self.node == high)
-        try:
-            return ProcessGroupLink(backend, edge, rank_in_pair, count_seconds_left(deadline), self.transfer_timeout_s)
+            store = PrefixStore("communicator", self.store)
+            communicator = Communicator(self.backend, store, self.node, members, count_seconds_left(deadline))
+            communicator.shake_hands(linked, count_seconds_left(deadline))
         except (RuntimeError, BrokenLinkError) as error:
-            raise self.build_error(neighbor, error) from error
+            if communicator is None:
+                raise self._build_error("all nodes on GPUs", error) from error
+            communicator.close()
+            raise self._build_error(describe_any(linked), error) from error
+        links: dict[int, Link] = {neighbor: ProcessGroupLink(communicator, neighbor) for neighbor in linked}
+        return LinkGroup(links, communicator.frame_pool, communicator)
+
+    def _list_gpu_owners(self, deadline: float) -> list[int]:
+        """Return the nodes that have a GPU of their own; under `transport: nccl`, raise unless those are all."""
+        memories = [self.read_key(f"memory/{node}", node, deadline) for node in range(self.nodes)]
+        users = Counter(memories)
+        others = [node for node, memory in enumerate(memories) if memory == MAIN_MEMORY or users[memory] > 1]
+        if others and self.transport == "nccl":
+            first = others[0]
+            memory = memories[first]
+            if memory == MAIN_MEMORY:
+                reason = f"node {first} computes on the CPU"
+            else:
+                second = memories.index(memory, first + 1)
+                reason = f"nodes {first} and {second} share the GPU {memory}, which NCCL refuses"
+            raise MissingEnvironmentError(f"transport: nccl, but {reason}; use auto, which links them through the host")
+        return sorted({*range(self.nodes)} - {*others})
 
     def _connect_through_main_memory(self, neighbors: Sequence[int], deadline: float) -> LinkGroup:
         """Link neighbors by shared memory where the transport allows it, and the others by its opener."""
@@ -286,7 +290,10 @@ class Connector:
 
     def build_error(self, neighbor: int, error: Exception) -> LostNeighborError:
         """Return the error for a neighbor to which this node could not connect in time."""
+        return self._build_error(f"node {neighbor}", error)
+
+    def _build_error(self, whom: str, error: Exception) -> LostNeighborError:
         return LostNeighborError(
-            f"node {self.node} could not connect to node {neighbor} within {self.timeout_s:g} s "
+            f"node {self.node} could not connect to {whom} within {self.timeout_s:g} s "
             f"({describe_error(error)}); check that its process started, or raise transport.connect_timeout_s"
         )

@@ -1,4 +1,4 @@
-"""Links carry frames between two neighbors. Each edge of the graph has its own link, so a fault affects only one edge.
+"""Links carry frames between two neighbors. Each edge of the graph has its own link.
 
 A frame is a header and a payload in one tensor of bytes (see `frames.py`). An outgoing frame comes from the node's
 `FramePool`. A received frame belongs to its link, and the node gives it back by `Link.release`. The subclasses of
@@ -14,7 +14,6 @@ from torch import Tensor
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, payload_views, write_frame
 from decentral.runtime.transport.gpu.devices import allocate_frame
-from decentral.runtime.transport.gpu.transfer_watch import Transfer
 from decentral.runtime.transport.link_errors import ALTERED as ALTERED
 from decentral.runtime.transport.link_errors import CLOSED as CLOSED
 from decentral.runtime.transport.link_errors import NO_ANSWER as NO_ANSWER
@@ -90,8 +89,6 @@ class Link(ABC):
     """Whether `send` also takes frames that do not come from the node's frame pool."""
     sends_parts: bool = False
     """Whether the link has `start_exchange_of_parts`."""
-    last_transfer: Transfer | None = None
-    """The transfer of the latest exchange, if the link performs exchanges on a GPU's stream."""
 
     @property
     def supports_pushes(self) -> bool:

@@ -4,7 +4,7 @@ Exchanges, messages, pushes and responses all report broken links and wrong fram
 Its subclass `SurvivingNeighbors` goes on instead, and fills in the methods that are empty here.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from time import monotonic
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import Payload
-from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.connect import Links, describe_any
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.links import NO_ANSWER, Finish, Link
 
@@ -63,10 +63,14 @@ class Neighbors:
 
     def build_error(self, neighbor: int, reason: str, operation: Operation) -> LostNeighborError:
         """Return the error with which a broken link ends the run."""
+        return self.build_group_error((neighbor,), reason, operation)
+
+    def build_group_error(self, neighbors: Collection[int], reason: str, operation: Operation) -> LostNeighborError:
+        """Return the error for links of one transport that have failed together."""
         size = "" if operation.nbytes is None else f"{decimal(operation.nbytes)}, "
-        details = f"({operation.name}, {size}{self.links[neighbor].name})"
+        details = f"({operation.name}, {size}{self.links[min(neighbors)].name})"
         waited_s = monotonic() - operation.began
-        where = f"node {neighbor} in round {self.round}"
+        where = f"{describe_any(neighbors)} in round {self.round}"
         if reason == NO_ANSWER:
             return LostNeighborError(f"node {self.run.node} waited {waited_s:.1f} s for {where} {details}")
         return LostNeighborError(f"node {self.run.node} lost {where} after {waited_s:.1f} s: {reason} {details}")

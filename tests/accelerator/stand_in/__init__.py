@@ -11,5 +11,5 @@ site/sitecustomize.py   loads the library before torch, and the kernels after it
 site/cuda_kernels.py    computes each CUDA kernel of torch by its kernel for the CPU
 records.py              what tests can ask: contexts, communicators, page locks, launches, copies and waits
 
-There are eight GPUs, of which CUDA_VISIBLE_DEVICES chooses as usual. Without it, the first four are visible.
+There are 16 GPUs, of which CUDA_VISIBLE_DEVICES chooses as usual. Without it, the first four are visible.
 """

@@ -1,5 +1,7 @@
-// NCCL without a GPU. The ranks of a communicator are connected by Unix sockets. A send never waits for its receive,
-// and every other call returns when it is complete. As NCCL does, it refuses two ranks on one GPU.
+// NCCL without a GPU. The ranks of a communicator are connected by Unix sockets. Each call, or group of calls,
+// returns when it is complete, and a send is complete only once its receive has begun. So ranks hang unless their
+// groups, in all communicators, have one order. Two ranks' sends and receives are matched in their order, and must
+// agree in size. As NCCL does, it refuses two ranks on one GPU.
 #include <nccl.h>
 #include <sys/socket.h>
 #include <sys/un.h>
@@ -8,6 +10,7 @@
 #include <algorithm>
 #include <atomic>
 #include <condition_variable>
+#include <cstdlib>
 #include <cstring>
 #include <deque>
 #include <functional>
@@ -24,7 +27,7 @@
 using Bytes = std::string;
 using Operation = std::function<void()>;
 
-enum Channel { COLLECTIVE, TRANSFER };
+enum Channel { COLLECTIVE, TRANSFER, READY };  // READY carries the size of each receive that has begun
 
 struct Failure {
   ncclResult_t code;
@@ -41,7 +44,8 @@ struct ncclComm {
   struct Peer {
     int socket = -1;
     bool has_ended = false;
-    std::deque<Bytes> inbox[2];  // by channel
+    bool has_got_data = false;
+    std::deque<Bytes> inbox[3];  // by channel
   };
 
   const std::string name;
@@ -52,6 +56,7 @@ struct ncclComm {
   std::vector<double> factors;  // of the operations that ncclRedOpCreatePreMulSum has made
   int split_count = 0;
   bool is_used = false;
+  std::vector<int> gpus;  // by rank
   std::mutex mutex;
   std::condition_variable changed;
 
@@ -87,7 +92,7 @@ struct ncclComm {
     for (int member = 0; member < size; member++) {
       if (member != rank) std::thread(&ncclComm::fill_inbox, this, member).detach();
     }
-    auto gpus = gather(&gpu, sizeof gpu);
+    for (const Bytes& part : gather(&gpu, sizeof gpu)) gpus.push_back(*reinterpret_cast<const int*>(part.data()));
     if (std::set(gpus.begin(), gpus.end()).size() < gpus.size()) throw Failure{ncclInvalidUsage, "Duplicate GPU detected"};
   }
 
@@ -158,6 +163,12 @@ struct ncclComm {
     return to_host(buffer);
   }
 
+  // Records the first send to each rank, and that of the whole communicator.
+  void note_send(int member) {
+    if (std::ranges::none_of(peers, &Peer::has_got_data)) record("link", gpu, this);
+    if (!std::exchange(peers[member].has_got_data, true)) record("send", gpu, reinterpret_cast<void*>(intptr_t{gpus[member]}));
+  }
+
   void store(void* buffer, const Bytes& content) { content.copy(open_buffer(buffer, content.size()), content.size()); }
 
   ncclResult_t disconnect() {
@@ -175,7 +186,16 @@ thread_local std::vector<Operation> grouped;
 thread_local bool is_group_empty = true;
 std::atomic<long> fused_count = 0;  // operations that follow another in their group
 
-void count_operation() {
+// NCCL reads its variable once, at its first operation. Without it, two communicators of a process may deadlock.
+void check_launch_order(ncclComm_t comm) {
+  static const char* setting = getenv("NCCL_LAUNCH_ORDER_IMPLICIT");
+  static const bool is_ordered = setting && atoi(setting);
+  static const ncclComm_t first = comm;
+  if (!is_ordered && comm != first) record("unordered", comm->gpu, comm);
+}
+
+void count_operation(ncclComm_t comm) {
+  check_launch_order(comm);
   stand_in_add_launch();
   if (group_depth && !std::exchange(is_group_empty, false)) fused_count++;
 }
@@ -190,8 +210,8 @@ ncclResult_t run_now(const Operation& operation) {
   }
 }
 
-ncclResult_t run_with_group(const Operation& operation) {
-  count_operation();
+ncclResult_t run_with_group(ncclComm_t comm, const Operation& operation) {
+  count_operation(comm);
   if (!group_depth) return run_now(operation);
   grouped.push_back(operation);
   return ncclSuccess;
@@ -230,7 +250,7 @@ Number combine(Number first, Number second, ncclRedOp_t reduction) {
 // Reduces `count` numbers of each rank into `target`, unless that is null.
 ncclResult_t reduce(ncclComm_t comm, const void* source, void* target, size_t count, ncclDataType_t type,
                     ncclRedOp_t reduction, bool scatters) {
-  return run_with_group([=] {
+  return run_with_group(comm, [=] {
     size_t bytes = count_bytes(count, type);
     auto parts = comm->gather(comm->open_buffer(source, bytes), bytes, scatters ? bytes : 0);
     if (!target) return;
@@ -312,20 +332,31 @@ ncclResult_t ncclGroupEnd() {
 }
 
 ncclResult_t ncclSend(const void* source, size_t count, ncclDataType_t type, int member, ncclComm_t comm, cudaStream_t) {
-  count_operation();
-  return run_now([=] {
+  ncclResult_t result = run_now([=] {
     size_t bytes = count_bytes(count, type);
+    comm->note_send(member);
     comm->send(member, TRANSFER, comm->open_buffer(source, bytes), bytes);
+  });
+  if (result != ncclSuccess) return result;
+  return run_with_group(comm, [=] {
+    size_t room;
+    comm->receive(member, READY, sizeof room).copy(reinterpret_cast<char*>(&room), sizeof room);
+    if (room != count_bytes(count, type)) throw Failure{ncclInvalidUsage, "two ranks disagree on the size of a message"};
   });
 }
 
 ncclResult_t ncclRecv(void* target, size_t count, ncclDataType_t type, int member, ncclComm_t comm, cudaStream_t) {
-  return run_with_group([=] { comm->store(target, comm->receive(member, TRANSFER, count_bytes(count, type))); });
+  ncclResult_t result = run_now([=] {
+    size_t bytes = count_bytes(count, type);
+    comm->send(member, READY, &bytes, sizeof bytes);
+  });
+  if (result != ncclSuccess) return result;
+  return run_with_group(comm, [=] { comm->store(target, comm->receive(member, TRANSFER, count_bytes(count, type))); });
 }
 
 ncclResult_t ncclBroadcast(const void* source, void* target, size_t count, ncclDataType_t type, int root,
                            ncclComm_t comm, cudaStream_t) {
-  return run_with_group([=] {
+  return run_with_group(comm, [=] {
     size_t bytes = count_bytes(count, type);
     for (int member = 0; comm->rank == root && member < comm->size; member++) {
       comm->send(member, COLLECTIVE, comm->open_buffer(source, bytes), bytes);
@@ -340,7 +371,7 @@ ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root
 
 ncclResult_t ncclAllGather(const void* source, void* target, size_t count, ncclDataType_t type, ncclComm_t comm,
                            cudaStream_t) {
-  return run_with_group([=] {
+  return run_with_group(comm, [=] {
     size_t bytes = count_bytes(count, type);
     Bytes whole;
     for (const Bytes& part : comm->gather(comm->open_buffer(source, bytes), bytes)) whole += part;

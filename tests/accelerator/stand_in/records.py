@@ -18,7 +18,9 @@ class Record(NamedTuple):
 
     Attributes:
         event: "context"; "connect", "use" or "disconnect" of a communicator; "lock", "unlock" or "stale-lock" of pages.
-        subject: the address of that communicator, or of those pages.
+            "link" is a communicator's first send, "send" its first to some rank, and "unordered" an operation that
+            NCCL would not order after those of another communicator.
+        subject: the address of that communicator, or of those pages; for "send", the receiver's GPU.
     """
 
     event: str
@@ -47,6 +49,7 @@ def describe_faults() -> Iterator[str]:
     yield from (f"process {process} is on the GPUs {used}" for process, used in gpus.items() if len(used) > 1)
     yield from (f"unused: {record}" for record in list_communicators_without("use"))
     yield from (f"not closed: {record}" for record in list_communicators_without("disconnect"))
+    yield from (f"no NCCL_LAUNCH_ORDER_IMPLICIT: {record}" for record in {*read_records("unordered")})
     yield from (f"unmapped while locked: {record}" for record in read_records("stale-lock"))
 
 

@@ -23,7 +23,7 @@ bool stand_in_is_stalled = false;  // set by tests: no event that is recorded me
 
 namespace {
 
-constexpr int GPUS = 8;
+constexpr int GPUS = 16;
 constexpr int HOST = -1;
 constexpr size_t GPU_BYTES = size_t{80} << 30;
 
@@ -50,8 +50,10 @@ const std::vector<int>& list_visible_gpus() {
   static const auto* gpus = [] {
     const char* chosen = getenv("CUDA_VISIBLE_DEVICES");
     auto* numbers = new std::vector<int>;
-    for (const char* digit = chosen ? chosen : "0,1,2,3"; *digit && *digit != '-'; digit++) {
-      if (*digit >= '0' && *digit < '0' + GPUS) numbers->push_back(*digit - '0');
+    const char* rest = chosen ? chosen : "0,1,2,3";
+    for (int number, length; sscanf(rest, "%d%n", &number, &length) == 1 && number >= 0 && number < GPUS;) {
+      numbers->push_back(number);
+      rest += length + (rest[length] == ',');
     }
     return numbers;
   }();

@@ -26,7 +26,7 @@ _TESTED_APART = ("auto", "tcp", "mpi")
 
 WIRES = tuple("colored" if name == "nccl" else name for name in TRANSPORTS if name not in _TESTED_APART)
 """The transports over which every method must give the same bits as in lockstep; a new line of `TRANSPORTS` enters by
-itself. `colored` stands in for NCCL: the same links, over gloo groups that block."""
+itself. `colored` stands in for NCCL: the same links, over a gloo group that blocks."""
 
 
 def spread_over_wires(cases: Sequence[T]) -> list[tuple[T, str]]:

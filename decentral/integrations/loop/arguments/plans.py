@@ -165,7 +165,7 @@ class Planner:
                 seed=seed,
                 warns=self._world.speaks_for_job,
             )
-            plan.check_transport(transport, flat.x.device.type)
+            plan.check_transport(transport)
             plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
             run_trials(plan, flat, local)
         # Saved states describe the method as the user gave it, before it is bound to the graph.

@@ -9,10 +9,8 @@ from torch import Tensor
 from decentral.errors import MissingEnvironmentError
 
 CPU = torch.device("cpu")
-NCCL_LINK_BYTES = 400_000_000
-"""The approximate GPU memory that NCCL takes for one link."""
-MAX_NCCL_LINKS = 32
-"""The most NCCL links of a node; more would take the memory that the model needs."""
+COMMUNICATOR_BYTES = 400_000_000
+"""The approximate GPU memory of one communicator of NCCL, without its buffers for each further neighbor."""
 _SELECTED_BY_AUTO = ("cuda", "xpu")
 _RELAXED_CAPTURE = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 

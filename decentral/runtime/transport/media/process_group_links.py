@@ -1,10 +1,9 @@
-"""Links over two-rank process groups that are used in one global order of edges, so that NCCL cannot deadlock.
+"""Links between GPUs. All links of a run share one communicator of NCCL, in which only neighbors send to each other.
 
-Several communicators on one GPU need an order that all ranks agree on. The edges are colored so that those of one color
-are a matching, and every rank performs its exchanges color by color, all transfers over an edge as one operation: one
-direction, or both. Then no rank waits forever: consider the first unfinished operation in the order (exchange, color).
-Both ends of its edge know of it from their rows of the mixing matrix, and have finished everything before it. So both
-perform it, and it completes. The edges of one color run at once.
+A link only queues its send and its receive. `Communicator.launch` begins all that are queued as one group, whose
+transfers NCCL performs at once. A node's groups run one after the other, and all nodes launch their exchanges in the
+same order. So no node waits for ever: both ends of each transfer in the first unfinished group have finished all
+earlier groups, and so perform it.
 
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
 Headers are copied to the host after the transfer and checked when they have arrived, a round or two later, so a
@@ -12,8 +11,9 @@ refused frame may have been used by then. A `TransferWatch` keeps the deadlines.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from threading import Thread
 from typing import Any, NamedTuple
@@ -43,11 +43,11 @@ class Backend(NamedTuple):
     name: str
     make_group: MakeGroup
     stream: CommStream  # on which this node's transfers run
-    memory_id: str | None = None  # the UUID of this node's GPU; the two ends of an edge must have different ones
+    memory_id: str | None = None  # the UUID of this node's GPU; NCCL refuses two ranks on one GPU
 
 
 class StreamFramePool(FramePool):
-    """Outgoing frames in GPU memory, which are written on the stream that also sends them."""
+    """Frames in GPU memory, which are written on the stream that also sends them."""
 
     def __init__(self, stream: CommStream) -> None:
         super().__init__()
@@ -65,100 +65,150 @@ class StreamFramePool(FramePool):
                 view.copy_(tensor, non_blocking=True)
 
 
-class _Unchecked(NamedTuple):
-    """A collected exchange whose transfer may be unfinished, so that its header is not checked yet."""
+@dataclass(slots=True)
+class _Exchange:
+    """What one link sends and receives in one exchange."""
 
-    transfer: Transfer
-    header: tuple[Tensor, Header] | None  # received and expected header; None if no frame was received
+    neighbor: int
+    outgoing: Tensor | None
+    incoming: Tensor | None
+    header: Tensor | None = None  # on the host, where the incoming frame's header is copied
+    transfer: Transfer | None = None  # of its group, once that is launched
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes in each direction that is used."""
+        return max((frame.nbytes for frame in (self.outgoing, self.incoming) if frame is not None), default=0)
 
 
-class ProcessGroupLink(Link):
-    """A link over a process group of two ranks. All nodes must use such links in the same order of edges.
+class Communicator:
+    """The process group that carries all links of a node. All members create it together.
 
     Args:
-        backend: backend of this node.
-        store: store in which the two ends find each other, under a prefix for this edge and epoch.
-        end: 0 at the lower-numbered node, 1 at the other.
-        connect_s: seconds to connect, a first small exchange included.
-        timeout_s: seconds that one exchange may take.
+        store: in which the members find each other, under a prefix for this run.
+        members: the nodes of the group, in the order of their ranks in it.
+        connect_s: seconds to connect.
+
+    Attributes:
+        frame_pool: has the frames that the links send and receive.
+        queued: the exchanges that the next `launch` begins.
     """
 
-    supports_messages = False  # NCCL receives only from a named source
-
-    def __init__(self, backend: Backend, store: Store, end: int, connect_s: float, timeout_s: float) -> None:
+    def __init__(self, backend: Backend, store: Store, node: int, members: Sequence[int], connect_s: float) -> None:
         self.name = backend.name
-        self._stream = backend.stream
-        self._other = 1 - end
-        self._timeout_s = timeout_s
-        self._group = backend.make_group(store, end, 2, connect_s)
-        self._buffers = StreamFramePool(backend.stream)
-        self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # by a received frame's address: its header on the host
-        self._unchecked: deque[_Unchecked] = deque()
+        self.stream = backend.stream
+        self.frame_pool = StreamFramePool(backend.stream)
+        self.queued: list[_Exchange] = []
+        self._ranks = {member: rank for rank, member in enumerate(members)}
+        self._group = backend.make_group(store, self._ranks[node], len(members), connect_s)
+        self._last_transfer: Transfer | None = None
         self._broken = False
-        self._shake_hands(connect_s)
 
-    def _shake_hands(self, connect_s: float) -> None:
-        """Create the communicator by its first operation now, in this edge's turn in the global order."""
-        transfer = self._transfer(self._stream.allocate(1), self._stream.allocate(1), connect_s)
-        if not transfer.wait(connect_s):
+    def shake_hands(self, neighbors: Collection[int], timeout_s: float) -> None:
+        """Exchange a byte with each neighbor; raises BrokenLinkError.
+
+        NCCL connects two ranks at their first transfer, and blocks the host meanwhile. That must not happen in a step.
+        """
+        self.queued += [_Exchange(other, self.stream.allocate(1), self.stream.allocate(1)) for other in neighbors]
+        if neighbors and not self.launch(timeout_s).wait(timeout_s):
             self._broken = True
             raise BrokenLinkError(NO_ANSWER)
 
-    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
-        if not incoming:
-            return partial(self._finish, self._transfer(outgoing, None, self._timeout_s), None)
-        frame = self._buffers.acquire(incoming)
-        header = self._stream.allocate_host(min(HEADER_BYTES, incoming))
-        transfer = self._transfer(outgoing, frame, self._timeout_s, header)
-        self._headers[frame.data_ptr()] = transfer, header
-        return partial(self._finish, transfer, frame)
+    def launch(self, timeout_s: float) -> Transfer:
+        """Begin the queued exchanges as one group on the stream, followed by the copies of their headers to the host.
 
-    def _transfer(
-        self, outgoing: Tensor | None, incoming: Tensor | None, timeout_s: float, header: Tensor | None = None
-    ) -> Transfer:
-        """Queue the send and the receive on the stream, and then a copy of the received header into `header`."""
+        Args:
+            timeout_s: for a backend that blocks the host, which NCCL does not.
+
+        Raises:
+            BrokenLinkError: the backend has failed.
+        """
+        exchanges = self.queued
+        self.queued = []
         try:
-            with self._stream.activate():
-                for work in _start_transfers(self._group, outgoing, incoming, self._other):
-                    self._stream.wait_for_work(work, timeout_s)
-                if header is not None and incoming is not None:
-                    header.copy_(incoming[:HEADER_BYTES], non_blocking=True)
+            with self.stream.activate():
+                for work in self._start_transfers(exchanges):
+                    self.stream.wait_for_work(work, timeout_s)
+                for exchange in exchanges:
+                    if exchange.header is not None and exchange.incoming is not None:
+                        exchange.header.copy_(exchange.incoming[:HEADER_BYTES], non_blocking=True)
         except RuntimeError as error:
             self._broken = True
             raise BrokenLinkError(describe_error(error)) from error
-        self.last_transfer = Transfer(self._stream.record_event())
-        return self.last_transfer
+        self._last_transfer = Transfer(self.stream.record_event())
+        for exchange in exchanges:
+            exchange.transfer = self._last_transfer
+        return self._last_transfer
 
-    def _finish(self, transfer: Transfer, incoming: Tensor | None, timeout_s: float) -> Tensor | None:  # noqa: ARG002  the host does not wait here
-        self._stream.make_compute_wait(transfer.done)
-        if incoming is None:
-            self._unchecked.append(_Unchecked(transfer, None))
-        return incoming
+    def _start_transfers(self, exchanges: Sequence[_Exchange]) -> list[Any]:
+        """Begin all sends and receives, as one operation if the backend can; return the work to wait for."""
+        group = self._group
+        # Outside of a group, torch would make a further communicator for the pair.
+        coalesces = group.supports_coalescing
+        if coalesces:
+            group._start_coalescing()
+        works = []
+        for exchange in exchanges:
+            if exchange.incoming is not None:
+                works.append(group.recv([exchange.incoming], self._ranks[exchange.neighbor], 0))
+            if exchange.outgoing is not None:
+                works.append(group.send([exchange.outgoing], self._ranks[exchange.neighbor], 0))
+        return [group._end_coalescing()] if coalesces else works
+
+    def close(self) -> None:
+        """Close the process group, and drop the queued exchanges."""
+        close_group(self._group, self._broken or _is_abandoned(self._last_transfer))
+        self._group = None
+        self.queued.clear()
+
+
+class ProcessGroupLink(Link):
+    """The link to one neighbor in a communicator. An exchange begins when the communicator launches it."""
+
+    supports_messages = False  # NCCL receives only from a named source
+
+    def __init__(self, communicator: Communicator, neighbor: int) -> None:
+        self.name = communicator.name
+        self._communicator = communicator
+        self._neighbor = neighbor
+        self._received: dict[int, _Exchange] = {}  # by the address of the incoming frame, until `check`
+        self._unchecked: deque[tuple[Transfer, Tensor, Header]] = deque()  # with the received and the expected header
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
+        communicator = self._communicator
+        exchange = _Exchange(self._neighbor, outgoing, None)
+        if incoming:
+            exchange.incoming = communicator.frame_pool.acquire(incoming)
+            exchange.header = communicator.stream.allocate_host(min(HEADER_BYTES, incoming))
+            self._received[exchange.incoming.data_ptr()] = exchange
+        communicator.queued.append(exchange)
+        return partial(self._finish, exchange)
+
+    def _finish(self, exchange: _Exchange, timeout_s: float) -> Tensor | None:
+        transfer = exchange.transfer or self._communicator.launch(timeout_s)
+        self._communicator.stream.make_compute_wait(transfer.done)
+        return exchange.incoming
 
     def check(self, frame: Tensor, expected: Header) -> None:
-        transfer, header = self._headers.pop(frame.data_ptr())
-        self._unchecked.append(_Unchecked(transfer, (header, expected)))
+        exchange = self._received.pop(frame.data_ptr())
+        assert exchange.transfer is not None
+        assert exchange.header is not None
+        self._unchecked.append((exchange.transfer, exchange.header, expected))
         self.check_arrived_headers()
 
     def check_arrived_headers(self) -> None:
-        while self._unchecked and self._unchecked[0].transfer.done.query():
-            _, headers = self._unchecked.popleft()
-            if headers is None:
-                continue
-            header, expected = headers
+        while self._unchecked and self._unchecked[0][0].done.query():
+            _, header, expected = self._unchecked.popleft()
             try:
                 check_header(header.numpy().tobytes(), expected)
             except FrameError as error:
                 raise FrameError(f"{error} (in the frame of round {expected.round})") from error
 
     def release(self, frame: Tensor) -> None:
-        self._buffers.release(frame)
+        self._communicator.frame_pool.release(frame)
 
     def close(self) -> None:
-        close_group(self._group, self._broken or _is_abandoned(self.last_transfer))
-        self._group = None
-        self._buffers.close()
-        self._headers.clear()
+        self._received.clear()
         self._unchecked.clear()
 
 
@@ -204,19 +254,6 @@ class StreamGroup(ProcessGroup):
 
 def _is_abandoned(transfer: Transfer | None) -> bool:
     return transfer is not None and transfer.is_abandoned
-
-
-def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | None, other: int) -> list[Any]:
-    """Begin to send, to receive, or both, as one operation if the backend can; return the work to wait for."""
-    coalesces = group.supports_coalescing
-    if coalesces:
-        group._start_coalescing()
-    works = []
-    if incoming is not None:
-        works.append(group.recv([incoming], other, 0))
-    if outgoing is not None:
-        works.append(group.send([outgoing], other, 0))
-    return [group._end_coalescing()] if coalesces else works
 
 
 def close_group(group: Any, broken: bool) -> None:

@@ -5,6 +5,6 @@
     pushes.py       at any time: only the newest value is kept, at both ends; a sender never waits
     responses.py    at any time: every message is answered in the background; a sender never waits
 
-Begin with `exchanges.py`. The other three share `channel.py`, which reads and checks frames, and ends links.
-`uplink.py` measures how fast the node can send.
+Begin with `exchanges.py`, whose transfers over NCCL `group_launches.py` begins. The other three share `channel.py`,
+which reads and checks frames, and ends links. `uplink.py` measures how fast the node can send.
 """

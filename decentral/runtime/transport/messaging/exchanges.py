@@ -23,6 +23,7 @@ from decentral.runtime.transport.gpu.pinned_memory import PinnedMemory
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.links import LONG_FRAME_BYTES, BrokenLinkError, Finish, FramePool, Link, WrongSizeError
 from decentral.runtime.transport.media.shared_memory import SharedFramePool
+from decentral.runtime.transport.messaging.group_launches import GroupLaunches
 from decentral.runtime.transport.messaging.small_vectors import SmallVectorMix
 from decentral.runtime.transport.neighbors import Neighbors, Operation
 from decentral.runtime.transport.payload_checks import check_alike, check_untouched, copy_views, versions
@@ -85,6 +86,7 @@ class Exchanges:
         self._run = neighbors.run
         self._bytes_sent = bytes_sent
         self._watch = watch
+        self._launches = GroupLaunches(neighbors, watch)
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
@@ -102,6 +104,8 @@ class Exchanges:
 
     def end_round(self) -> None:
         """Release the round's frames, which must not be read any more."""
+        if self._launches.held:
+            self._launches.launch()
         if self._overlaps and self._received_frames:
             self._pause_changing_sources()
         self._release_frames(0, 0)
@@ -130,7 +134,9 @@ class Exchanges:
             sent.frame_pool.release(sent.frame)
         del self._received_frames[first_received:], self._sent[first_sent:]
 
-    def post(self, messages: ExchangeMessages, overlapped: bool, sends_in_place: bool = False) -> Ticket:
+    def post(
+        self, messages: ExchangeMessages, overlapped: bool, sends_in_place: bool = False, has_more: bool = False
+    ) -> Ticket:
         """Begin an exchange, and return the ticket for `collect`.
 
         Args:
@@ -138,6 +144,7 @@ class Exchanges:
             overlapped: whether the node computes before it collects.
             sends_in_place: whether to send the payload, one vector, without a copy if it lies in a frame of shared
                 memory. Neighbors then read that frame, so the caller must not overwrite it. Any other vector is copied.
+            has_more: as in `Post`.
 
         Raises:
             LostNeighborError: a neighbor is gone.
@@ -162,13 +169,17 @@ class Exchanges:
             raise RuntimeError(
                 f"node {self._node} has no link to node {min(unlinked)}, which it sends to or receives from"
             )
+        if has_more and posted.finishers:
+            self._launches.held.add(ticket)
+        elif not has_more and (overlapped or posted.finishers):  # an empty `Exchange` only stands in for others' posts
+            self._launches.launch()
         self._posted_bytes += posted.nbytes
         self._bytes_sent[self._node] += len(messages.to) * posted.header.frame_bytes
         self._sequence += 1
         return ticket
 
     def _begin(self, link_group: LinkGroup, posted: _Posted, overlapped: bool) -> None:
-        """Begin an exchange on a group of links. Keep their order: links on a GPU's stream would deadlock otherwise."""
+        """Begin an exchange on a group of links."""
         to = posted.messages.to
         sources = {*posted.messages.sources}
         size = posted.header.frame_bytes
@@ -190,8 +201,6 @@ class Exchanges:
                     posted.finishers[neighbor] = link.start_exchange_of_parts(posted.header, body, incoming)
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
-            if link.last_transfer is not None:
-                self._watch.add(link.last_transfer, f"node {neighbor}", posted.header.round, "Post", size, link.name)
 
     def _write_frame(self, payload: Payload, frame_pool: FramePool, posted: _Posted) -> Tensor:
         frame = frame_pool.find_frame(payload[0]) if posted.sends_in_place else None
@@ -217,6 +226,8 @@ class Exchanges:
         if ticket.received is not None:
             return ticket.received
         posted = self._posted[ticket]  # kept if a neighbor is lost: other frames may still be in flight
+        if ticket in self._launches.held:
+            self._launches.launch()
         began = monotonic()
         deadline = began + self._run.allowed_s(self._posted_bytes)
         received = {}

@@ -96,7 +96,7 @@ def test_the_operators_know_every_field(
 
 @pytest.mark.parametrize("launcher", ["kubernetes", "kubernetes-mpi"])
 def test_pods_with_gpus_have_memory_for_nccl(tmp_path: Path, launcher: str) -> None:
-    """A pod has 64 MB in /dev/shm, which is too little for two of NCCL's communicators; each edge has one."""
+    """A pod has 64 MB in /dev/shm, which is too little for two of NCCL's communicators."""
     spec = manifests(rendered(tmp_path, launcher, gpus_per_host=2))[-1]["spec"]
     if launcher == "kubernetes":
         (job,) = spec["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]

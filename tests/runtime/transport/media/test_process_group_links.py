@@ -1,4 +1,4 @@
-"""Colored links, over gloo groups that block and over sides that are late: order, one operation for both directions,
+"""Links in one communicator, over a gloo group that blocks and over streams that are late: one group for an exchange,
 checks behind the host, and deadlines.
 """
 
@@ -17,12 +17,11 @@ from torch import Tensor
 from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.interface.peer import AllReduce, Collect, Exchange, ExchangeMessages, LossAndGradient, Post
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.driver_building import _PlainBuilder
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import FrameError, Header
 from decentral.runtime.transport.gpu.streams import BlockingStream, StreamEvent
-from decentral.runtime.transport.links import BrokenLinkError, Link
+from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.media import process_group_links
 from decentral.runtime.transport.media.process_group_links import StreamGroup, close_group
 from decentral.topology.topology import Topology
@@ -78,37 +77,6 @@ class LateSide(BlockingStream):
         self.notes_of.append("hold")
 
 
-@dataclass
-class Grouping:
-    """A two-rank gloo group that, as NCCL's, begins nothing before its operations are ended together."""
-
-    group: Any
-    calls: list[str]
-    supports_coalescing: bool = True
-    _begun: list[Any] = field(default_factory=list)
-
-    def _start_coalescing(self) -> None:
-        self.calls.append("start")
-
-    def recv(self, *of: Any) -> None:
-        self.calls.append("recv")
-        self._begun.append((self.group.recv, of))
-
-    def send(self, *of: Any) -> None:
-        self.calls.append("send")
-        self._begun.append((self.group.send, of))
-
-    def _end_coalescing(self) -> "Grouping":
-        self.calls.append("end")
-        self.works = [begin(*of) for begin, of in self._begun]
-        self._begun.clear()
-        return self
-
-    def wait(self, timeout: Any) -> None:
-        for work in self.works:
-            work.wait(timeout)
-
-
 def on(world: World, **of_engine: Any) -> World:
     assert world.backend is not None
     return replace(world, backend=world.backend._replace(**of_engine))
@@ -139,9 +107,7 @@ GRAPHS = {
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
 @pytest.mark.long_except("complete-4")
 def test_no_rank_waits_for_ever_however_its_neighbors_are_ordered(graph: nx.Graph) -> None:
-    """Each exchange blocks until both directions of one edge are through, so on an odd ring every order of edges that
-    is not the same for all ranks can be a circle of waiting. Neighbors are named in an order of the rank's own.
-    """
+    """Each exchange blocks until all its transfers are through. Neighbors are named in an order of the rank's own."""
     nodes, rounds = len(graph), 4
 
     def work(world: World) -> list[list[int]]:
@@ -200,64 +166,6 @@ def test_no_rank_waits_for_ever_whatever_directions_are_used(graph: nx.Graph) ->
 
     found = on_ranks(nodes, work, wire="colored")
     assert found == [[heard_by(rank, round) for round in range(rounds)] for rank in range(nodes)]
-
-
-def test_an_order_of_each_ranks_own_would_wait_for_ever() -> None:
-    """What the order is good for: three ranks that each begin with the next one on the ring, over the same links."""
-
-    def work(world: World) -> str:
-        others = [other for other in range(3) if other != world.rank]
-        wires = patient(world, SHORT_S).build_connector(epoch=0).connect(others)
-        frame = wires.groups[0].frame_pool.acquire(100)
-        try:
-            for neighbor in ((world.rank + 1) % 3, (world.rank + 2) % 3):
-                wires.by_neighbor[neighbor].start_exchange(frame, frame.numel(), overlapped=False)
-        except BrokenLinkError as error:
-            return str(error)
-        finally:
-            wires.close()
-        return "went through"
-
-    assert "went through" not in on_ranks(3, work, wire="colored")
-
-
-def test_links_are_begun_color_by_color() -> None:
-    """Edges of one color run at once, so the ring of four takes two turns; ascending edges would take three."""
-
-    def work(world: World) -> list[int]:
-        builder = _PlainBuilder(world, Topology.static("test", nx.cycle_graph(4), "metropolis"), epoch=0)
-        wires = builder.connect(largest=0, pushed=0, has_exchanges=True)
-        order = [*wires.groups[0].links]
-        wires.close()
-        return order
-
-    first, *_ = orders = on_ranks(4, work, wire="colored")
-    assert first in ([1, 3], [3, 1])
-    assert all(orders[orders[rank][0]][0] == rank for rank in range(4)), "each rank's first is that one's first too"
-
-
-def test_both_directions_are_one_operation_of_the_group() -> None:
-    calls: dict[int, list[str]] = {0: [], 1: []}
-
-    def work(world: World) -> int:
-        assert world.backend is not None
-        make = world.backend.make_group
-        grouped = on(world, make_group=lambda *of: Grouping(make(*of), calls[world.rank]))
-        wires = grouped.build_connector(epoch=0).connect([1 - world.rank])
-        link = wires.by_neighbor[1 - world.rank]
-        outgoing = wires.groups[0].frame_pool.acquire(100).fill_(world.rank)
-        incoming = link.start_exchange(outgoing, 100, overlapped=False)(PATIENCE_S)
-        link.start_exchange(None if world.rank else outgoing, 100 * world.rank, overlapped=False)(PATIENCE_S)
-        wires.close()
-        assert incoming is not None
-        return int(incoming[0])
-
-    assert on_ranks(2, work, wire="colored") == [1, 0]
-    twice = 2 * ["start", "recv", "send", "end"]
-    assert calls == {
-        0: [*twice, "start", "send", "end"],
-        1: [*twice, "start", "recv", "end"],
-    }, "the handshake, an exchange, and one in one direction"
 
 
 def test_the_computation_waits_for_a_mark_and_the_host_for_nothing() -> None:
@@ -402,28 +310,22 @@ def test_a_neighbor_that_is_gone_is_named() -> None:
 
 def test_ranks_that_share_a_gpu_are_refused_with_both_names() -> None:
     def work(world: World) -> str:
-        if world.rank == 0:  # it waits in vain for the two that refuse
-            world = replace(world, transport=world.transport.model_copy(update={"connect_timeout_s": SHORT_S}))
         placed = on(world, memory_id="GPU-7" if world.rank in (1, 2) else f"GPU-{world.rank}")
-        with pytest.raises((MissingEnvironmentError, LostNeighborError)) as caught:
+        with pytest.raises(MissingEnvironmentError) as caught:
             placed.build_connector(epoch=0).connect([other for other in range(3) if other != world.rank])
         return str(caught.value)
 
-    found = on_ranks(3, work, wire="colored")
-    for rank, other in ((1, 2), (2, 1)):
-        assert found[rank] == (
-            f"transport: nccl, but nodes {rank} and {other} share the GPU GPU-7, which NCCL refuses; use auto, which "
-            "links them through the host"
-        )
+    told = "transport: nccl, but nodes 1 and 2 share the GPU GPU-7, which NCCL refuses; use auto, which links them"
+    assert on_ranks(3, work, wire="colored") == 3 * [f"{told} through the host"]
 
 
-def test_auto_takes_colored_links_between_gpus_and_the_host_within_one() -> None:
-    """Two ranks on each of two GPUs: the ring's edges alternate, and so do the memories that frames lie in."""
+def test_auto_takes_nccl_between_gpus_of_their_own_and_the_host_for_a_shared_one() -> None:
+    """Ranks 2 and 3 share a GPU, so ranks 0 and 1 have frames in both memories."""
     graph = nx.cycle_graph(4)
 
     def work(world: World) -> tuple[dict[int, str], list[float]]:
         automatic = replace(world, transport=world.transport.model_copy(update={"name": "auto"}))
-        driver = driver_of(on(automatic, memory_id=f"GPU-{world.rank // 2}"), graph)
+        driver = driver_of(on(automatic, memory_id=f"GPU-{min(world.rank, 2)}"), graph)
         heard = []
 
         async def step(round: int) -> Tensor:
@@ -440,9 +342,7 @@ def test_auto_takes_colored_links_between_gpus_and_the_host_within_one() -> None
         return names, heard
 
     for rank, (names, heard) in enumerate(on_ranks(4, work, wire="colored")):
-        assert names == {
-            other: "shared memory" if other // 2 == rank // 2 else "gloo, colored" for other in graph[rank]
-        }
+        assert names == {other: "shared memory" if max(other, rank) > 1 else "gloo, colored" for other in graph[rank]}
         assert heard == [10.0 * round + other for round in range(3) for other in sorted(graph[rank])]
 
 
