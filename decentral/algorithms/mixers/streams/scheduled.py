@@ -174,9 +174,7 @@ class ScheduledStreams(StreamMixer):
         collect = peer.collect if state.timer is None else partial(state.timer.collect, peer, x.device)
         runner = BatchRunner(state, x, self, peer, collect, peer.survives and self._has_references)
         timetable = self._find_timetable(len(x), state.pace, state.pace_turn, peer.survives)
-        for stage, batch in timetable.list_stages(turn, peer.node):
-            if stage in stages:
-                await runner.run(stage, batch)
+        await runner.run([(stage, batch) for stage, batch in timetable.list_stages(turn, peer.node) if stage in stages])
 
     def _set_pace(self, state: ScheduledState, x: Tensor, peer: Peer, pace: PassPace, first_turn: int) -> None:
         """Go on at a pace, from `first_turn` on. If it is a new one, no fragment may be in flight."""

@@ -1,17 +1,28 @@
 """Which transfers form a group of NCCL, for which gloo stands in."""
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
+from itertools import permutations
 from typing import Any
 
 import networkx as nx
+import pytest
 import torch
 from torch import Tensor
 
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.launch.world import World
+from decentral.topology.topology import Topology
+from tests.algorithms.contract.cases import common_start
+from tests.algorithms.contract.fixed_schedules import LAYOUT, SCHEDULES, build_method, pace
+from tests.algorithms.contract.problems import Quadratics
 from tests.algorithms.contract.ranks import on_ranks
+from tests.algorithms.contract.runs import play
+from tests.algorithms.contract.stepped_rank import build_rank
 from tests.runtime.drivers.rank_drivers import LOSS, rank_driver
 from tests.runtime.transport.messages import both_ways
+from tests.topology.topologies import named
 
 
 @dataclass
@@ -81,3 +92,40 @@ def test_links_share_one_communicator_in_which_an_exchange_is_one_group() -> Non
         with_both = ["start", *(f"{call} {other}" for other in sorted(graph[rank]) for call in ("recv", "send")), "end"]
         assert calls[:13] == ["make", *with_both, *with_both], "the handshake, and the first exchange"
         assert sorted(calls[13:]) == ["end", f"recv {(rank - 1) % 4}", f"send {(rank + 1) % 4}", "start"]
+
+
+def list_groups(algorithm: Algorithm, topology: Topology, rounds: int) -> list[list[str]]:
+    """Run a method, and return each node's groups after the handshake, each as the text of its calls."""
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
+    starts = torch.from_numpy(common_start(problem)).float()
+
+    def work(world: World) -> list[str]:
+        placed, calls = record_calls(world)
+        driver = build_rank(placed, topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
+        play(algorithm, driver, topology, starts, rounds, LAYOUT)
+        driver.close()
+        return "".join(f"{call}," for call in calls).split("start,")[2:]
+
+    return on_ranks(topology.nodes, work, wire="colored")
+
+
+def test_the_fragments_of_a_step_travel_at_once() -> None:
+    """`fragments_per_step` launched each fragment alone, so that only one owner's uplink was busy at a time."""
+    topology = named("complete", 4)
+    algorithm = build_method(topology, groups=[{"nodes": [0, 1, 2, 3], "bits": 16}], **pace(1, 4, 2))
+    for node, groups in enumerate(list_groups(algorithm, topology, rounds=3)):
+        offers = Counter({f"{call} {other}": 1 for call in ("recv", "send") for other in {0, 1, 2, 3} - {node}})
+        found = [Counter(group.split(",")[:-2]) for group in groups]
+        assert found == [offers, offers + offers, offers + offers], "from the second step on, with the means"
+
+
+@pytest.mark.long_except("overlapping")
+@pytest.mark.parametrize("case", SCHEDULES)
+def test_both_ends_of_a_link_divide_its_transfers_into_the_same_groups(case: str) -> None:
+    groups = list_groups(*SCHEDULES[case].build(), rounds=6)
+
+    def count(node: int, call: str) -> list[int]:
+        return [group.count(call) for group in groups[node] if call in group]
+
+    for sender, receiver in permutations(range(4), 2):
+        assert count(sender, f"send {receiver},") == count(receiver, f"recv {sender},")
