@@ -120,7 +120,9 @@ def test_no_node_stops_before_a_step_that_another_has_begun(name: str) -> None:
                 assert has_caught_up.wait(PATIENCE_S)
         return step
 
-    assert run(name, work) == [31] * NODES
+    steps = run(name, work)  # nothing else holds the nodes together, so one may be far ahead when it hears of the stop
+    assert len({*steps}) == 1
+    assert steps[0] > 30
 
 
 def test_a_node_that_comes_after_a_synchronous_stop_learns_its_step() -> None:

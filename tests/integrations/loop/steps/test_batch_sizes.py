@@ -29,6 +29,7 @@ from tests.experiment.local_training.batch_size_runs import AGREED, BASE, FOLLOW
         pytest.param("allreduce", "shared-memory", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.filterwarnings("ignore:node . is at learning rate")  # each rate follows its node's batch size
 def test_a_loop_equals_the_simulator(tmp_path: Path, algorithm: Any, wire: str) -> None:
     place = Place(tmp_path, **BASE)
     with pytest.warns(Notice, match=r"the learning rate is lr \* \(batch size"):
