@@ -188,6 +188,7 @@ class Exchanges:
             payload = to.get(neighbor)
             if (payload is None and neighbor not in sources) or neighbor in self._lost:
                 continue
+            # Only MPI's links send a long payload as it is, apart from its header. For all others `body` is None.
             body = _find_body(payload) if payload and link.sends_parts and not overlapped else None
             if payload is not None and body is None and id(payload) not in frames:
                 frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
@@ -285,16 +286,16 @@ class Exchanges:
             return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
-        is_sent = bool(self._posted[ticket].outgoing)
+        is_in_frame = bool(self._posted[ticket].outgoing)
         header = self._posted[ticket].header
         received = self.collect(ticket, "Mix")
         row = row.without(self._lost) if self._lost else row
-        if not is_sent and not received and row.weights[self._node] == 1:
-            return
+        if not is_in_frame and not received and row.weights[self._node] == 1:
+            return  # no neighbor contributes, so x stays as it is
         vectors = first_tensors(self._node, x, received)
         weights = row.weights
         # Neighbors may still read x in its shared frame, so the sum goes to another frame, which becomes x's memory.
-        out = self._allocate_shared(x, header) if is_sent else None
+        out = self._allocate_shared(x, header) if is_in_frame else None
         if out is None:
             weighted_sum(weights, vectors, out=x)
         else:
