@@ -212,7 +212,7 @@ class Watcher:
     def step(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         """Give the round under way the parameters' `grad`; see `Replica.step` for the arguments."""
         replica = self.replica
-        replica.model.adopt_moved()  # by the forward pass
+        replica.model.adopt_moved()  # the forward pass may have given parameters other memory, as cuDNN's LSTM does
         skip |= self.loads.before_step()
         if not replica.is_running:  # the method has just restarted from loaded weights
             self.begin()

@@ -286,16 +286,17 @@ class Exchanges:
             return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
-        is_in_frame = bool(self._posted[ticket].outgoing)
+        has_sent_frame = bool(self._posted[ticket].outgoing)
         header = self._posted[ticket].header
         received = self.collect(ticket, "Mix")
         row = row.without(self._lost) if self._lost else row
-        if not is_in_frame and not received and row.weights[self._node] == 1:
+        if not has_sent_frame and not received and row.weights[self._node] == 1:
             return  # no neighbor contributes, so x stays as it is
         vectors = first_tensors(self._node, x, received)
         weights = row.weights
-        # Neighbors may still read x in its shared frame, so the sum goes to another frame, which becomes x's memory.
-        out = self._allocate_shared(x, header) if is_in_frame else None
+        # Over shared memory, neighbors may still read x's frame. So the sum goes to another, which becomes x's memory.
+        # Over other links `out` is None, and the sum overwrites x.
+        out = self._allocate_shared(x, header) if has_sent_frame else None
         if out is None:
             weighted_sum(weights, vectors, out=x)
         else:
