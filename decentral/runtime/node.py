@@ -241,6 +241,7 @@ class Node:
         """Return the coroutine of the next step, with that round's learning rate."""
         self.peer.round = self.round - self.origin
         self.state.local.begin_round(self.round)
+        # `algorithm.step(state, peer)`, behind the hooks of `register_step_hook`; an absent node gets an empty step.
         return self._open_step(self.algorithm, self.state, self.peer)
 
     def end_step(self, loss: Tensor) -> None:
