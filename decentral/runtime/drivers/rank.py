@@ -215,7 +215,7 @@ class RankDriver(Driver):
         return effect.loss
 
     def answer(self, effect: Effect[Any]) -> object:
-        """Perform an effect and return its answer. Computations, such as gradients, are performed by the `Node`."""
+        """Perform an effect and return its answer. A computation never comes here: the `Node` keeps it as a request."""
         self._check_communication_kind(effect)
         match effect:
             case Mix():

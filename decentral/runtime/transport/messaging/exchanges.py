@@ -210,7 +210,7 @@ class Exchanges:
         posted.outgoing.append(_Outgoing(frame_pool, frame, payload, versions(payload)))
         if not posted.is_in_main_memory:
             self._pinned_memory.pin(frame, payload)
-        frame_pool.write_frame(frame, posted.header, payload)
+        frame_pool.write_frame(frame, posted.header, payload)  # only the header, if the payload lies there already
         return frame
 
     def collect(self, ticket: Ticket, kind: str) -> Mapping[int, Payload]:
