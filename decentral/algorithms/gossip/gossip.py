@@ -198,7 +198,7 @@ class Gossip(Algorithm):
         turn = peer.round // self.mixing_period if mixes else LOCAL_STEP
         if mixer.is_asynchronous or (mixes and self.overlapped_steps > 0):
             return await self._step_while_mixing(state, peer, turn, mixes)
-        if mixes and self.order == "adapt-then-combine":
+        if mixes and self.order == "adapt-then-combine":  # the default
             return await self._step_then_mix(state, peer, turn)
         if mixes and self.order == "combine-then-adapt":
             await mixer.mix_(state.mixer, x, peer, turn)

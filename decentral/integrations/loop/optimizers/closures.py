@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.local_steps import hide_gradients
+from decentral.integrations.loop.optimizers.local_parameters import hide_gradients
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.local_steps import LocalSteps, hide_gradients
+from decentral.integrations.loop.optimizers.local_parameters import LocalParameters, hide_gradients
 from decentral.interface.optimizer import GradientPart, describe_beyond_sgd
 from decentral.interface.optimizer_state import unwrap_optimizer
 from decentral.interface.peer import Layout
@@ -78,7 +78,7 @@ class UserOptimizer:
         self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
         self.ranks = NodeRanks()
         local_parameters = model.local_tensors.parameters
-        self._local_steps = LocalSteps(optimizer, local_parameters) if local_parameters else None
+        self._local_parameters = LocalParameters(optimizer, local_parameters) if local_parameters else None
         self._never_used: list[bool] | None = None
         self._joined: Tensor | None = None  # (d,), memory for the gradient that a stand-in stands for
 
@@ -173,19 +173,21 @@ class UserOptimizer:
         Raises:
             ConfigError: the optimizer needs a closure, but the gradient is not this node's own.
         """
-        with self._local_steps.join_or_hide() if self._local_steps else nullcontext(), self._step_locally():
+        local = self._local_parameters  # None unless some parameters stay each rank's own
+        local_context = nullcontext() if local is None else local.join_or_hide()
+        with local_context, self._allow_step():
             self._step(gradient, alike)
 
     def begin_gradient(self, answer: GradientAnswer) -> None:
         """Note that the method gets a gradient of the user's loop."""
         self.answer = answer
-        if self._local_steps is not None and not answer.has_overflowed:
-            self._local_steps.see_gradient()
+        if self._local_parameters is not None and not answer.has_overflowed:
+            self._local_parameters.see_gradient()
 
     def end_gradient(self) -> None:
         """Note that the method has used the gradient, and step the rank's own parameters if it has not done so."""
-        if self._local_steps is not None and self._local_steps.pop_owed():
-            with hide_gradients(self.model.parameters), self._step_locally():
+        if self._local_parameters is not None and self._local_parameters.pop_owed():
+            with hide_gradients(self.model.parameters), self._allow_step():
                 self._update()
 
     def step_plainly(self, loss: Tensor | None, closure: Closure | None) -> None:
@@ -195,11 +197,11 @@ class UserOptimizer:
             loss: of the minibatch, `()`, if a closure returned it.
             closure: evaluates the loss again, if the user gave one.
         """
-        with self._step_locally():
+        with self._allow_step():
             self._step_optimizer(loss, closure)
 
     @contextmanager
-    def _step_locally(self) -> Iterator[None]:
+    def _allow_step(self) -> Iterator[None]:
         """Let the user's optimizer step within the context, with its learning rates times the factor."""
         groups = self._optimizer.param_groups if self._rate_factor != 1 else []
         rates = [group["lr"] for group in groups]

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 
-class LocalSteps:
+class LocalParameters:
     """Keeps track of the step that an optimizer's local `parameters` are owed."""
 
     def __init__(self, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
