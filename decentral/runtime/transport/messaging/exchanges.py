@@ -190,14 +190,17 @@ class Exchanges:
                 continue
             # Only MPI's links send a long payload as it is, apart from its header. For all others `body` is None.
             body = _find_body(payload) if payload and link.sends_parts and not overlapped else None
-            if payload is not None and body is None and id(payload) not in frames:
-                frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
+            frame = None  # as it stays for a neighbor from which the node only receives
+            if payload is not None and body is None:
+                if id(payload) not in frames:
+                    frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
+                frame = frames[id(payload)]
             incoming = size if neighbor in sources else 0
             began = monotonic()
             try:
                 posted.links[neighbor] = link
                 if body is None:
-                    posted.finishers[neighbor] = link.start_exchange(frames.get(id(payload)), incoming, overlapped)
+                    posted.finishers[neighbor] = link.start_exchange(frame, incoming, overlapped)
                 else:
                     posted.finishers[neighbor] = link.start_exchange_of_parts(posted.header, body, incoming)
             except BrokenLinkError as error:
@@ -295,7 +298,7 @@ class Exchanges:
         vectors = first_tensors(self._node, x, received)
         weights = row.weights
         # Over shared memory, neighbors may still read x's frame. So the sum goes to another, which becomes x's memory.
-        # Over other links `out` is None, and the sum overwrites x.
+        # Unless all links share memory, `out` is None, and the sum overwrites x.
         out = self._allocate_shared(x, header) if has_sent_frame else None
         if out is None:
             weighted_sum(weights, vectors, out=x)
