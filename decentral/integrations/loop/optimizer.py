@@ -244,7 +244,7 @@ class GossipOptimizer(Optimizer):
         self._watcher.begin_late()  # does nothing if a forward pass has begun the round, as it usually has
         self._watcher.optimizer_steps += 1
         value = torch.tensor(loss, device="cpu") if isinstance(loss, float) else loss
-        self._watcher.step(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
+        self._watcher.step(value if isinstance(value, Tensor) else None, closure, skip=self._unscale_gradients())
         self._watcher.gradients.end_step()
         return loss
 

@@ -35,7 +35,7 @@ class GradientAnswer:
 
     gradient: Tensor  # (d,), the copy that the algorithm received; a stand-in if it reads none
     version: int  # of that copy; a higher one means that the algorithm has changed the copy
-    has_overflowed: bool  # GradScaler found inf or NaN, so this gradient is not to be used
+    is_skipped: bool  # the gradient is not to be used, as when GradScaler has found inf or NaN
     loss: Tensor | None  # what the closure returned, if the user gave a closure
     closure: Closure | None
 
@@ -135,7 +135,7 @@ class UserOptimizer:
         model = self.model
         if self.answer is not None and self.answer.is_stand_in(gradient):
             gradient = self._joined = torch.empty_like(model.x) if self._joined is None else self._joined
-            if self.answer.has_overflowed:
+            if self.answer.is_skipped:
                 gradient.zero_()
             else:
                 model.write_gradient(gradient)
@@ -148,7 +148,7 @@ class UserOptimizer:
         model = self.model
         answer = self.answer
         # On a GPU, one copy takes less time than a kernel for each parameter.
-        if answer is None or not answer.is_stand_in(gradient) or answer.has_overflowed or not model.x.is_cpu:
+        if answer is None or not answer.is_stand_in(gradient) or answer.is_skipped or not model.x.is_cpu:
             return [GradientPart(0, self.decay_(gradient).contiguous(), 0.0)]
         parts = zip(model.layout, model.iterate_block_gradients(), self._list_decays(), strict=True)
         return [
@@ -181,7 +181,7 @@ class UserOptimizer:
     def begin_gradient(self, answer: GradientAnswer) -> None:
         """Note that the method gets a gradient of the user's loop."""
         self.answer = answer
-        if self._local_parameters is not None and not answer.has_overflowed:
+        if self._local_parameters is not None and not answer.is_skipped:
             self._local_parameters.see_gradient()
 
     def end_gradient(self) -> None:
@@ -229,7 +229,7 @@ class UserOptimizer:
         model.point_together_at(model.x)
         # The usual case: the algorithm steps with the loop's own gradient, and has not changed it.
         if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
-            if not answer.has_overflowed:
+            if not answer.is_skipped:
                 self._step_optimizer(answer.loss, answer.closure)
                 model.read_step()
             return
@@ -244,8 +244,8 @@ class UserOptimizer:
         """Return for each parameter whether the optimizer skips it if its block of `gradient: (d,)` is all zeros."""
         if alike:
             return self._list_never_used(gradient)
-        has_overflowed = self.answer is not None and self.answer.has_overflowed
-        return [has_overflowed or parameter.grad is None for parameter in self.model.parameters]
+        is_skipped = self.answer is not None and self.answer.is_skipped
+        return [is_skipped or parameter.grad is None for parameter in self.model.parameters]
 
     def _list_never_used(self, gradient: Tensor) -> list[bool]:
         """Return for each parameter whether no node has had a gradient for it so far; all nodes get the same list."""
