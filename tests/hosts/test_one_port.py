@@ -112,7 +112,7 @@ def test_an_experiment_listens_at_one_port_and_two_clouds_find_each_other(create
     variables = prepare(hosts, hide_two_in_clouds)
     write_job(hosts, ring(3), 100, nodes=3)
     commands = hosts.start_ranks(TRAIN, MEMBERS, **variables)
-    commands[0].wait_for("linked to nodes 1, 2 (TCP)", PATIENCE_S)
+    commands[0].wait_for(r"linked to nodes 1, 2 \(TCP\)", PATIENCE_S)
     assert [hosts.list_ports(host) for host in MEMBERS] == [[f"*:{PORT}"]] * 3
     finish(hosts, commands)
     assert None not in read_rows(hosts, 0)[-1]["node_accuracy"]

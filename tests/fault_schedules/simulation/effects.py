@@ -106,7 +106,7 @@ class Exchanges:
     def end_round(self) -> None:
         """Do nothing, since there are no frames to release."""
 
-    def post(self, messages: ExchangeMessages, overlapped: bool = False) -> Ticket:
+    def post(self, messages: ExchangeMessages, overlapped: bool = False, has_more: bool = False) -> Ticket:
         self.is_used = True
         exchange = self._membership.round, self._sequence
         self._sequence += 1
