@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import ModuleType
 
 import pytest
@@ -103,6 +103,21 @@ def packet(sender: int, receiver: int, size: int, mark: int = 0) -> bytes:
     return bytes(10) + bytes(header) + mark.to_bytes(2, "big") + bytes(size - 22)
 
 
+LOW_DESCRIPTORS = [os.open(os.devnull, os.O_RDONLY) for _ in range(8)]
+"""Taken before any test runs. A router calls `select`, which ends at 1,023, and earlier tests may leave more open."""
+
+
+@contextmanager
+def lower(descriptors: list[int]) -> Iterator[list[int]]:
+    """Yield copies of some descriptors that have low numbers."""
+    copies = [os.dup2(descriptor, LOW_DESCRIPTORS[index], False) for index, descriptor in enumerate(descriptors)]
+    try:
+        yield copies
+    finally:
+        for copy in copies:
+            os.dup2(LOW_DESCRIPTORS[-1], copy, False)
+
+
 @contextmanager
 def routed(part: Part, hosts: int, **link: object) -> Iterator[list[socket.socket]]:
     """The cables of some hosts, whose other ends a router holds."""
@@ -111,8 +126,10 @@ def routed(part: Part, hosts: int, **link: object) -> Iterator[list[socket.socke
     for cable in inside:
         cable.setblocking(False)
     ends, starts = os.pipe()
-    router = part("router").Router([cable.fileno() for cable in inside], part("link").Link(**link))
-    thread = threading.Thread(target=router.run, args=(ends,))
+    stack = ExitStack()
+    control, *descriptors = stack.enter_context(lower([ends, *(cable.fileno() for cable in inside)]))
+    router = part("router").Router(descriptors, part("link").Link(**link))
+    thread = threading.Thread(target=router.run, args=(control,))
     thread.start()
     os.write(starts, b"begin\n")
     for cable in outside:
@@ -123,6 +140,7 @@ def routed(part: Part, hosts: int, **link: object) -> Iterator[list[socket.socke
         os.close(starts)
         thread.join(10)
         assert not thread.is_alive()
+        stack.close()
         os.close(ends)
         for cable in (*inside, *outside):
             cable.close()

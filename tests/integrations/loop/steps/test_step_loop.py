@@ -1,5 +1,6 @@
 """`optimizer.steps`: budgets, asynchronous methods, schedulers, closures, and what it refuses."""
 
+from itertools import count
 from threading import Event
 from time import sleep
 from typing import Any
@@ -45,15 +46,17 @@ def test_calls_follow_each_other_and_skip_what_a_load_has_done(algorithm: str, s
 @pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if class_of(name).survives])  # hubs wait for results
 def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     spent = Event()
+    job_passes = count(1)
 
     def work(session: Session) -> tuple[int, torch.Tensor]:
         loop, passes = Loop.start(session, {"algorithm": name}), 0
         optimizer: Any = loop.optimizer
-        for step in optimizer.steps(16):
+        for _ in optimizer.steps(16):
             if session.world.rank == 0:
                 assert spent.wait(15), "the others have waited for this rank"
             loop.train([passes := passes + 1])
-            if step >= 12:  # by then the standing rank counts as paused
+            # By then the standing rank counts as paused. The job's step is an estimate, which may jump past 12.
+            if next(job_passes) >= 12 * NODES:
                 spent.set()
         assert optimizer.progress == 1
         with loop.wrapped.use_average(20.0):
