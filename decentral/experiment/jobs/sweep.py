@@ -4,7 +4,6 @@ Each cell runs as `decentral sweep ... --cell INDEX`, whether this machine's wor
 """
 
 import sys
-from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -20,14 +19,15 @@ from decentral.experiment.comparison.tuning import check_tuning
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.speedup import measure_speedup, simulate_speedup
 from decentral.experiment.report.quantities import format_value, in_seconds, to_printable
+from decentral.experiment.results.pooling import flatten_record
 from decentral.experiment.results.run_folder import name_run_folder
-from decentral.experiment.results.summary import find_target
 from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
 from decentral.experiment.setup.sites import has_local_data
 from decentral.experiment.setup.vectorization import NODE_BY_NODE
 from decentral.experiment.simulation import configure_torch
-from decentral.experiment.sweep.cells import SCALING, Cell, list_cells
+from decentral.experiment.sweep.cells import Cell, list_cells
 from decentral.experiment.sweep.folder import PlannedCell, SweepFolder, hold_lock
+from decentral.experiment.sweep.parallelism import find_parallel_keys
 from decentral.experiment.sweep.workers import Devices, Work, count_devices, run_all
 from decentral.experiment.training.task import build_task
 from decentral.runtime.launch.launchers.detection import detect_launcher
@@ -189,20 +189,10 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
         return None
     folder.write_outcome(cell)
     experiment = cells[index].experiment
-    if _can_saturate(cells) and (request.simulated or not has_local_data(experiment)):
+    runs = ((each.values, flatten_record(each.experiment.model_dump(mode="json"))) for each in cells)
+    if find_parallel_keys(runs) and (request.simulated or not has_local_data(experiment)):
         folder.write_outcome(cell, noise=_estimate_noise(experiment))
     return folder
-
-
-def _can_saturate(cells: Sequence[Cell]) -> bool:
-    """Return whether cells with a target differ in their batch size or delay, at the same nodes and scaling."""
-    sizes: dict[object, set[object]] = defaultdict(set)
-    for cell in cells:
-        experiment = cell.experiment
-        if find_target(experiment) is not None:
-            size = str(experiment.batch_size), getattr(experiment.algorithm, "delay", None)
-            sizes[experiment.nodes, cell.values.get(SCALING)].add(size)
-    return any(len(found) > 1 for found in sizes.values())
 
 
 def _estimate_noise(experiment: Experiment) -> float | None:

@@ -9,32 +9,25 @@ critical sizes by one parameter of the data, the noise M of `scoring/gradient_no
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import pairwise
 from math import log
-from typing import Any, NamedTuple
+from typing import Any
 
 from decentral.experiment.report.estimates import Estimate, estimate_speedup
 from decentral.experiment.report.grids import DASHES, INTERVALS, MISSING, Grid, format_estimate, format_values
 from decentral.experiment.report.quantities import in_times
 from decentral.experiment.report.tables import Cell
 from decentral.experiment.results.pooling import Point
-from decentral.experiment.sweep.cells import SCALING
+from decentral.experiment.sweep.parallelism import (
+    Parallelism,
+    find_parallel_keys,
+    is_comparable,
+    read_parallelism,
+    read_problem,
+)
 
 CRITICAL_EFFICIENCY = 0.5
 """The fraction of the ideal speed-up at which it counts as saturated."""
-_PROBLEM_KEYS = ("nodes", "data", "partition", "model", "topology", "target", "metric")
-
-
-class Parallelism(NamedTuple):
-    """The two ways in which a run computes more samples in parallel."""
-
-    batch_size: int  # of all nodes together
-    delay: int
-
-    @property
-    def samples(self) -> int:
-        """The number of samples that are computed in parallel."""
-        return self.batch_size * (self.delay + 1)
 
 
 @dataclass(frozen=True)
@@ -94,50 +87,22 @@ def find_saturations(points: Sequence[Point], noises: Mapping[str, float]) -> li
     Args:
         noises: the estimates of the gradient noise, by the title of a point.
     """
-    points = [point for point in points if _is_comparable(point)]
-    varied = {key for pair in combinations(points, 2) for key in _find_parallel_key(*pair)}
+    fixed_batches = [point for point in points if point.comparison.methods[0].samples_per_node is None]
+    points = [point for point in fixed_batches if is_comparable(point.settings)]
+    varied = find_parallel_keys((point.values, point.settings) for point in points)
     groups: dict[str, list[Point]] = {}
     for point in points:
         others = [value for key, value in point.values.items() if key not in varied]
-        groups.setdefault(repr([others, _read_problem(point)]), []).append(point)
+        groups.setdefault(repr([others, read_problem(point.settings)]), []).append(point)
     saturations = []
     for group in groups.values():
-        runs = {_read_parallelism(point): point for point in group}
+        runs = {read_parallelism(point.settings): point for point in group}
         least = min((run for run, point in runs.items() if point.comparison.methods[0].rounds_to_target), default=None)
         if least is not None and (curves := _build_curves(runs, least)):
             first = runs[least]
             where = {key: value for key, value in first.values.items() if key not in varied}
             saturations.append(Saturation(where, curves, noises.get(first.title), first.comparison.tuned is not None))
     return saturations
-
-
-def _is_comparable(point: Point) -> bool:
-    """Return whether a point has a target, one batch size, and no random delays."""
-    settings = point.settings
-    is_fixed = isinstance(settings.get("batch_size"), int) and point.comparison.methods[0].samples_per_node is None
-    return is_fixed and not settings.get("algorithm.histogram") and point.comparison.target is not None
-
-
-def _read_problem(point: Point) -> dict[str, Any]:
-    """Return the settings that all points of a curve must share."""
-    settings = sorted(point.settings.items())
-    return {key: value for key, value in settings if key == "algorithm.name" or key.partition(".")[0] in _PROBLEM_KEYS}
-
-
-def _read_parallelism(point: Point) -> Parallelism:
-    """Read a point's batch size, and its delay if that is one of gradients; other delays overlap no computation."""
-    settings = point.settings
-    has_late_gradients = (settings.get("algorithm.name"), settings.get("algorithm.of")) == ("delayed-dsgd", "gradients")
-    delay = settings.get("algorithm.delay", 1) if has_late_gradients else 0
-    return Parallelism(settings["batch_size"] * point.comparison.nodes, delay)
-
-
-def _find_parallel_key(one: Point, other: Point) -> list[str]:
-    """Return the key in which two points differ, if it is the only one and changes their batch size or delay."""
-    differing = [key for key, value in one.values.items() if other.values[key] != value]
-    if len(differing) != 1 or differing == [SCALING] or _read_problem(one) != _read_problem(other):
-        return []
-    return differing if _read_parallelism(one) != _read_parallelism(other) else []
 
 
 def _build_curves(runs: Mapping[Parallelism, Point], least: Parallelism) -> list[Curve]:

@@ -42,9 +42,13 @@ def read_settings(folder: Path, comparison: Comparison) -> dict[str, Any]:
     except (OSError, ValueError):
         recorded = {"nodes": comparison.nodes, "rounds": comparison.rounds}
     network = comparison.network.model_dump(mode="json") if comparison.network else None
+    return flatten_record(recorded | {"time": comparison.clock, "network": network})
+
+
+def flatten_record(recorded: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a run's `config.json`, or of a dumped experiment, by dotted key; without empty ones."""
     kept = {key: hide_edges(value) for key, value in recorded.items() if key not in _NO_SETTINGS}
-    settings = flatten_settings(kept | {"time": comparison.clock, "network": network})
-    return {".".join(keys): value for keys, value in settings if value not in (None, {})}
+    return {".".join(keys): value for keys, value in flatten_settings(kept) if value not in (None, {})}
 
 
 def find_differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -98,4 +98,7 @@ def test_curves_begin_at_the_smallest_run_that_arrives_and_need_no_estimate(
     ],
 )
 def test_other_sweeps_have_no_such_curves(settings: dict[str, Any], tmp_path: Path) -> None:
-    assert read_joint_report([run_sweep(tmp_path, **settings)]).saturations == []
+    """Symptom: a sweep over a delay of models estimated the gradient noise, which no curve then showed."""
+    report = read_joint_report([run_sweep(tmp_path, **settings)])
+    assert report.saturations == []
+    assert bool(report.noises) == (settings.get("target") == 1.0)  # only the results show that a target is missed
