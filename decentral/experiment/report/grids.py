@@ -24,18 +24,32 @@ class Grid:
 
     Attributes:
         name: for a file.
+        legend: what the cells show on the page and in LaTeX; a terminal shows only their medians.
         label_titles: the titles of the first columns, which tell the rows apart.
         rows: for each row its labels and its cells.
-        note: what a reader must know besides the caption, also in a terminal.
+        note: what a reader must know besides the legend, also in a terminal.
+        explains_dashes: False if `DASHES` does not say what a dash means in this grid.
     """
 
     name: str
     title: str
-    caption: str
+    legend: str
     label_titles: list[str]
     titles: list[str]
     rows: list[tuple[list[str], list[Cell]]]
     note: str = ""
+    explains_dashes: bool = True
+
+    @property
+    def notes(self) -> list[str]:
+        """The note, and the meaning of a dash if a cell has one."""
+        has_dashes = any(cell.text == MISSING for _, cells in self.rows for cell in cells)
+        return [*filter(None, [self.note, DASHES if has_dashes and self.explains_dashes else ""])]
+
+    @property
+    def caption(self) -> str:
+        """The legend and the notes as plain text, for the page and for LaTeX."""
+        return " ".join(filter(None, [self.legend, *self.notes])).replace("`", "")
 
 
 def format_values(values: Mapping[str, Any], keys: list[str]) -> list[str]:
@@ -48,8 +62,9 @@ def build_grids(table: EstimateTable) -> list[Grid]:
     if table.keys:
         return [_build_grid(table, column) for column in table.columns]
     rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.rows]
-    caption = f"{RANGES} Ratios have a {CONFIDENCE:.0%} interval in its place, from {FEWEST_PAIRS} seeds on."
-    return [Grid("results", "Results", caption, ["Method"], [column.heading for column in table.columns], rows)]
+    legend = f"{RANGES} Ratios have a {CONFIDENCE:.0%} interval in its place, from {FEWEST_PAIRS} seeds on."
+    titles = [column.heading for column in table.columns]
+    return [Grid("results", "Results", legend, ["Method"], titles, rows, explains_dashes=False)]
 
 
 def describe_tied_keys(table: EstimateTable, key: str) -> str:
@@ -78,11 +93,9 @@ def _build_grid(table: EstimateTable, column: Column) -> Grid:
             row, column
         )
     rows = [([*labels], [found.get(title, Cell(MISSING)) for title in titles]) for labels, found in cells.items()]
-    caption = INTERVALS if column.key in RATIOS else RANGES
-    if any(cell.text == MISSING for _, row_cells in rows for cell in row_cells):
-        caption += f" {DASHES}"
+    legend = INTERVALS if column.key in RATIOS else RANGES
     heading = f"{column.heading}, by {to_printable(across)}{describe_tied_keys(table, across)}"
-    return Grid(column.key, heading, caption, [*map(to_printable, others), "Method"], [*titles], rows)
+    return Grid(column.key, heading, legend, [*map(to_printable, others), "Method"], [*titles], rows)
 
 
 def _format(row: EstimateRow, column: Column) -> Cell:

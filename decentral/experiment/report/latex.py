@@ -42,10 +42,9 @@ def _format_table(grid: Grid, columns: slice) -> str:
         return " & ".join(texts) + r" \\"
 
     titles = grid.titles[columns]
-    caption = " ".join(filter(None, [grid.caption, grid.note.replace("`", "")]))
     lines = [
         rf"\begin{{longtable}}{{{'l' * len(grid.label_titles)}{'r' * len(titles)}}}",
-        format_row([rf"\caption{{{escape(grid.title)}. {escape(caption)}}}"]),
+        format_row([rf"\caption{{{escape(grid.title)}. {escape(grid.caption)}}}"]),
         r"\toprule",
         format_row(map(escape, [*grid.label_titles, *titles])),
         r"\midrule",

@@ -14,7 +14,7 @@ from math import log
 from typing import Any
 
 from decentral.experiment.report.estimates import Estimate, estimate_speedup
-from decentral.experiment.report.grids import DASHES, INTERVALS, MISSING, Grid, format_estimate, format_values
+from decentral.experiment.report.grids import INTERVALS, MISSING, Grid, format_estimate, format_values
 from decentral.experiment.report.quantities import in_times
 from decentral.experiment.report.tables import Cell
 from decentral.experiment.results.pooling import Point
@@ -148,8 +148,7 @@ def _build_speedup_grid(saturations: Sequence[Saturation]) -> Grid:
     if not all(saturation.is_tuned for saturation in saturations):
         note += " The learning rate is not tuned for each cell, so the speed-up may saturate too early; use --tune."
     title = "Speed-up to the target, by samples in parallel"
-    caption = f"{INTERVALS} {DASHES}" if any(cell.text == MISSING for _, cells in rows for cell in cells) else INTERVALS
-    return Grid("saturation", title, caption, [*saturations[0].where, "Growing"], [*map(str, sizes)], rows, note)
+    return Grid("saturation", title, INTERVALS, [*saturations[0].where, "Growing"], [*map(str, sizes)], rows, note)
 
 
 def _build_critical_grid(saturations: Sequence[Saturation]) -> Grid:
@@ -164,4 +163,6 @@ def _build_critical_grid(saturations: Sequence[Saturation]) -> Grid:
     title = "Samples in parallel at which the speed-up is half of the ideal"
     titles = ["Estimate", *(f"By {cause}" for cause in causes)]
     note = "The estimate is that of `decentral explain --noise`. A dash means that a value is beyond what was measured."
-    return Grid("critical-sizes", title, "", [*saturations[0].where] or ["Cells"], titles, rows, note)
+    return Grid(
+        "critical-sizes", title, "", [*saturations[0].where] or ["Cells"], titles, rows, note, explains_dashes=False
+    )
