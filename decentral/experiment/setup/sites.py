@@ -70,9 +70,10 @@ def load_present_sites(experiment: Experiment) -> Data | None:
 
 
 def _open_sites(experiment: Experiment) -> "Sites | None":
-    section = experiment.data
-    if not (isinstance(section, TableFile) and section.is_local):
+    if not has_local_data(experiment):
         return None
+    section = experiment.data
+    assert isinstance(section, TableFile)
     dtype = getattr(torch, experiment.dtype)
     return open_sites(section, experiment.nodes, experiment.folder, dtype, experiment.targets)
 
