@@ -12,7 +12,9 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
+from decentral.experiment.report import joint_report
 from decentral.experiment.report.latex import escape
+from decentral.experiment.report.swept_figures import choose_panels
 from tests.cli.conftest import Command
 from tests.experiment.report.sketches import Checker
 from tests.experiment.sweep.base_file import BASE
@@ -66,6 +68,16 @@ def test_a_free_network_scales_on_the_ideal_line(scaling: decentral.SweepResult)
     Checker(page)
     for text in ("Strong scaling: speed-up to the target", "Bytes to target against nodes", LABEL):
         assert text in html.unescape(page)
+
+
+@pytest.mark.parametrize(("count", "text"), [(1, "1 more plot is omitted"), (2, "2 more plots are omitted")])
+def test_omitted_plots_are_counted(
+    scaling: decentral.SweepResult, count: int, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Symptom: the page said "1 figures"."""
+    monkeypatch.setattr(joint_report, "choose_panels", lambda table, _: (choose_panels(table)[0][:1], count))
+    copies = [shutil.copytree(scaling.folder / name, tmp_path / name) for name in ("n1", "n4")]
+    assert text in decentral.SweepResult(*copies).write_report().read_text()
 
 
 @pytest.mark.parametrize(
