@@ -1,9 +1,9 @@
-"""Compare every shipped file `situation_*` with tuning, and make the tables and the picture.
+"""Tune and compare the methods of every shipped experiment `situation_*`, and produce the tables and the plot.
 
-docs/results/situations.json keeps a line for each cell. Only cells that it lacks, or whose settings have changed, are
-measured, and no run is repeated that has finished in the folder of runs. Changes of the code go unnoticed, except by
-`--check`. After such a change, `--again` with a new folder of runs measures the kept cells without repeating their
-trials.
+docs/results/situations.json stores one cell per method and situation. The command measures only the cells that are
+missing or whose settings have changed, and reuses finished runs in the `--runs` folder. Only `--check` detects changes
+of the code: it names the cells whose loss has moved by more than their seeds differ. `--again` with a new `--runs`
+folder then measures the stored cells again, without tuning.
 """
 
 import sys
@@ -44,7 +44,7 @@ def check(cells: list[Cell], jobs: int) -> int:
             kept, found = cell["loss"], rows[-1].test_loss
             has_moved = found is None or abs(round(found, 4) - kept[0]) > max(kept) - min(kept)
             moved += has_moved
-            losses = f"kept {kept[0]:.4f}, now {found or float('nan'):.4f}{'; delete its line' * has_moved}"
+            losses = f"stored {kept[0]:.4f}, now {found or float('nan'):.4f}{'; measure it again' * has_moved}"
             print(f"{SITUATIONS[cell['situation']]}, {cell['method']}: {losses}", flush=True)
     return moved
 
@@ -53,12 +53,12 @@ def main() -> int:
     parser = ArgumentParser("python -m launch.benchmarks.situations", description=__doc__)
     parser.add_argument("--situations", nargs="*", choices=list(SITUATIONS), default=list(SITUATIONS))
     parser.add_argument("--methods", nargs="*", choices=list(METHODS), default=list(METHODS))
-    parser.add_argument("--runs", type=Path, default=Path("runs/situations"), help="a run folder for each situation")
-    parser.add_argument("--jobs", type=int, default=2, help="processes at a time")
+    parser.add_argument("--runs", type=Path, default=Path("runs/situations"), help="parent of the run folders")
+    parser.add_argument("--jobs", type=int, default=2, help="parallel processes")
     instead = parser.add_mutually_exclusive_group()
-    instead.add_argument("--check", action="store_true", help="instead, repeat one run of each kept cell")
-    instead.add_argument("--again", action="store_true", help="instead, run the kept cells again at all their seeds")
-    instead.add_argument("--lab", action="store_true", help="instead, repeat six situations on real processes (root)")
+    instead.add_argument("--check", action="store_true", help="only repeat one run of each stored cell")
+    instead.add_argument("--again", action="store_true", help="only rerun the stored cells at all their seeds")
+    instead.add_argument("--lab", action="store_true", help="only run six situations on real processes (as root)")
     asked = parser.parse_args()
     cells = [each for each in read_cells() if each["situation"] in asked.situations]
     chosen = [each for each in cells if each["method"] in asked.methods]

@@ -1,4 +1,4 @@
-"""The kept results, docs/results/situations.json: a line for each method in each situation."""
+"""The stored results, docs/results/situations.json: one cell for each method in each situation."""
 
 import json
 from hashlib import sha256
@@ -22,8 +22,8 @@ SITUATIONS = {
     "two_sites": "two sites",
     "cloud_regions": "cloud regions",
     "unequal_speeds": "unequal speeds",
-    "skewed_data": "skewed data",
-    "come_and_go": "come and go",
+    "skewed_data": "non-IID data",
+    "come_and_go": "outages",
     "64_nodes": "64 nodes",
     "slow_links_text": "text, slow links",
     "one_slow_link_text": "text, one slow link",

@@ -1,4 +1,4 @@
-"""The tables and the picture of the situations: a summary for the README, and all methods for the page of results."""
+"""The tables and the plot of the situations: a summary for the README, and all methods for the page of results."""
 
 from statistics import median
 
@@ -7,11 +7,11 @@ from decentral.topology.drawing.picture import Picture
 from launch.benchmarks.situations.cells import OURS, ROOT, SITUATIONS, Cell, select
 
 METHODS = {  # title, color and marker
-    OURS: ("`streaming`, auto", "#d6452f", "D"),
+    OURS: ("`streaming`", "#d6452f", "D"),
     "pairs": ("pairs", "#e59a2b", "o"),
     "Streaming DiLoCo": ("Streaming DiLoCo", "#3b82d6", "s"),
     "two levels": ("two levels", "#2f9e77", "^"),
-    "slow nodes left out": ("slow nodes left out", "#8a5fc2", "v"),
+    "slow nodes left out": ("fast nodes only", "#8a5fc2", "v"),
     "SparseLoCo": ("SparseLoCo", "#1f8fa8", "h"),
     "DiLoCo": ("DiLoCo", "#55606e", "P"),
     "local SGD": ("local SGD", "#7c8694", "X"),
@@ -48,7 +48,7 @@ def build_summary(cells: list[Cell]) -> list[str]:
 
 def build_table(cells: list[Cell]) -> list[str]:
     """Return the lines of the table of all methods, in which our own groups by hand count as rivals."""
-    titles = ["situation", *(title for title, *_ in METHODS.values()), "auto over the best rival"]
+    titles = ["situation", *(title for title, *_ in METHODS.values()), "`streaming` \N{DIVISION SIGN} best baseline"]
     rows = []
     for situation, title in SITUATIONS.items():
         if row := select(cells, situation):
@@ -86,7 +86,7 @@ def draw(cells: list[Cell]) -> None:
     """Draw each cell's median and interval, which for six seeds is their range."""
     situations = [name for name in SITUATIONS if select(cells, name)]
     figure = Picture(figsize=(8, 1.2 + 0.75 * len(situations)), layout="constrained")
-    axes = figure.add_subplot(xlabel="efficiency: 1 is all-reduce over a free network")
+    axes = figure.add_subplot(xlabel="efficiency: speed-up over ideal all-reduce")
     for place, (method, (title, color, marker)) in enumerate(METHODS.items()):
         own = {situations.index(cell["situation"]): cell["efficiency"] for cell in cells if cell["method"] == method}
         heights = [row - 0.4 + 0.8 * place / (len(METHODS) - 1) for row in own]
