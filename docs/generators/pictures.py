@@ -1,6 +1,6 @@
-"""Draws the pictures of the manual: `python -m docs.generators.pictures`, or with some names for those alone.
+"""Draws the manual's plots and diagrams: `python -m docs.generators.pictures [NAME ...]`, by default all.
 
-`report` needs Chromium, and `paper-tokens-whole`, which is drawn only by name, a finished run.
+`report` needs Chromium, and `paper-tokens-whole` needs a finished run and is drawn only if named.
 """
 
 import json
@@ -52,8 +52,8 @@ def draw_timeline(path: Path, scratch: Path) -> None:
     experiment = {"nodes": 2, "rounds": 60, "data": "digits", "model": "mlp", "topology": "ring"}
     experiment |= {"clock": {"gradient_s": 0.01, "rate_bit_s": 1e6, "latency_s": 0.001, "log": True}}
     methods = {
-        "blocking: processor and link take turns": {"name": "dsgd", "every": 4, "compression": "bf16"},
-        "streaming: both work all the time": "streaming",
+        "blocking: compute and communication alternate": {"name": "dsgd", "every": 4, "compression": "bf16"},
+        "streaming: compute and communication overlap": "streaming",
     }
     figure = Figure(figsize=(8, 2.3), layout="constrained")
     for axes, (title, method) in zip(figure.subplots(2, sharex=True), methods.items(), strict=True):
@@ -100,7 +100,7 @@ def draw_step(path: Path, _: Path) -> None:
         "watcher": (0, 1, "Watcher", "your loop:\noptimizer.step()"),
         "experiment": (0, 0, "HostedRank", "the loop of\nan experiment"),
         "replica": (1, 0.5, "Replica", "one model\non one rank"),
-        "node": (2, 0.5, "Node", "runs the method's\nupdate rule, mixer"),
+        "node": (2, 0.5, "Node", "update rule and\ngossip operator"),
         "driver": (3, 0.5, "RankDriver", "exchanges with\nthe neighbors"),
         "links": (4, 0.5, "links", "shared memory, TCP,\ngloo, MPI, NCCL"),
     }
@@ -157,12 +157,12 @@ def draw_death(path: Path, _: Path) -> None:
     lanes = ["other nodes", "neighbor", "node 2", "its supervisor"]
     events = [
         (0, 2, 1, "1  link breaks"),
-        (1, 1, 0, "2  rumor"),
-        (2, 1, 1, "3, 4  goes on"),
+        (1, 1, 0, "2  eviction"),
+        (2, 1, 1, "3, 4  continues"),
         (3, 3, 2, "5  restart"),
         (4, 1, 2, "6  state"),
-        (5, 1, 2, "7  link, round"),
-        (6, 2, 1, "8  exchange"),
+        (5, 1, 2, "7  readmission"),
+        (6, 2, 1, "8  rejoins"),
     ]
     draw_sequence(path, lanes, events)
 

@@ -99,7 +99,7 @@ class Cluster:
         """Raise if a host has ended by itself."""
         for command in self.living.values():
             if command.process.poll() is not None:
-                raise RuntimeError(f"a host of {self._job['program']} has ended:\n{command.output}")
+                raise RuntimeError(f"a host of {self._job['program']} has exited:\n{command.output}")
 
     def locate(self, host: int, name: str) -> Path:
         """Return the path of a file on a host's disk."""

@@ -1,10 +1,10 @@
-"""DDP under torchrun while its processes are killed. It takes minutes.
+"""DDP's goodput under torchrun while its processes are killed. It takes minutes.
 
     python -m launch.benchmarks.ddp_goodput [KILLS] [EVERY_S]
 
-The same model, data and pace as `launch/failures.yaml`. Rank 0 writes a checkpoint every 100 steps. torchrun notices a
-killed process, stops the others and starts all again, which go on from the checkpoint. Printed is the share of the time
-that went into steps which were not lost.
+Model, data and step time are those of `launch/failures.yaml`. Rank 0 writes a checkpoint every 100 steps. When a
+process is killed, torchrun restarts all of them, and they resume from the checkpoint. Goodput is the fraction of the
+time that went into steps which were not lost. docs/results/failures.md has the result.
 """
 
 import os
@@ -91,7 +91,7 @@ def main(kills: int, every_s: float) -> None:
     step_s = float(np.median(pauses))
     longest = ", ".join(f"{pause:.1f}" for pause in sorted(pauses, reverse=True)[:killed])
     sys.stdout.write(
-        f"{'ended by itself; ' if failed else ''}{killed} kills in {seconds:.0f} s, {made:.0f} steps of "
+        f"{'exited early; ' if failed else ''}{killed} kills in {seconds:.0f} s, {made:.0f} steps of "
         f"{1e3 * step_s:.0f} ms: "
         f"goodput {made * step_s / seconds:.0%}\npauses in s: {longest}\n"
     )

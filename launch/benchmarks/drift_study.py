@@ -1,10 +1,11 @@
-"""Remedies for the drift of streams on skewed data, in a quick model of one group.
+"""Remedies for the drift of `streaming` on non-IID data, in a fast approximation of one group.
 
     python -m launch.benchmarks.drift_study
 
 Eight nodes take the 1,000 steps of `streaming_images` as one batched computation, and average 32 fragments in turn, in
-2 bits and with the growing outer momentum of `streaming`. A fragment is in flight for a quarter of a pass. Each remedy
-has the best of three strengths at seeds 0 and 1; a cell is the merged model's mean test loss at seeds 2 to 6.
+2 bits and with the growing outer momentum of `streaming`. A fragment is in flight for a quarter of the sync interval.
+Each remedy has the best of three strengths at seeds 0 and 1. A cell is the averaged model's mean test loss at seeds 2
+to 6.
 """
 
 from dataclasses import dataclass, replace
@@ -136,7 +137,7 @@ def main() -> None:
         each.flatten(1) if each.dim() > 1 else each
         for each in load_data(section, NODES, 0, Path(), torch.float32).tensors
     ]
-    print("| steps of a pass | quasi-global outer momentum | besides | Dirichlet(0.1) | even |")
+    print("| sync interval, steps | quasi-global outer momentum | further remedy | loss, Dirichlet(0.1) | loss, IID |")
     for pass_steps in (8, 27):
         for outer in (0.0, 1.0):
             for tuned in (None, *STRENGTHS):

@@ -1,6 +1,7 @@
-"""Failures on hosts of the lab: `python -m launch.benchmarks.failures power|steps|accidents`, as root.
+"""Failures on hosts of the network lab: `python -m launch.benchmarks.failures power|steps|accidents`, as root.
 
-Tests of tests/hosts run fewer or smaller jobs of the same kinds. docs/results/accidents.md has a table.
+`power` kills each host in turn, `steps` corrupts one gradient or the weights, and `accidents` injects many kinds of
+faults. tests/hosts runs smaller jobs of the same kinds. docs/results/failures.md has a table.
 """
 
 import sys
@@ -43,7 +44,7 @@ def measure_losses_of_power() -> None:
 def measure_bad_steps() -> None:
     with create_hosts(4) as hosts:
         losses = [train_with_bad_step(hosts, kind) for kind in ("nothing", "spike", "weights")]
-    print(f"test losses without a bad step, with a bad gradient, and with bad weights: {losses}")
+    print(f"test losses without a fault, with a gradient spike, and with corrupt weights: {losses}")
     assert max(losses) < 1.1 * losses[0]
 
 
@@ -71,8 +72,8 @@ def measure_many_accidents() -> None:
         step_s = median(later["time_s"] - row["time_s"] for row, later in pairwise(calm.read(0, "steps")))
         goodputs = [measure_goodput(calm, step_s), measure_goodput(job, step_s, SLEEP_S * counts["sleep"])]
         print(f"{monotonic() - began_s:.0f} s with {dict(counts)}")
-        print(f"without and with accidents: accuracy {accuracies}, goodput {goodputs}")
-        assert not any("left out" in command.output for command in calm.commands.values())
+        print(f"without and with faults: accuracy {accuracies}, goodput {goodputs}")
+        assert not any("evicted" in command.output for command in calm.commands.values())
     assert counts.keys() == ACCIDENTS.keys()
     assert accuracies[1] > accuracies[0] - 0.01
     assert goodputs[1] > 0.85

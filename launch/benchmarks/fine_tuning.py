@@ -1,9 +1,9 @@
-"""A full fine-tune of distilgpt2 on three hosts, of which one has a slow line; as root, with Debian's dict-gcide.
+"""Fine-tune all of distilgpt2 on three hosts, one with a slow uplink. It needs root and Debian's dict-gcide.
 
     python -m launch.benchmarks.fine_tuning --help
 
-decentral runs beside DDP, torchft and hosts that train alone, each at its best learning rate. No run is made
-twice. docs/results/fine-tuning.md has the results.
+It compares decentral with DDP, torchft and a single host, each at its best learning rate. Finished runs are not
+repeated. docs/results/fine-tuning.md has the results.
 """
 
 import gzip
@@ -170,9 +170,9 @@ def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--programs", nargs="+", choices=list(RATES), default=list(RATES))
     parser.add_argument("--tune", action="store_true", help="also run half and twice each learning rate")
-    parser.add_argument("--kill", action="store_true", help="also let decentral lose a host halfway")
-    parser.add_argument("--seconds", type=float, default=900.0, help="of a run")
-    parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="for environments and results")
+    parser.add_argument("--kill", action="store_true", help="also kill a host of decentral halfway")
+    parser.add_argument("--seconds", type=float, default=900.0, help="duration of each run")
+    parser.add_argument("--runs", type=Path, default=Path("runs/fine-tuning"), help="folder for the results")
     parser.add_argument("--out", type=Path, help="a JSON file for the summaries of all runs")
     asked = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too

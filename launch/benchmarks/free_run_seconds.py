@@ -1,8 +1,8 @@
-"""How long the clock simulator takes for a thousand nodes of about a hundred steps each, with an event log.
+"""How long a simulation in virtual time takes for 1,000 nodes of about 100 steps each, with an event log.
 
-`python -m launch.benchmarks.free_run_seconds`; minutes, so no test. A linear model of 20 numbers on a torus, log-normal
-times, one node in ten ten times slower. A line for each method: processor seconds of this process, which has one
-thread, seconds of the wall, lines of the log, and steps of the mean node.
+`python -m launch.benchmarks.free_run_seconds` takes minutes. The model is linear with 20 parameters, the graph is a
+torus, step times are log-normal, and every tenth node is ten times slower. For each method, it prints the CPU seconds
+of this single-threaded process, the wall seconds, the logged events, and the mean steps per node.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Seconds and bits of a merge of large models, which a few random steps have moved apart.
+"""Time and bits of the final average of large models, which a few random steps have moved apart.
 
 sudo .venv/bin/python launch/netlab torchrun --hosts 2 --rate 200mbit -- -m launch.benchmarks.large_merge
 """
@@ -28,7 +28,7 @@ def main() -> None:
         after = decentral.stats(optimizer)
     parameters = sum(parameter.numel() for parameter in model.parameters())
     bits = 8 * (after["bytes_sent"] - before["bytes_sent"]) / parameters
-    print(f"rank {decentral.rank()}: {after['waited_s'] - before['waited_s']:.1f} s, {bits:.1f} bits a parameter")
+    print(f"rank {decentral.rank()}: {after['waited_s'] - before['waited_s']:.1f} s, {bits:.1f} bits per parameter")
     decentral.shutdown()
 
 

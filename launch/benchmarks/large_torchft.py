@@ -2,7 +2,7 @@
 
     python -m launch.benchmarks.large_torchft [FOLDER]
 
-torchft is installed into an environment of its own in the folder. It gets four fragments and a pass in 8 steps.
+torchft is installed into a separate environment in the folder. It uses four fragments and a sync interval of 8 steps.
 """
 
 import subprocess
@@ -54,8 +54,9 @@ def run_rank(rank: int) -> None:
         cost = time_steps(model, model, optimizer, _restore_gradients(model))
     more_models = (read_peak_bytes() - before) / (4 * PARAMETERS)
     print(
-        f"rank {rank}: a step takes {cost.mean.wall_s:.2f} s, {plain.mean.wall_s / cost.mean.wall_s:.2f} of the steps; "
-        f"{more_models:.2f} more models; lag {cost.lag:.1f}"
+        f"rank {rank}: a step takes {cost.mean.wall_s:.2f} s; "
+        f"relative throughput {plain.mean.wall_s / cost.mean.wall_s:.2f}; "
+        f"extra memory {more_models:.2f} model sizes; lag {cost.lag:.1f}"
     )
     manager.shutdown(wait=False)
 

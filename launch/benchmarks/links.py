@@ -1,7 +1,7 @@
-"""A link over TCP beside one over gloo, in the network lab: `python -m launch.benchmarks.links`, as root.
+"""Encrypted TCP against gloo, in the network lab: `python -m launch.benchmarks.links`, as root.
 
-One host sends messages of 1 MB to another, over the two links in turn. On both, a thread is busy in torch all the time.
-docs/results/links.md has the table.
+One host sends messages of 1 MB to another, over each transport in turn, while a thread on each host computes in torch.
+docs/results/overhead.md has the table.
 """
 
 import json
@@ -26,7 +26,7 @@ from decentral.runtime.transport.links import Link, Wait
 
 MESSAGE_BYTES, IN_FLIGHT, REPETITIONS, TIMEOUT_S = 1_000_000, 24, 3, 120.0
 NETWORKS = {  # the options of the lab, and the seconds of a turn
-    "no limit": ([], 2.0),
+    "unlimited": ([], 2.0),
     "100 Mbit/s": (["--rate=100mbit", "--burst=6ms"], 2.0),
     "1 Gbit/s": (["--rate=1gbit", "--burst=6ms"], 2.0),
     "500 Mbit/s, 50 ms": (["--rate=500mbit", "--latency=50ms"], 5.0),
@@ -126,4 +126,4 @@ if __name__ == "__main__":
         run_rank(Path(sys.argv[2]), float(sys.argv[3]))
     else:
         rows = [(name, *measure(*network)) for name, network in NETWORKS.items()]
-        print_table(("link", *(f"{name}, {unit}" for unit in ("Mbit/s", "ms a MB") for name in TRANSPORTS)), rows)
+        print_table(("link", *(f"{name}, {unit}" for unit in ("Mbit/s", "CPU ms per MB") for name in TRANSPORTS)), rows)

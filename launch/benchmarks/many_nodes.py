@@ -1,10 +1,10 @@
-"""What a simulated node's step costs, node by node and vectorized, beside another checkout.
+"""The simulator's time per node and step, with and without `vectorize`.
 
-git worktree add ../earlier 527bf480
-python -m launch.benchmarks.many_nodes ../earlier [CASE ...]
+python -m launch.benchmarks.many_nodes CHECKOUT [CASE ...]
 
-Each program stays in a process of its own, and they take turns. Times have neither start-up nor evaluations. The table
-has medians, and the last test loss of each program.
+The column "earlier" times the code in CHECKOUT without `vectorize`; pass `.` if you have no other version to compare.
+The programs take turns, each in its own process. Times are medians, without start-up and evaluations.
+docs/results/scale.md has the table.
 """
 
 import json

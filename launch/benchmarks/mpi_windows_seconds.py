@@ -1,10 +1,12 @@
-"""How much faster pushes are through windows of MPI's than as messages of its, or over shared memory of our own.
+"""The speed of one-sided pushes through MPI windows, against MPI messages and decentral's shared memory.
 
-`mpirun -n 2 python -m launch.benchmarks.mpi_windows_seconds` (or 4: two pairs at once); minutes, so no test. Even
-ranks push to the next odd one, which computes gradients without entering MPI and looks for news after each, or does
-nothing but look. The ways take turns. For each, medians of: seconds of the pusher's call; from its begin until the
-receiver can find what was pushed (computing) or has found it (looking); processor time of the receiver's process, all
-threads, for a gradient, as a multiple of what it takes without any pushes in the same turn.
+`mpirun -n 2 python -m launch.benchmarks.mpi_windows_seconds` takes minutes; `-n 4` runs two pairs at once. Each even
+rank pushes to the next odd rank. The receiver either computes gradients without entering MPI and polls after each
+(computing), or only polls (looking). The transports take turns. For each, it prints three medians:
+
+- the duration of the sender's call;
+- the time from the start of that call until the data is visible (computing) or has been found (looking);
+- the CPU time of all the receiver's threads per gradient, as a multiple of that time without pushes.
 """
 
 import argparse
@@ -126,7 +128,7 @@ def pairs(size: int) -> Topology:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--turns", type=int, default=15)
-    parser.add_argument("--pushes", type=int, default=20, help="in a turn")
+    parser.add_argument("--pushes", type=int, default=20, help="per turn of a transport")
     parser.add_argument("--bytes", type=int, nargs="*", default=[1000, 100_000, 1_000_000, 40_000_000])
     asked = parser.parse_args()
     torch.set_num_threads(1)

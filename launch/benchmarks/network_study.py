@@ -1,10 +1,10 @@
-"""`topology: auto` beside arrangements by hand, on drawn networks in virtual time.
+"""`topology: auto` against groups that are chosen by hand, on random networks in virtual time.
 
     python -m launch.benchmarks.network_study -h
 
-All arrangements are `streaming` with `bits: auto`, on the experiment `streaming_images`, for the time of 400 steps.
-A cell is the number of steps in which all-reduce over a free network reaches the same loss, and at least 50.
-The last merge is free.
+Each layout runs `streaming` with `bits: auto` on the experiment `streaming_images`, for the time of 400 steps. A cell
+is the number of steps in which ideal all-reduce reaches the same loss, and at least 50. The final average costs no
+time. docs/results/situations.md has a summary.
 """
 
 import json
@@ -65,10 +65,10 @@ class DrawnNetwork:
         found = {"auto": self._describe(None), "one group": self._describe(self._cover([nodes]))}
         found["pairs"] = self._describe(self._pair())
         if len(self.sites) > 1:
-            found["true sites"] = self._describe(self._cover([*self.sites, nodes]))
+            found["by site"] = self._describe(self._cover([*self.sites, nodes]))
         if 1 < len(fast) < len(nodes) and nx.is_connected(self.graph.subgraph(fast)):
             sites = [[node for node in site if node in fast] for site in self.sites] if len(self.sites) > 1 else []
-            found["left out"] = self._leave_out(fast, self._cover([*sites, fast]))
+            found["fast nodes only"] = self._leave_out(fast, self._cover([*sites, fast]))
         return found
 
     def _cover(self, parts: list[list[int]]) -> list[list[int]]:
@@ -135,19 +135,22 @@ def measure(cache: Path, network: DrawnNetwork, data: str, seed: int) -> dict[st
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
-    parser.add_argument("--networks", nargs="+", type=int, default=[*range(25, 45)], help="0 to 24 shaped the planner")
+    parser.add_argument(
+        "--networks", nargs="+", type=int, default=[*range(25, 45)], help="seeds; the planner was tuned on 0 to 24"
+    )
     parser.add_argument("--data", nargs="+", choices=list(DATA), default=list(DATA))
-    parser.add_argument("--cache", type=Path, default=Path("runs/network-study.jsonl"), help="a line for each run")
+    parser.add_argument("--cache", type=Path, default=Path("runs/network-study.jsonl"), help="file of finished runs")
     asked = parser.parse_args()
-    names = ("auto", "one group", "pairs", "true sites", "left out")
-    print(f"| data | network | nodes | sites | {' | '.join(names)} | of the best that keeps all | of left out |")
+    names = ("auto", "one group", "pairs", "by site", "fast nodes only")
+    ratios = "auto / best with all nodes | auto / fast nodes only"
+    print(f"| data | network | nodes | sites | {' | '.join(names)} | {ratios} |")
     for data, number in product(asked.data, asked.networks):
         network = DrawnNetwork.draw(number)
         runs = [measure(asked.cache, network, data, seed) for seed in SEEDS[data]]
         found = {name: prod(run[name] for run in runs) ** (1 / len(runs)) for name in runs[0]}
-        best = max(steps for name, steps in found.items() if name not in ("auto", "left out"))
+        best = max(steps for name, steps in found.items() if name not in ("auto", "fast nodes only"))
         cells = [f"{found[name]:.0f}" if name in found else "" for name in names]
-        cells += [f"{found['auto'] / rival:.2f}" if rival else "" for rival in (best, found.get("left out"))]
+        cells += [f"{found['auto'] / rival:.2f}" if rival else "" for rival in (best, found.get("fast nodes only"))]
         print(
             "|", " | ".join(map(str, [data, number, len(network.graph), len(network.sites), *cells])), "|", flush=True
         )

@@ -1,6 +1,6 @@
 """Emulated links, plans and bits in the lab: `python -m launch.benchmarks.networks [PART]...`, as root.
 
-The parts are `paced`, `plans` and `drop`.
+`paced` compares emulated links with the lab's, `plans` times the planner, and `drop` lowers the bandwidth during a run.
 """
 
 import json
@@ -57,7 +57,7 @@ def compare_with_lab() -> None:
         for name, real in lab.items():
             cells = (f"{real[i] / unit:.2f}, {paced[name][i] / unit:.2f}" for i, unit in enumerate((1, 1e6)))
             rows.append((", ".join(network.values()), name, *cells, f"{paced[name][0] / real[0]:.2f}"))
-    print_table(("network", "method", "seconds: lab, paced", "MB", "ratio of seconds"), rows)
+    print_table(("network", "method", "seconds: lab, emulated", "MB", "ratio of seconds"), rows)
 
 
 def plan_as_rank() -> None:
@@ -103,7 +103,7 @@ def train_through_drop() -> None:
         rows.append((rate, f"{100 / (perf_counter() - began):.2f}", bits, *last, f"{seen[-1]['pass_s']:.2f}"))
     with decentral.evaluate_averaged(model):
         if decentral.rank() == 0:
-            print_table(("line", "steps a second", "bits x steps", "fragment", "window", "seconds a pass"), rows[1:])
+            print_table(("uplink", "steps/s", "bits x steps", "fragment", "window", "seconds per sync"), rows[1:])
 
 
 def start_hosts(part: str, *options: str) -> None:

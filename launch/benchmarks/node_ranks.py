@@ -1,6 +1,6 @@
 """Hosts of the lab as nodes of one rank and of two: `python -m launch.benchmarks.node_ranks`, as root.
 
-tests/hosts/test_nodes.py runs the same jobs at a small size. docs/results/node-ranks.md has the figures.
+tests/hosts/test_nodes.py runs the same jobs at a small size. docs/results/cluster.md has the results.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""torchft and hivemind beside decentral, on one loop in the lab: `python -m launch.benchmarks.peers --help`, as root.
+"""decentral against torchft and hivemind in the network lab: `python -m launch.benchmarks.peers --help`, as root.
 
-Each is installed into an environment of its own. No run is made twice.
-docs/results/peers.md says what the columns mean.
+All run the same training loop, and the other two are installed into separate environments. Finished runs are not
+repeated. docs/results/peers.md explains the columns.
 """
 
 import json
@@ -192,7 +192,7 @@ def compare_kills(study: Study, chosen: dict[str, Settings]) -> Iterator[list[An
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--networks", nargs="+", choices=list(NETWORKS), default=list(NETWORKS))
-    parser.add_argument("--runs", type=Path, default=Path("runs/peers"), help="for the environments and the results")
+    parser.add_argument("--runs", type=Path, default=Path("runs/peers"), help="folder for environments and results")
     asked = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that `kill` ends the lab and its hosts too
     asked.runs.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Steps of a pass behind queues of several lengths, on the stand-in for a GPU's timing.
+"""The sync interval of `streaming` behind GPU queues of several lengths, with emulated GPU timing.
 
 torchrun --master-port 29500 --nproc-per-node 2 -m launch.benchmarks.queued_gpu
 """
@@ -22,7 +22,8 @@ def main() -> None:
             lag = time_steps(model, model, optimizer, range(STEPS)).lag
             pass_steps, waits = decentral.stats(optimizer)["pass_steps"], gpu.host_waits - waits_before
             decentral.unwrap(model)
-        print(f"rank {decentral.rank()}, queue {queue_s:g} s: pass {pass_steps:.1f}, lag {lag:.1f}, {waits} waits")
+        results = f"sync interval {pass_steps:.1f}, lag {lag:.1f}, {waits} waits"
+        print(f"rank {decentral.rank()}, queue {queue_s:g} s: {results}")
     decentral.shutdown()
 
 

@@ -1,9 +1,10 @@
-"""The sample efficiency of methods that save bandwidth, each with DDP's recipe; in the simulator.
+"""The simulated sample efficiency of methods that save bandwidth, each with DDP's recipe.
 
 python -m launch.benchmarks.recipes [TASK ...]
 
-The figure is the share of a method's samples that DDP needs for the same test loss. DDP runs its whole schedule at
-several lengths, between which the share is interpolated. Each run is kept, so the command resumes where it stopped.
+Sample efficiency is the samples that DDP needs for a test loss, divided by those that the method needs. DDP's samples
+are interpolated between complete runs of several lengths. Each run is stored, so the command resumes after an
+interruption. docs/results/recipes.md has the table.
 """
 
 import argparse
@@ -128,16 +129,16 @@ def format_row(cells: list[str]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tasks", nargs="*", default=[*RECIPES], help=", ".join(RECIPES))
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=COLUMNS, help="a column each")
-    parser.add_argument("--seeds", type=int, help="their number; by default the task's for 4-bit, and otherwise 1")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=COLUMNS, help="one column per method")
+    parser.add_argument("--seeds", type=int, help="number of seeds (default: the task's for 4-bit, otherwise 1)")
     parser.add_argument(
-        "--kept", type=Path, default=Path("docs/results/recipes.jsonl"), help="delete it to measure anew"
+        "--kept", type=Path, default=Path("docs/results/recipes.jsonl"), help="stored runs; a new file reruns all"
     )
     parser.add_argument("--lr-factor", type=float, default=1.0, help="multiplies the learning rate of all methods")
-    parser.add_argument("--only-kept", action="store_true", help="make no new runs")
+    parser.add_argument("--only-kept", action="store_true", help="print the stored results without training")
     given = parser.parse_args()
     if unknown := [name for name in given.tasks if name not in RECIPES]:
-        parser.error(f"found the task {unknown[0]}; give some of {', '.join(RECIPES)}")
+        parser.error(f"unknown task {unknown[0]}; choose from {', '.join(RECIPES)}")
     given.kept.parent.mkdir(parents=True, exist_ok=True)
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)

@@ -1,4 +1,4 @@
-"""A small ReLoRA by DDP and by streams, and what watching for resets costs a step.
+"""A small ReLoRA under DDP and `streaming`, and the time per step of detecting parameter resets.
 
 torchrun --master-port 29500 --nproc-per-node 2 -m launch.benchmarks.resets relora
 python -m launch.benchmarks.resets cost
@@ -104,7 +104,7 @@ def measure_cost() -> None:
                 watches_s.append(thread_time() - passed_s)
                 passes_s.append(passed_s - began_s)
         watch_ms = 1e3 * len(ResetPhase) * median(watches_s)
-        print(f"{name}, {len(x):,} numbers: {watch_ms:.3f} ms a step; x += 1 takes {1e3 * median(passes_s):.3f} ms")
+        print(f"{name}, {len(x):,} elements: {watch_ms:.3f} ms per step; x += 1 takes {1e3 * median(passes_s):.3f} ms")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How soon a killed host trains again: `python -m launch.benchmarks.returning`, as root.
+"""How soon a killed host rejoins: `python -m launch.benchmarks.returning`, as root.
 
-Three hosts of the lab train by `streaming` and AdamW, with a sleep for the gradient.
-docs/results/coming-back.md has the table.
+Three hosts of the network lab train with `streaming` and AdamW; a sleep replaces the gradient computation.
+docs/results/failures.md has the table.
 """
 
 import re
@@ -79,10 +79,10 @@ if __name__ == "__main__":
     columns = (
         "trained",
         "frozen",
-        "imports",
-        "state on the link",
-        "bound",
-        "back after",
-        "others' step: median, longest",
+        "imports, s",
+        "state / bandwidth, s",
+        "bound, s",
+        "time to rejoin, s",
+        "others' step, s: median, longest",
     )
     print_table(columns, [*map(measure, CASES)])

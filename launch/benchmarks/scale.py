@@ -177,10 +177,10 @@ def main(parts: Sequence[str]) -> None:
                 for key in first
             )
             rows.append((str(survive), str(count), *cells))
-        print_table(("survive", "ranks", *(f"{key}: rank 0, median, most" for key in first)), rows)
+        print_table(("survive", "ranks", *(f"{key}: rank 0, median, max" for key in first)), rows)
     if "virtual" in parts:
         counts = {
-            nodes: count_notices(nodes) | {"Proposal, on a link": count_proposals(nx.cycle_graph(nodes))}
+            nodes: count_notices(nodes) | {"Proposal, per link": count_proposals(nx.cycle_graph(nodes))}
             for nodes in (8, 48, 1000)
         }
         print_table(("nodes", *counts[8]), [(str(nodes), *map(str, each.values())) for nodes, each in counts.items()])

@@ -1,7 +1,7 @@
-"""Streaming on real links: `python -m launch.benchmarks.streaming [steps] [costs]`, as root on an idle machine.
+"""`streaming` on real links: `python -m launch.benchmarks.streaming [steps] [costs]`, as root on an idle machine.
 
-`steps` times padded loops of streaming and its rivals, interleaved, on three kinds of links. `costs` measures processor
-time and memory in loops without padding. docs/results/streaming.md says what the columns mean.
+`steps` times padded loops of `streaming` and its baselines, interleaved, on three kinds of links. `costs` measures CPU
+time and memory in loops without padding. docs/results/situations.md explains the columns.
 """
 
 import json
@@ -103,7 +103,7 @@ def bench_steps(ranks: int, network: Network) -> None:
     ]
     links = f"{network.mbit_s} Mbit/s, {network.latency_ms} ms one way"
     stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a gradient is padded to {sleep_s:g} s; {given}")
-    print_table(("method", "steps/s", "share of steps", "% of the link", "% of a core"), rows)
+    print_table(("method", "steps/s", "relative throughput", "% of the link", "% of a core"), rows)
 
 
 def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
@@ -130,8 +130,18 @@ def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
     ]
     links = f"{mbit_s} Mbit/s" if mbit_s else "unshaped links"
     stdout().print(f"\n2 ranks, {links}; {LARGE:,} parameters; no sleep; {unhindered:.1f} steps/s alone")
-    stdout().print(f"{BARE_TCP} takes {bare} ms a MB")
-    print_table(("streaming", "Mbit/s sent", "ms a MB", "% of a core", "share of steps", "more memory"), rows)
+    stdout().print(f"{BARE_TCP} takes {bare} CPU ms per MB")
+    print_table(
+        (
+            "streaming",
+            "Mbit/s sent",
+            "CPU ms per MB",
+            "% of a core",
+            "relative throughput",
+            "extra memory, model sizes",
+        ),
+        rows,
+    )
 
 
 def main(parts: Sequence[str]) -> None:

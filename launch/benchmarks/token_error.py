@@ -1,4 +1,4 @@
-"""SA-SRRW's error against alpha: `python -m launch.benchmarks.token_error [REPLICAS] [VISITS]`; minutes, so no test.
+"""SA-SRRW's error against alpha: `python -m launch.benchmarks.token_error [REPLICAS] [VISITS]`. It takes minutes.
 
 Scalar tokens on the karate club, f_i(x) = (x - b_i)^2 / 2 with b_i = 1 in one of the two factions and -1 in the other,
 beta_n = (n + 1)^-b and gamma_n = (n + 1)^-a. What is printed is the mean of (x - x*)^2 over the replicas, as a ratio to

@@ -47,12 +47,12 @@ def time_codec(matrix: Matrix, bits: int, repetitions: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shape", type=int, nargs=2, default=(50257, 768), help="by default GPT-2's embedding")
+    parser.add_argument("--shape", type=int, nargs=2, default=(50257, 768), help="default: GPT-2's embedding")
     parser.add_argument("--repetitions", type=int, default=9)
     given = parser.parse_args()
     torch.set_num_threads(1)
     matrix = Matrix(*given.shape)
-    print("bits | a copy, ns an element | norms, scaling, rotation and encoding, copies | decoding, copies")
+    print("bits | copy, ns per element | encoding with norms, scaling and rotation, copies | decoding, copies")
     for bits in (8, 4, 2, 1):
         times_s = time_codec(matrix, bits, given.repetitions)
         copy_s = times_s["copy"]

@@ -1,7 +1,7 @@
 """Speed and quality of the planner of spanning trees: `python -m launch.benchmarks.tree_packing`, about a minute.
 
-For large graphs, the wall seconds of planning, and the virtual time of an all-reduce over a simple lower bound. For
-random graphs of up to seven nodes, that time over the optimum of a linear program over all spanning trees.
+For large graphs, it prints the wall time of planning, and the virtual time of an all-reduce divided by a lower bound.
+For random graphs of up to seven nodes, it divides by the optimum of a linear program over all spanning trees.
 """
 
 import argparse
@@ -103,8 +103,8 @@ def print_small(graphs: int) -> None:
         planning_s.append(time.perf_counter() - start)
         ratios.append(compute_sum_s(packing, network, LARGE_BYTES) / (8 * LARGE_BYTES * solve_over_all_trees(network)))
         trees.append(len(packing.weights))
-    print(f"{graphs} small graphs: time / optimum {np.mean(ratios):.3f} in the mean, at worst {max(ratios):.3f}")
-    print(f"trees: {np.mean(trees):.1f} in the mean, at most {max(trees)}; planning: at most {max(planning_s):.2f} s")
+    print(f"{graphs} small graphs: time / optimum {np.mean(ratios):.3f} on average, at worst {max(ratios):.3f}")
+    print(f"trees: {np.mean(trees):.1f} on average, at most {max(trees)}; planning: at most {max(planning_s):.2f} s")
 
 
 def main() -> None:

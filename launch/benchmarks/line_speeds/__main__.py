@@ -1,9 +1,9 @@
 """Speed-up to the same loss over DDP in 16 bits, at five bandwidths, on 8 nodes in virtual time.
 
-Every run finishes its cosine schedule. Finished runs of DDP of several lengths tell how many steps DDP needs for
-another run's loss. At each bandwidth, a curve has the best of its contenders at seed 0.
+Every run completes its cosine learning-rate schedule. DDP's steps to a loss are interpolated between complete runs of
+several lengths. At each bandwidth, a curve shows the best of its settings at seed 0.
 
-Only runs that docs/results/line-speeds.json lacks are made. Changes of the code go unnoticed: after one, give
+The command runs only what docs/results/line-speeds.json lacks. It does not detect changes of the code: after one, pass
 `--again`.
 """
 
@@ -55,17 +55,18 @@ def measure_point(curve: str, ratio: float, seeds: int) -> float:
     best = find_best(CURVES[curve], ratio).resolve(ratio)
     efficiency = ", ".join(f"{compute_efficiency(best, ratio, seed):.2f}" for seed in range(seeds))
     settings = json.dumps([best.algorithm, best.topology, best.recipe])
-    print(f"{curve} at {ratio}: share {best.measure_share(ratio):.2f}, sample efficiency {efficiency}; {settings}")
+    throughput = best.measure_share(ratio)
+    print(f"{curve} at {ratio}: relative throughput {throughput:.2f}, sample efficiency {efficiency}; {settings}")
     return prod(compute_speedup(best, ratio, seed) for seed in range(seeds)) ** (1 / seeds) or nan
 
 
 def main() -> None:
     parser = ArgumentParser("python -m launch.benchmarks.line_speeds", description=__doc__)
-    parser.add_argument("--curves", nargs="+", choices=[*CURVES], default=[*CURVES], help="only these; no picture")
-    parser.add_argument("--ratios", nargs="+", type=float, default=RATIOS, help="other bandwidths; no picture")
-    parser.add_argument("--seeds", type=int, choices=range(1, 10), default=1, help="of each point's best contender")
+    parser.add_argument("--curves", nargs="+", choices=[*CURVES], default=[*CURVES], help="only these curves; no plot")
+    parser.add_argument("--ratios", nargs="+", type=float, default=RATIOS, help="communication ratios; no plot")
+    parser.add_argument("--seeds", type=int, choices=range(1, 10), default=1, help="seeds for the best settings")
     methods = sorted({contender.algorithm["name"] for curve in CURVES.values() for contender in curve})
-    parser.add_argument("--again", choices=methods, help="first forget the runs of this method")
+    parser.add_argument("--again", choices=methods, help="discard this method's stored runs, and repeat them")
     parser.add_argument("--kept", action="store_true", help="train nothing, and list the runs that are missing")
     asked = parser.parse_args()
     runs.skipped = set() if asked.kept else None
@@ -75,7 +76,7 @@ def main() -> None:
     speedups = {curve: [measure_point(curve, ratio, asked.seeds) for ratio in asked.ratios] for curve in asked.curves}
     for settings in sorted(runs.skipped or ()):
         print("not run:", settings)
-    print("| ratio |", " | ".join(f"{ratio:g}" for ratio in asked.ratios), "|")
+    print("| communication ratio |", " | ".join(f"{ratio:g}" for ratio in asked.ratios), "|")
     for curve, points in speedups.items():
         print(f"| {curve} |", " | ".join(f"{point:.2f}" for point in points), "|")
     if asked.curves == [*CURVES] and asked.ratios == RATIOS:

@@ -1,4 +1,4 @@
-"""The curves of the picture, each with all settings that were tried for it.
+"""The curves of the plot, each with all settings that were tried for it.
 
 A curve has DDP's optimizer unless its name or its recipes say otherwise.
 """
@@ -6,8 +6,8 @@ A curve has DDP's optimizer unless its name or its recipes say otherwise.
 from launch.benchmarks.line_speeds.contenders import Alone, Centralized, Contender, FreeRunning
 from launch.benchmarks.line_speeds.runs import RECIPE, STEPS, Settings
 
-AUTO = "schedule: auto"
-FIXED = "best fixed schedule"
+AUTO = "streaming, schedule: auto"
+FIXED = "streaming, best fixed schedule"
 TREE_4_BITS = "tree-allreduce, 4 bits"
 TREE_TUNED = "tree-allreduce, tuned"
 TREE_NESTEROV = "tree-allreduce + Nesterov"
@@ -56,7 +56,7 @@ CURVES: dict[str, list[Contender]] = {
     POWERSGD_NESTEROV: [Centralized(method, recipe=NESTEROV) for method in POWERSGDS],
     AUTO: [Contender({"name": "streaming", "schedule": "auto"}, "auto")],
     FIXED: [Contender({"name": "streaming", "schedule": schedule}, "auto") for schedule in SCHEDULES],
-    "asynchronous streams": [FreeRunning({"name": "streaming"}, "auto")],
+    "streaming, asynchronous": [FreeRunning({"name": "streaming"}, "auto")],
     DDP_TUNED: [
         *(Centralized(DDP, recipe=recipe) for recipe in ({"lr": 0.01}, {}, {"lr": 0.04})),
         *(Centralized(DDP | {"every": every}) for every in (2, 4)),

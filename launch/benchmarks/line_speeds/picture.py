@@ -30,7 +30,7 @@ PANELS = {
         curves.TREE_NESTEROV: Style("tab:red", "o", 2.8),
         curves.AUTO: Style("tab:blue", "D", 2.8),
         curves.POWERSGD_NESTEROV: Style("tab:green", "^", linestyle="--"),
-        "asynchronous streams": Style("tab:orange", "s"),
+        "streaming, asynchronous": Style("tab:orange", "s"),
         "choco": Style("tab:purple", "x"),
         "dsgd": Style("tab:brown", "+"),
         "SPICE": Style("tab:pink", "*"),
@@ -49,7 +49,9 @@ def draw(ratios: Sequence[float], speedups: dict[str, list[float]]) -> None:
         legend.set_title(title, {"weight": "bold"})
         _label_axes(axes, ratios)
     figure.supylabel("speed-up over DDP in 16 bits, to the same loss", fontsize=10)
-    figure.supxlabel("steps in which a host sends the float32 model", fontsize=10)
+    figure.supxlabel(
+        "communication ratio: time to send the float32 model \N{DIVISION SIGN} compute time per step", fontsize=10
+    )
     figure.suptitle("bandwidth in Gbit/s, for a billion parameters and steps of 1 s", fontsize=10)
     figure.savefig(ROOT / "docs" / "pictures" / "line-speeds.png", dpi=100, facecolor="white")
 
