@@ -40,12 +40,12 @@ def simulate(
     Args:
         experiment: an experiment file, or a mapping with its keys.
         out: run folder; by default a new one in `runs/`.
-        resume: run folder whose newest checkpoint the run continues.
-        settings: keys that replace those of the experiment, such as `rounds=100`; see `load`.
+        resume: folder of an earlier run, which continues from its latest checkpoint.
+        settings: overrides of the experiment's keys, such as `rounds=100`; see `load`.
 
     Raises:
         ConfigError: bad input.
-        DivergedError: a loss is not finite; the evaluations until then are kept.
+        DivergedError: a loss is not finite. The evaluations up to that point are kept.
 
     Example:
         >>> run = decentral.simulate(experiment, rounds=20)
@@ -70,11 +70,11 @@ def train(
     """Train on real processes of this machine, one per node, as `decentral train` does.
 
     Args:
-        experiment, out, resume, settings: see `simulate`. Own functions and classes must be in a file, since the other
-            processes cannot see those of a notebook.
+        experiment, out, resume, settings: see `simulate`. Define your own functions and classes in a module, since the
+            worker processes cannot import them from a notebook.
 
     Raises:
-        DecentralError: bad input, or the run failed; the class is that of `simulate`.
+        DecentralError: bad input, or the run failed; the subclasses are the same as for `simulate`.
 
     Example:
         >>> model = decentral.train(experiment, out="run").model("average")
@@ -95,13 +95,15 @@ def speedup(
     resume: str | PathLike[str] | None = None,
     **settings: Any,
 ) -> ComparisonResult:
-    """Compare an experiment's method, its `compare` and its baselines at every seed, as `decentral speedup` does.
+    """Compare an experiment's method with its `compare` methods and baselines, as `decentral speedup` does.
+
+    Every method runs once per seed.
 
     Args:
         experiment, out, settings: see `simulate`.
-        simulated: whether to simulate the nodes in this process: no DDP, and no wall-clock times.
-        tune: whether to choose each method's settings first, by the experiment's `tune`.
-        resume: folder of a comparison, whose finished runs are not repeated.
+        simulated: whether to simulate the nodes in this process. A simulation cannot run DDP or measure wall time.
+        tune: whether to tune each method first, as the experiment's `tune` section specifies.
+        resume: folder of an earlier comparison. Its finished runs are not repeated.
 
     Raises:
         DecentralError: bad input, or a process failed.
@@ -129,7 +131,7 @@ def speedup(
 def choose_folder(name: str, out: str | PathLike[str] | None, resume: str | PathLike[str] | None) -> Path:
     """Return the run folder: `out`, `resume`, or a new name below `runs/`."""
     if out is not None and resume is not None:
-        raise ConfigError(f"found out={str(out)!r} with resume; a run resumes in its own folder, so leave out away")
+        raise ConfigError(f"found out={str(out)!r} with resume; a run resumes in its own folder, so omit `out`")
     chosen = resume if out is None else out
     return name_run_folder(name) if chosen is None else Path(chosen)
 
@@ -138,8 +140,8 @@ def check_importable(loaded: LoadedExperiment, other_remedy: str) -> None:
     """Raise ConfigError for functions and classes of `__main__`, which other processes could not import."""
     if '"__main__:' in repr(loaded):
         raise ConfigError(
-            "found a function or class of this notebook or script, which other processes cannot import; put it into a "
-            f"file of its own and import it{other_remedy}"
+            "found a function or class defined in this notebook or script, which other processes cannot import; move "
+            f"it to a module and import it{other_remedy}"
         )
 
 

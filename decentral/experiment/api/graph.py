@@ -25,11 +25,12 @@ DEFAULT_NODES = 8
 
 
 class Graph:
-    """A graph of nodes with its mixing weights and schedule.
+    """A graph of nodes with its mixing weights and graph schedule.
 
     Args:
-        topology: a name of `decentral topology list`, the path of a graph file, a networkx graph, or a list of these.
-        nodes: number of nodes; by default those of a graph that has one size, else 8.
+        topology: a name from `decentral topology list`, the path of a graph file, a networkx graph, or a list of
+            networkx graphs.
+        nodes: number of nodes. The default is the graph's size if that is fixed, and otherwise 8.
         options: keys of the `topology` section: `weights`, `scaling`, `schedule`, and the graph's own options.
 
     Raises:
@@ -38,7 +39,7 @@ class Graph:
 
     def __init__(self, topology: str | GraphOrTurns | Topology, nodes: int | None = None, **options: Any) -> None:
         self.topology: Topology
-        """Links and schedule, as training uses them."""
+        """Links and graph schedule, as training uses them."""
         if isinstance(topology, Topology):
             self.topology = topology
             return
@@ -58,19 +59,22 @@ class Graph:
         return self.topology.graph
 
     def matrix(self, turn: int = 0) -> Floats:
-        """Return the mixing matrix `(n, n)` of a turn: row i has the weights that node i gives to its neighbors."""
+        """Return the mixing matrix `(n, n)` of one turn of the graph schedule.
+
+        Row i holds the weights that node i gives to its own model and to its neighbors' models.
+        """
         return self.topology.schedule.matrix(turn).to_dense()
 
     @cached_property
     def eigenvalues(self) -> Floats:
-        """Eigenvalues of the first turn's mixing matrix, the largest modulus first."""
+        """Eigenvalues of the first turn's mixing matrix, in descending order of magnitude."""
         W = self.matrix()
         values = np.linalg.eigvalsh(W) if np.array_equal(W, W.T) else np.linalg.eigvals(W)
         return np.asarray(values[np.argsort(-np.abs(values), kind="stable")])
 
     @cached_property
     def analysis(self) -> TopologyAnalysis:
-        """Degrees, diameter, spectral gap and the speed of gossip, over all turns."""
+        """Degrees, diameter, spectral gap and the convergence speed of gossip, over all turns."""
         return analyze_topology(self.topology)
 
     def effective_neighbors(self, gamma: float = 0.9) -> float | None:

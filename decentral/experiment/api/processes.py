@@ -38,7 +38,10 @@ def run_in_child(request: JobRequest) -> None:
         DecentralError: the job failed; the job's exit code decides the subclass.
     """
     if detect_launcher() is not None:
-        raise ConfigError(f"a launcher started this process; run `decentral {request.verb}` under it, not from Python")
+        raise ConfigError(
+            f"a launcher started this process; launch the command `decentral {request.verb}` instead of calling it "
+            "from Python"
+        )
     with TemporaryDirectory(prefix="decentral-") as folder:
         request_file = Path(folder) / "request.json"
         request_file.write_text(request.model_dump_json(), encoding="utf-8")

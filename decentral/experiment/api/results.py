@@ -57,13 +57,13 @@ class RunResult:
 
     Attributes:
         folder: the run folder.
-        name: the method.
+        name: the method's label.
         seed: the seed.
         settings: all settings of the run.
-        evaluations: all that was measured, one entry per evaluation.
+        evaluations: the measurements, one entry per evaluation.
 
     Raises:
-        ConfigError: the folder is not that of one run.
+        ConfigError: the folder does not hold a single run.
     """
 
     def __init__(self, folder: str | PathLike[str]) -> None:
@@ -74,18 +74,18 @@ class RunResult:
             self.seed = int(self.settings["seed"])
         except (OSError, ValueError, KeyError) as error:
             raise ConfigError(
-                f"{self.folder}: not the folder of one run, which has a readable config.json; give that of rank 0, or "
+                f"{self.folder}: not the folder of one run (no readable config.json); give rank 0's run folder, or "
                 "open a comparison with decentral.ComparisonResult"
             ) from error
         self.evaluations = read_evaluations(self.folder / METRICS_FILE)
 
     @cached_property
     def curves(self) -> dict[str, Floats]:
-        """Arrays by name, such as `curves["accuracy"]`: `(evaluations,)`, or `(evaluations, nodes)` if by node.
+        """The measured curves by name, such as `curves["accuracy"]`, as arrays of shape `(evaluations,)`.
 
-        The curves by node are `node_accuracy`, `node_test_loss`, `node_metric`, `bytes_sent`, `notice_bytes`,
-        `batch_sizes` and `samples`. The curve `loss` is the training loss. A value that was not measured is NaN, and a
-        curve that was never measured is left out.
+        Per-node curves have the shape `(evaluations, nodes)`: `node_accuracy`, `node_test_loss`, `node_metric`,
+        `bytes_sent`, `notice_bytes`, `batch_sizes` and `samples`. The curve `loss` is the training loss. A value that
+        was not measured is NaN, and a curve that was never measured is omitted.
         """
         curves = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
         curves["loss"] = np.array([row.loss for row in self.evaluations], dtype=float)
@@ -98,7 +98,9 @@ class RunResult:
         return {key: values for key, values in curves.items() if not np.isnan(values).all()}
 
     def to_pandas(self) -> Any:
-        """Return the curves as a pandas DataFrame by round; those of nodes have columns such as `node_accuracy 0`.
+        """Return the curves as a pandas DataFrame indexed by round.
+
+        Per-node curves have one column per node, such as `node_accuracy 0`.
 
         Raises:
             ModuleNotFoundError: pandas is not installed.
@@ -112,9 +114,9 @@ class RunResult:
         return pandas.DataFrame(columns).astype({"round": int}).set_index("round")
 
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
-        """Draw one curve against another; by default the accuracy, or the test loss if there are no classes.
+        """Plot one curve against another; by default the accuracy, or the test loss if there are no classes.
 
-        `x` and `y` are keys of `curves`, but `loss`, `moved_units` and the curves by node cannot be drawn.
+        `x` and `y` are keys of `curves`, but `loss`, `moved_units` and the per-node curves cannot be plotted.
 
         Raises:
             ConfigError: there is no such curve.
@@ -152,11 +154,13 @@ class RunResult:
         return None if topology is None else Graph(topology)
 
     def model(self, which: int | str = "average", *, weight_matching: bool = False) -> nn.Module:
-        """Return a trained model, in evaluation mode on the CPU; that of a table takes `encoding.encode(rows)`.
+        """Return a trained model, in evaluation mode on the CPU.
+
+        A model that was trained on a table takes `encoding.encode(rows)` as its input.
 
         Args:
             which: "average" for the mean of all nodes' models, "best" for the best node's, or a node's number.
-            weight_matching: put hidden units into one order before the average, even if the run did not.
+            weight_matching: align the nodes' hidden units before averaging, even if the run did not.
 
         Raises:
             ConfigError: there is no such model.
@@ -171,7 +175,7 @@ class RunResult:
 
     @cached_property
     def encoding(self) -> RecordedEncoding:
-        """How the rows of the run's table become the model's inputs, and its outputs classes or numbers.
+        """Converts rows of the run's table to model inputs, and model outputs to classes or target values.
 
         Raises:
             ConfigError: the run was not trained on a table.
@@ -179,7 +183,7 @@ class RunResult:
         return load_encoding(self.folder)
 
     def predict(self, rows: Any, which: int | str = "average") -> NDArray[Any]:
-        """Return a model's classes for raw rows of a table, or its numbers in the units of the targets.
+        """Return a model's predictions for raw rows of a table: classes, or values in the units of the targets.
 
         Args:
             rows: the path of a table, a DataFrame, or dicts; see `RecordedEncoding.encode`.
@@ -246,7 +250,7 @@ class ComparisonResult:
         document: all results, as in `comparison.json`.
 
     Raises:
-        ConfigError: the folder is not that of a finished comparison.
+        ConfigError: the folder does not hold a finished comparison.
     """
 
     def __init__(self, folder: str | PathLike[str]) -> None:
@@ -255,7 +259,7 @@ class ComparisonResult:
 
     @cached_property
     def runs(self) -> dict[str, list[RunResult]]:
-        """The runs of each method, one per seed; without those that failed before their first evaluation."""
+        """The runs of each method, one per seed. Runs that failed before their first evaluation are omitted."""
         return {
             method.name: [
                 RunResult(self.folder / run.folder)
@@ -266,10 +270,10 @@ class ComparisonResult:
         }
 
     def to_pandas(self) -> Any:
-        """Return the table as a pandas DataFrame: a row per method, with medians over the seeds in base units.
+        """Return the table as a pandas DataFrame: one row per method, with medians over the seeds.
 
-        `NAME_min` and `NAME_max` are the range of a result over the seeds. A speed-up has the 95 % interval `NAME_low`
-        and `NAME_high` instead, which takes six seeds.
+        Results are in base units such as seconds and bytes. `NAME_min` and `NAME_max` give the range over the seeds.
+        For a speed-up, `NAME_low` and `NAME_high` give the 95 % confidence interval instead, which requires six seeds.
 
         Raises:
             ModuleNotFoundError: pandas is not installed.
@@ -283,7 +287,7 @@ class ComparisonResult:
         return pandas.DataFrame(rows).set_index("method")
 
     def plot(self, y: str | None = None, x: str = "round") -> Picture:
-        """Draw one curve against another for all methods; by default the accuracy, or the test loss.
+        """Plot one curve against another for all methods; by default the accuracy, or the test loss.
 
         Raises:
             ConfigError: there is no such curve.

@@ -31,13 +31,13 @@ ExperimentSource = str | PathLike[str] | Mapping[str, Any] | LoadedExperiment
 
 
 def load(experiment: ExperimentSource, /, **settings: Any) -> LoadedExperiment:
-    """Load and check an experiment.
+    """Load and validate an experiment.
 
     Args:
         experiment: an experiment file or the name of a shipped one, a mapping with the same keys, or the result of an
-            earlier `load`. In a mapping, relative paths start in the current folder.
-        settings: keys that replace those of the experiment, such as `rounds=100`; `**{"optimizer.lr": 0.05}` replaces
-            one key of a section. Functions, classes, networkx graphs and lists of graphs may stand for their names.
+            earlier `load`. In a mapping, paths are relative to the working directory.
+        settings: overrides of the experiment's keys, such as `rounds=100`; `**{"optimizer.lr": 0.05}` overrides one key
+            of a section. You can pass functions, classes, networkx graphs and lists of graphs in place of their names.
 
     Raises:
         ConfigError: the file cannot be read, or a key or value is invalid.
@@ -88,7 +88,9 @@ def to_plain(value: Any, *, is_swept: bool = False) -> Any:
         return str(value)
     if callable(value):
         return _name_code(value)
-    raise ConfigError(f"found a {type(value).__name__}; required: text, a number, a list, a mapping, code or a graph")
+    raise ConfigError(
+        f"found a {type(value).__name__}; required: a string, number, list, mapping, function, class or graph"
+    )
 
 
 def _list_edges(turns: Sequence[nx.Graph], link_keys: LinkKeys | None = None) -> dict[str, Any]:

@@ -21,14 +21,14 @@ from decentral.topology.drawing.picture import Picture
 
 
 class SweepResult:
-    """The tables and figures of a sweep, or of several comparisons, with their seeds pooled.
+    """The tables and plots of a sweep, or of several comparisons, with their seeds pooled.
 
-    `decentral.sweep` returns it. `decentral.SweepResult(folder)` opens an earlier sweep, and with several folders the
-    comparisons in them.
+    `decentral.sweep` returns it. `decentral.SweepResult(folder)` opens an earlier sweep. Given several folders, it
+    combines the comparisons in them.
 
     Attributes:
-        folder: the sweep's folder, or that which contains all the comparisons.
-        missing: why each cell without a result has none, by the cell's values in words.
+        folder: the sweep's folder, or the common parent folder of the comparisons.
+        missing: for each cell without a result, the reason. The keys are titles such as `nodes=4, seed=0`.
 
     Raises:
         ConfigError: the folders cannot be read, or no cell has finished.
@@ -42,10 +42,11 @@ class SweepResult:
         self.missing = dict(self._report.missing)
 
     def to_pandas(self) -> Any:
-        """Return a pandas DataFrame with a row for each method at each combination of values, in base units.
+        """Return a pandas DataFrame with one row per method and combination of swept values.
 
-        A result is the median over the seeds. `NAME_min` and `NAME_max` are its range. A ratio has the 95 % interval
-        `NAME_low` and `NAME_high` instead, which takes six seeds.
+        Each result is the median over the seeds, in base units such as seconds and bytes. `NAME_min` and `NAME_max`
+        give its range. For a ratio, `NAME_low` and `NAME_high` give the 95 % confidence interval instead, which
+        requires six seeds.
 
         Raises:
             ModuleNotFoundError: pandas is not installed.
@@ -55,26 +56,29 @@ class SweepResult:
         return pandas.DataFrame(list_plain_records(self._report.table))
 
     def plot(self, y: str, x: str, where: Mapping[str, Any] | None = None) -> Picture:
-        """Draw a result against a swept key, for all methods.
+        """Plot a result against a swept key, for all methods.
 
         Args:
             y: a result's column in `to_pandas`, such as `seconds_to_target` or `scaling_to_target`.
-            x: the key.
+            x: the swept key.
             where: the value of each other swept key.
 
         Raises:
-            ConfigError: there is no such result or key, or `where` does not select one figure.
+            ConfigError: there is no such result or key, or `where` does not select exactly one plot.
         """
         table = self._report.table
         panels = list_panels(table, y, x)
         wanted = to_plain(where or {})
         chosen = [panel for panel in panels if all(panel.where.get(key) == value for key, value in wanted.items())]
         if len(chosen) != 1:
-            raise ConfigError(f"found where={wanted}; required: the values of one figure, such as {panels[0].where}")
+            raise ConfigError(f"found where={wanted}; required: values that select one plot, such as {panels[0].where}")
         return draw_panel(table, chosen[0])
 
     def write_report(self, plot: Sequence[str] = ()) -> Path:
-        """Write `report.html` and the folder `report-files`, and return the page; `plot` names further results."""
+        """Write `report.html` and the folder `report-files`, and return the path of the page.
+
+        `plot` names additional results to plot.
+        """
         return self._report.write(plot)
 
     def __repr__(self) -> str:
@@ -97,17 +101,17 @@ def sweep(
     resume: str | PathLike[str] | None = None,
     **settings: Any,
 ) -> SweepResult:
-    """Compare an experiment's methods for each combination of the values of some keys, as `decentral sweep` does.
+    """Compare an experiment's methods for each combination of the swept values, as `decentral sweep` does.
 
-    Each combination, a *cell*, runs in a process of its own. A cell that fails is named in the result's `missing`.
+    Each combination, a *cell*, runs in a separate process. Failed cells are listed in the result's `missing`.
 
     Args:
-        experiment, out, settings: see `simulate`. Own functions and classes must be in a file.
+        experiment, out, settings: see `simulate`. Define your own functions and classes in a module.
         vary: the values of each key, such as `{"nodes": [1, 2, 4]}`, in addition to the experiment's `sweep`.
         simulated, tune: see `speedup`.
         cores: how many cores the cells share; by default all.
-        gpus: the numbers of the GPUs that they share; by default all.
-        resume: folder of a sweep, whose finished runs are not repeated.
+        gpus: indices of the GPUs that the cells share; by default all.
+        resume: folder of an earlier sweep. Its finished runs are not repeated.
 
     Raises:
         DecentralError: bad input, or all cells have failed.

@@ -28,7 +28,7 @@ METADATA_KEY = "encoding"
 
 
 class RecordedEncoding(Encoding):
-    """The encoding of a trained model: it turns raw rows into inputs, and outputs into classes or numbers."""
+    """The encoding of a trained model: it converts raw rows to inputs, and outputs to classes or target values."""
 
     def encode(self, rows: Any) -> torch.Tensor:
         """Return the model's inputs for raw rows, `(N, *sample_shape)`.
@@ -103,7 +103,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
 
 def _rebuild_encoding(run: Path, experiment: Experiment, data_name: str) -> RecordedEncoding | None:
     """Load the data of a run that recorded no encoding, and return the encoding if the data has not changed since."""
-    problem = f"{run} records no encoding, which is rebuilt from its data"
+    problem = f"{run} has no recorded encoding, so it must be rebuilt from the run's data"
     try:
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             dtype = getattr(torch, experiment.dtype)

@@ -212,7 +212,7 @@ def test_an_interrupt_ends_all_processes_of_a_script(tmp_path: Path) -> None:
     )
     assert process.stdout is not None
     assert process.stderr is not None
-    assert "a function or class of this notebook or script" in process.stdout.readline()
+    assert "a function or class defined in this notebook or script" in process.stdout.readline()
     assert process.stdout.readline() == "training\n"
     while "round 0" not in process.stderr.readline():
         assert process.poll() is None
