@@ -174,7 +174,7 @@ def test_a_script_must_name_the_graph_of_its_emulated_network(tmp_path: Path) ->
     ],
 )
 def test_bandwidths_that_set_no_times_get_a_notice(settings: dict[str, Any], notice: str) -> None:
-    with pytest.warns(Notice, match=f"set no times.*{notice}"):
+    with pytest.warns(Notice, match=f"are ignored.*{notice}"):
         warn_unused_settings(load(**settings), simulated=True)
 
 
@@ -193,7 +193,7 @@ def test_the_trees_are_default_baselines_only_where_the_graph_is_the_network() -
 def test_the_trees_take_the_place_of_a_listed_ddp_and_tuning_keeps_their_bits() -> None:
     listed = [{"name": "ddp", "every": 3}, {"name": "ddp", "compression": "low-rank"}]
     experiment = load(baselines=[{"algorithm": each} for each in listed])
-    with pytest.warns(Notice, match="stands for the baseline ddp"):
+    with pytest.warns(Notice, match="replaces the baseline ddp"):
         chosen = choose_baselines(experiment, simulated=True)
     assert list_baselines(chosen) == ["tree-allreduce bits=16 every=3", "ddp low-rank rank=1"]
     assert list_options(chosen.baselines[0].algorithm, "edges") == {"every": 3}
@@ -210,7 +210,7 @@ def test_a_comparison_names_the_baselines_that_leave_the_graph_and_the_key(tmp_p
     comparison, document, page = compare(list_bridge([1, 4]), tmp_path)
     assert list_network_lines(comparison) == [
         "virtual links: all pairs, 1 to 100 Mbit/s, 0 to 1 ms one way",
-        "allreduce uses pairs that barbell lacks; `clock.network: graph` routes all over its edges.",
+        "allreduce uses pairs that barbell lacks; `clock.network: graph` routes all traffic over its edges.",
     ]
     assert [method["pairs"] for method in document["methods"]] == ["edges", "other pairs"]
     assert {"between": [1, 4], "rate_bit_s": 1e6, "latency_s": 0} in document["links"]["edges"]
@@ -292,10 +292,10 @@ def test_matchings_of_a_graph_with_bandwidths_do_not_depend_on_its_numbers() -> 
 
 def test_a_simulated_comparison_says_what_it_leaves_unused() -> None:
     rated = {"name": "ring", "bandwidth": "1mbit"}
-    with pytest.warns(Notice, match="bandwidths of ring.* set no times, since all methods have one network"):
+    with pytest.warns(Notice, match="bandwidths of ring.* are ignored, since all methods share one network"):
         warn_unused_settings(load(topology="complete", compare=[{"topology": rated}]), simulated=True, compared=True)
     baselines = [{"algorithm": {"name": "ddp", "compression": "low-rank"}}]
-    with pytest.warns(Notice, match="is left out.*add `powersgd`"):
+    with pytest.warns(Notice, match="is skipped.*add `powersgd`"):
         warn_unused_settings(load(baselines=baselines), simulated=True, compared=True)
 
 

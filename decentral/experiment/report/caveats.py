@@ -20,7 +20,7 @@ def list_caveats(comparison: Comparison, method: MethodResult, rivals: list[Meth
     return [
         *(Caveat("one node", text) for text in _describe_one_node(method, comparison)),
         *(Caveat("few seeds", text) for text in _describe_few_seeds(method, comparison)),
-        *(Caveat("lost seeds", text) for text in lost if text),
+        *(Caveat("failed seeds", text) for text in lost if text),
         *(Caveat("unequal settings", text) for text in differences if text),
         *(Caveat("no DDP", "DDP was not run.") for _ in rivals[:1] if find_ddp(comparison.methods) is None),
     ]
@@ -53,7 +53,7 @@ def _describe_one_node(method: MethodResult, comparison: Comparison) -> Iterator
 
 def _describe_few_seeds(method: MethodResult, comparison: Comparison) -> Iterator[str]:
     """Yield a sentence if a method is compared with others at too few seeds for a confidence interval."""
-    required = f"It takes {FEWEST_PAIRS} seeds to show a difference"
+    required = f"Showing a difference requires {FEWEST_PAIRS} seeds"
     if len(method.per_seed) < FEWEST_PAIRS and len(comparison.methods) > 1:
         yield f"{required}, and this comparison has {len(method.per_seed)}."
         return
@@ -67,7 +67,7 @@ def _describe_lost_seeds(method: MethodResult, comparison: Comparison) -> str:
     """Count a method's seeds that failed, or missed a target that its other seeds reached; empty if there are none."""
     reached = sum(run.rounds_to_target is not None or bool(run.efficiency) for run in method.per_seed)
     missed = sum(run.failure is None for run in method.per_seed) - reached
-    goal = "loss of the limit" if comparison.target is None else "target"
+    goal = "loss of ideal all-reduce" if comparison.target is None else "target"
     misses = f"the {goal} was {NOT_REACHED} by {missed} of {len(method.per_seed)} seeds" if missed and reached else ""
     notes = ", and ".join(note for note in (describe_failures(method), misses) if note)
     return f"With {format_name(method.name)}, {notes}." if notes else ""

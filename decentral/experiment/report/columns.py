@@ -84,7 +84,7 @@ TO_TARGET = [
 ]
 WHOLE_RUN = [
     Column("bytes_per_node", "Bytes sent per node", in_bytes, "lower"),
-    Column("seconds", "Seconds in all", in_seconds, "lower"),
+    Column("seconds", "Total seconds", in_seconds, "lower"),
 ]
 OPTIMIZATION_COLUMNS = [
     Column("final_distance_to_optimum", "Final distance to the optimum", in_loss, "lower"),
@@ -99,7 +99,7 @@ EFFICIENCY_COLUMN = Column(
     "higher",
     describe_efficiency_interval,
     lambda method: describe_missing(method, "seconds_to_target"),
-    "Efficiency is the time of all-reduce over a free network, which is simulated, over that of the method.",
+    "Efficiency is the speed-up over ideal all-reduce, which is simulated on a free network.",
 )
 NEEDS_A_CLOCK = {"seconds_to_target", "seconds"}
 _MOST_IMPORTANT = (
@@ -132,7 +132,7 @@ THROUGHPUT_COLUMN = Column(
     in_rate,
     None,
     subtext=format_throughput_range,
-    note="Steps per second are those of the median node, and under them of the slowest and the fastest.",
+    note="Steps per second are for the median node, with the slowest and the fastest node below.",
 )
 
 
@@ -144,7 +144,7 @@ def format_repeated_throughputs(method: MethodResult) -> str:
 
 SCRIPT_COLUMNS = [
     Column("steps_per_second", "Steps per second", in_rate, "higher", format_repeated_throughputs),
-    Column("waited_s", "Waiting per step", in_seconds, "lower"),
+    Column("waited_s", "Wait time per step", in_seconds, "lower"),
     Column("step_bytes", "Sent per step", in_bytes, "lower"),
 ]
 
@@ -238,7 +238,7 @@ def _select_costs(comparison: Comparison) -> list[Column]:
         return WHOLE_RUN
     if comparison.target_model is None or not any(method.has_averaged_model for method in comparison.methods):
         return TO_TARGET
-    key, words = ("every_node", "every node") if comparison.target_model == "merged" else ("merged", "merged model")
+    key, words = ("every_node", "every node") if comparison.target_model == "merged" else ("merged", "averaged model")
     unit, quantity = ("rounds", in_rounds) if comparison.clock == "none" else ("seconds", in_seconds)
     return [*TO_TARGET, Column(f"{unit}_to_{key}", f"{unit.capitalize()}, {words}", quantity, "lower")]
 
@@ -252,7 +252,7 @@ def _select_samples(comparison: Comparison) -> list[Column]:
         return []
     note = "Batch sizes and samples are means over the nodes, for methods with adaptive_batch."
     if comparison.clock == "virtual":
-        note += " Virtual time leaves out what it costs to choose the sizes."
+        note += " Virtual time excludes the cost of choosing the sizes."
     samples = Column("samples_to_target", "Samples to target", in_rounds, "lower")
     if comparison.target is None:
         samples = Column("samples_per_node", "Samples per node", in_rounds, None)

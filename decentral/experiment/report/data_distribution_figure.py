@@ -103,7 +103,7 @@ def _draw_map(axes: Axes, counts: Floats) -> None:
         compute_shares(counts).T, aspect="auto", origin="lower", cmap="Blues", interpolation="nearest", vmin=0
     )
     bar = axes.figure.colorbar(image, ax=axes, pad=0.02, shrink=0.9)
-    bar.set_label("share of the node's targets", color=INK)
+    bar.set_label("fraction of the node's targets", color=INK)
     bar.outline.set_visible(False)
     _style_frame(axes)
 

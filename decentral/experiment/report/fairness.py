@@ -25,7 +25,7 @@ def describe_early_rivals(comparison: Comparison) -> list[str]:
     """Return a note for a table that has speed-ups over a baseline that has hardly begun to learn; else nothing."""
     rivals = {each.over for method in comparison.methods for each in (method.speedup, method.over_ddp) if each}
     return [
-        f"{format_name(method.name)} has hardly begun to learn, so a factor over it says little."
+        f"{format_name(method.name)} has barely started to learn, so a speed-up over it means little."
         for method in comparison.methods
         if method.name in rivals and has_hardly_begun(method, comparison)
     ]
@@ -36,7 +36,7 @@ def describe_differences(method: MethodResult, rival: MethodResult) -> str:
     if method.recipe is None or rival.recipe is None:
         return ""
     own, other = _describe_recipe(method, method.recipe), _describe_recipe(rival, rival.recipe)
-    found = [f"{key} ({own[key]} against {other[key]})" for key in own if own[key] != other[key]]
+    found = [f"{key} ({own[key]} vs {other[key]})" for key in own if own[key] != other[key]]
     if not found:
         return ""
     *first, last = found
@@ -57,4 +57,4 @@ def _describe_recipe(method: MethodResult, recipe: Recipe) -> dict[str, str]:
 def _describe_tuning(method: MethodResult, recipe: Recipe) -> str:
     if method.tuning is None:
         return f"lr {recipe.lr:g} from the file"
-    return "rate and options by trials" if method.tuning.options else "rate by trials"
+    return "tuned lr and options" if method.tuning.options else "tuned lr"

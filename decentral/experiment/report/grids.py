@@ -13,9 +13,12 @@ from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
 from decentral.experiment.sweep.cells import format_setting
 
 MISSING = "\N{EN DASH}"
-RANGES = "Cells have the median over the seeds, and their range."
-INTERVALS = f"Cells have the median over the seeds, and from {FEWEST_PAIRS} seeds on its {CONFIDENCE:.0%} interval."
-DASHES = "A dash means that the method was not run there, has failed, or has learned too little."
+RANGES = "Cells show the median and the range over the seeds."
+INTERVALS = (
+    f"Cells show the median over the seeds and, with {FEWEST_PAIRS} or more seeds, its {CONFIDENCE:.0%} confidence "
+    "interval."
+)
+DASHES = "A dash means that the method was not run there, failed, or made too little progress."
 
 
 @dataclass(frozen=True)
@@ -62,7 +65,7 @@ def build_grids(table: EstimateTable) -> list[Grid]:
     if table.keys:
         return [_build_grid(table, column) for column in table.columns]
     rows = [([format_name(row.method)], [_format(row, column) for column in table.columns]) for row in table.rows]
-    legend = f"{RANGES} Ratios have a {CONFIDENCE:.0%} interval in its place, from {FEWEST_PAIRS} seeds on."
+    legend = f"{RANGES} Ratios show a {CONFIDENCE:.0%} confidence interval instead, with {FEWEST_PAIRS} or more seeds."
     titles = [column.heading for column in table.columns]
     return [Grid("results", "Results", legend, ["Method"], titles, rows, explains_dashes=False)]
 

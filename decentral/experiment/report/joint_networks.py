@@ -21,7 +21,7 @@ def list_joint_network_lines(points: Sequence[Point], *, is_sweep: bool) -> list
     sides = _group_by_line(points, lambda comparison: describe_sides(comparison, names_graph=len(links) > 1))
     if len(links) > MOST_NETWORKS:
         kinds = " or ".join(dict.fromkeys(line.partition(": ")[0] for line in links))
-        links = {f"{kinds}: they differ between the comparisons; the report has those of each.": [*points]}
+        links = {f"{kinds}: they differ between the comparisons; the report lists them for each.": [*points]}
     if len(sides) > MOST_NETWORKS:  # one example of the graph as the network, and one of all pairs
         examples = {each.network: line for line, group in sides.items() if (each := group[0].comparison.links)}
         sides = {line: sides[line] for line in examples.values()}

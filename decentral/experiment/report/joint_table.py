@@ -121,10 +121,12 @@ def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
     resolved = [folder.resolve() for folder in folders]
     common = Path(os.path.commonpath(resolved))
     if common in resolved or len(set(resolved)) < len(resolved):
-        raise ConfigError("a run folder is given twice, or lies in another; give each comparison's own folder once")
+        raise ConfigError("a run folder is given twice, or is inside another; give each comparison's own folder once")
     comparisons = {str(folder.relative_to(common)): read_comparison(folder / COMPARISON_FILE) for folder in resolved}
     if scripts := [title for title, comparison in comparisons.items() if comparison.script]:
-        raise ConfigError(f"{scripts[0]} compares a script, which has no final scores for one table; report it alone")
+        raise ConfigError(
+            f"{scripts[0]} compares a script, which has no final scores for a joint table; report it alone"
+        )
     scores = {_name_score(comparison) for comparison in comparisons.values()}
     if len(scores) > 1:
         raise ConfigError(f"the scores are {' and '.join(sorted(scores))}; one table needs one kind of score")

@@ -56,7 +56,9 @@ def describe_sides(comparison: Comparison, *, names_graph: bool = False) -> str:
         edges = f"the edges of {_name_graph(links)}" if names_graph else "these edges"
         return f"All methods ran on {edges}{f'; the traffic of {routed} is routed over them' if routed else ''}."
     if comparison.script:
-        return "DDP uses all pairs, whatever the graphs; `--emulate FILE.gml` routes all over a graph's edges."
+        return (
+            "DDP uses all pairs, regardless of the graph; `--emulate FILE.gml` routes all traffic over a graph's edges."
+        )
     baselines = [method.name for method in comparison.methods if method.baseline and method.pairs == "other pairs"]
     if not baselines or links.graph is None:
         return ""
@@ -64,7 +66,7 @@ def describe_sides(comparison: Comparison, *, names_graph: bool = False) -> str:
     if links.kind == "lab":
         key = f"without the lab, {key}"
     users = f"{join_names(baselines)} {'uses' if len(baselines) == 1 else 'use'}"
-    return f"{users} pairs that {to_printable(links.graph)} lacks; {key} routes all over its edges."
+    return f"{users} pairs that {to_printable(links.graph)} lacks; {key} routes all traffic over its edges."
 
 
 def list_network_lines(comparison: Comparison) -> list[str]:

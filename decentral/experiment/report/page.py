@@ -110,7 +110,9 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
     try:
         write_atomically(path, page.encode())
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
+        raise ConfigError(
+            f"{path}: cannot be written ({error.strerror}); free disk space or check the permissions"
+        ) from error
     return path
 
 

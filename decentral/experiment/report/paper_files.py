@@ -46,7 +46,7 @@ def write_paper_files(
         _replace_files(folder / FOLDER, files)
     except OSError as error:
         raise ConfigError(
-            f"{folder / FOLDER}: cannot be written ({error.strerror}); give it room or permission"
+            f"{folder / FOLDER}: cannot be written ({error.strerror}); free disk space or check the permissions"
         ) from error
     return folder / FOLDER
 

@@ -16,8 +16,8 @@ from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison
 
 CAPTION = (
-    "Predicted in virtual time from the experiment's clock section alone, with DDP as all-reduce; measured in wall "
-    "time. Steps/s are those of the median node; errors are predicted / measured - 1."
+    "Predictions are in virtual time, use only the experiment's clock section, and model DDP as all-reduce. "
+    "Measurements are in wall time. Steps/s are for the median node; errors are predicted / measured - 1."
 )
 
 
@@ -74,7 +74,7 @@ def build_prediction_table(comparison: Comparison) -> PredictionTable | None:
     """Build the table in the order of the results table; return None if nothing was predicted."""
     if comparison.predicted is None:
         return None
-    seconds = "seconds in all" if comparison.target is None else "seconds to target"
+    seconds = "total seconds" if comparison.target is None else "seconds to target"
     kinds = ["predicted", "measured", "error"]
     titles = [f"Steps/s, {kind}" for kind in kinds] + [f"{seconds.capitalize()}, {kind}" for kind in kinds]
     rows = [

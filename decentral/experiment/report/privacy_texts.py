@@ -12,7 +12,7 @@ from decentral.experiment.results.privacy import Privacy
 
 ADJACENCIES = {
     "replace": "one training sample of one node is replaced by any other",
-    "remove": "one training sample of one node is left out of all sums",
+    "remove": "one training sample of one node is removed from all sums",
 }
 TRUSTED = {
     "nodes": "all nodes and the network between them are trusted",
@@ -20,8 +20,8 @@ TRUSTED = {
 }
 SCOPE = (
     "Epsilon covers a run's models and their test scores, not its times or digests of the data. Test samples, classes "
-    "and the nodes' numbers of samples count as public, and your own code must take no statistics of training samples. "
-    "Every other run on these samples adds to it, also one to choose settings."
+    "and the nodes' numbers of samples count as public, and your own code must not compute statistics of training "
+    "samples. Every other run on these samples adds to epsilon, including tuning runs."
 )
 
 

@@ -144,11 +144,14 @@ def _build_speedup_grid(saturations: Sequence[Saturation]) -> Grid:
         for saturation in saturations
         for curve in saturation.curves
     ]
-    note = "Samples in parallel are nodes x batch size x (delay + 1), and a step takes 1 / (delay + 1) gradients' time."
+    note = (
+        "Samples in parallel are nodes x batch size x (delay + 1), and a step takes 1 / (delay + 1) of the time of "
+        "one gradient."
+    )
     if not all(saturation.is_tuned for saturation in saturations):
         note += " The learning rate is not tuned for each cell, so the speed-up may saturate too early; use --tune."
     title = "Speed-up to the target, by samples in parallel"
-    return Grid("saturation", title, INTERVALS, [*saturations[0].where, "Growing"], [*map(str, sizes)], rows, note)
+    return Grid("saturation", title, INTERVALS, [*saturations[0].where, "Increasing"], [*map(str, sizes)], rows, note)
 
 
 def _build_critical_grid(saturations: Sequence[Saturation]) -> Grid:
@@ -162,7 +165,9 @@ def _build_critical_grid(saturations: Sequence[Saturation]) -> Grid:
         )
     title = "Samples in parallel at which the speed-up is half of the ideal"
     titles = ["Estimate", *(f"By {cause}" for cause in causes)]
-    note = "The estimate is that of `decentral explain --noise`. A dash means that a value is beyond what was measured."
+    note = (
+        "The estimate comes from `decentral explain --noise`. A dash means that a value is outside the measured range."
+    )
     return Grid(
         "critical-sizes", title, "", [*saturations[0].where] or ["Cells"], titles, rows, note, explains_dashes=False
     )

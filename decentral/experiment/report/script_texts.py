@@ -47,7 +47,7 @@ def _describe_variant(method: MethodResult, speedup: Speedup, target: str) -> st
         success = f"reaches {target}" if target else "finishes"
         return f"{winner} {success}, and {loser} does not."
     times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
-    what = f"To reach {target}, {name} is" if target else f"{name} takes steps"
+    what = f"To reach {target}, {name} is" if target else f"Per step, {name} is"
     return f"{what} {times} ({CONFIDENCE:.0%} CI {format_interval(speedup)})."
 
 
@@ -56,7 +56,7 @@ def describe_script_runs(ranks: int, script: ScriptSetup) -> str:
     where = f"{script.hosts} hosts" if script.hosts > 1 else "one host"
     links = f", on emulated links ({to_printable(script.network)})" if script.network else ""
     return (
-        f"{ranks} rank{'s' if ranks > 1 else ''} on {where} with {script.cores} cores{links}. Seconds count from the "
-        "end of the first step, without evaluations of the averaged model. Waiting is communication that computation "
-        "does not hide."
+        f"{ranks} rank{'s' if ranks > 1 else ''} on {where} with {script.cores} cores{links}. Times start at the end "
+        "of the first step, and exclude evaluations of the averaged model. Wait time is communication that does not "
+        "overlap with computation."
     )

@@ -99,7 +99,8 @@ def _read_run(folder: Path, run: SeedResult) -> list[Evaluation]:
     path = folder / run.folder / "metrics.jsonl"
     if Path(run.folder).is_absolute() or ".." in Path(run.folder).parts:
         raise ConfigError(
-            f"{folder / COMPARISON_FILE}: run folder {run.folder!r} lies outside; expected {EXPECTED_CONTENT}"
+            f"{folder / COMPARISON_FILE}: run folder {run.folder!r} is outside the comparison's folder; expected "
+            f"{EXPECTED_CONTENT}"
         )
     rows = [] if run.failure is not None and not path.exists() else read_evaluations(path)
     if not rows and run.failure is None:

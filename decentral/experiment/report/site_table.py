@@ -97,11 +97,11 @@ def _format_difference(quantity: QuantityFormat, together: float | None, alone: 
 
 def _build_caption(comparison: Comparison, methods: list[MethodResult], score: str, has_alone: bool) -> str:
     is_averaged = all(method.has_averaged_model for method in methods)
-    model = "the averaged model" if is_averaged else "the averaged model, or else of its own,"
+    model = "the averaged model" if is_averaged else "the averaged model, or else of the site's own model,"
     seeds = "; medians over the seeds" if len(comparison.seeds) > 1 else ""
     caption = f"Final {score} of {model} on each site's own test samples{seeds}."
     if not has_alone:
         return caption
-    best = ", the best of the methods' settings" if len(comparison.methods) > 1 else ""
+    best = ", with the best of the methods' settings" if len(comparison.methods) > 1 else ""
     alone = f"Alone: the same model, optimizer and rounds on the site's own samples{best}"
-    return f"{caption} {alone}. In brackets: the difference to it."
+    return f"{caption} {alone}. In parentheses: the difference from training alone."

@@ -12,8 +12,8 @@ from decentral.experiment.results.method_result import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
 
 NOTE = (
-    f"Under a speed-up is its {CONFIDENCE:.0%} confidence interval, which takes {FEWEST_PAIRS} seeds. "
-    "A tie means that no difference is shown."
+    f"Below each speed-up is its {CONFIDENCE:.0%} confidence interval, which requires {FEWEST_PAIRS} seeds. A tie "
+    "means that no difference is shown."
 )
 
 

@@ -83,7 +83,7 @@ def _describe_speedups(
     own = [row for row in rows if not row.baseline]
     sentences = _describe_range(own, speedup, "Highest speed-up over the best baseline", locate)
     if cost is None or not _rank(rows, cost):
-        return [*sentences, f"Methods are timed to {goal}."]
+        return [*sentences, f"Speed-ups are in time to {goal}."]
     # A speed-up may be highest where the baseline is worst, as at a learning rate that does not suit it.
     fastest = _rank(rows, cost)[0]
     if fastest.method != _rank(own, speedup)[0].method:
@@ -101,7 +101,7 @@ def _describe_range(rows: Sequence[EstimateRow], column: Column, opening: str, l
     same_method = [row for row in rows if row.method == ranked[0].method]
     if lacking := [row for row in same_method if _read(row, column) is None]:
         others = f" and in {len(lacking) - 1} more cell{'s' * (len(lacking) > 2)}" if len(lacking) > 1 else ""
-        sentences.append(f"It fails or falls short {locate(lacking[0])}{others}.")
+        sentences.append(f"It has no result {locate(lacking[0])}{others}.")
     elif len(same_method) > 1:
         worst = _rank(same_method, column)[-1]
         value = format_value(column.quantity, _read(worst, column))

@@ -98,7 +98,7 @@ def staleness_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: str
     style_axes(axes)
     axes.set_axisbelow(True)
     axes.set_xlabel("staleness", color=INK)
-    axes.set_ylabel("share of uses, log scale", color=INK)
+    axes.set_ylabel("fraction of values used, log scale", color=INK)
     names = [_shorten(method.name) for method in series]
     figure.legend(lines, names, loc="outside lower left", ncols=legend_columns, frameon=False, labelcolor=INK)
     return render_svg(figure, prefix, label)

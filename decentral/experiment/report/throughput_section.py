@@ -134,5 +134,5 @@ def _describe_staleness(series: Sequence[ThroughputSeries]) -> str:
         median, percentile_95 = np.searchsorted(np.cumsum(histogram), np.array([0.5, 0.95]) * histogram.sum())
         fresh_share = format_value(in_percent, float(method.staleness_shares[0]))
         ages = f"median {median}, 95% at most {percentile_95}, oldest {len(histogram) - 1}"
-        rows.append(f"{method.name}: {fresh_share} of staleness 0, {ages}")
-    return f"Share of uses by staleness, one line per method. {'; '.join(rows)}"
+        rows.append(f"{method.name}: {fresh_share} with staleness 0, {ages}")
+    return f"Fraction of values used, by staleness, one line per method. {'; '.join(rows)}"

@@ -76,7 +76,7 @@ def _describe_outcome(candidate: Candidate, comparison: Comparison) -> str:
 def describe_tuning(comparison: Comparison) -> list[str]:
     """Return lines on how the settings were chosen, and for a grid on the rates at which each method diverged."""
     if comparison.script and any(method.tuning for method in comparison.methods):
-        return ["Settings: those of each variant's trial that reached the target first, or else came closest."]
+        return ["Settings: each variant uses the trial that reached the target first, or else came closest."]
     tuned = comparison.tuned
     if tuned is None:
         return []
@@ -87,13 +87,13 @@ def describe_tuning(comparison: Comparison) -> list[str]:
     if tuned.target is not None:
         fallback = "its best score" if comparison.target_model == "merged" else "the best score of the worst node"
         cost = "seconds" if tuned.trials and comparison.clock != "none" else "rounds"
-        aim = f"fewest {cost} until {describe_judged_model(comparison)} has the target, or else {fallback},"
+        aim = f"fewest {cost} until {describe_judged_model(comparison)} reaches the target, or else {fallback},"
     else:
         score = "accuracy" if comparison.has_accuracy and not comparison.budget_s else "loss"
         aim = f"best {score} of the averaged model"
     if tuned.trials:
-        return [f"Settings: of up to {tuned.trials} trials of each method, that with the {aim} {held_out}."]
-    lines = [f"Learning rates: those of each method's grid with the {aim} {held_out}."]
+        return [f"Settings: each method had up to {tuned.trials} trials, and uses the one with the {aim} {held_out}."]
+    lines = [f"Learning rates: each method uses the value in its grid with the {aim} {held_out}."]
     for method in comparison.methods:
         tried = method.tuning.candidates if method.tuning else []
         if diverged := [f"{candidate.lr:g}" for candidate in tried if candidate.failure]:

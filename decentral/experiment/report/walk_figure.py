@@ -114,7 +114,7 @@ def _draw_graphs(
     )
     bar.set_ticks([-log2(scale_end), 0, log2(scale_end)])
     bar.set_ticklabels([f"{1 / scale_end:.2g}", "1", f"{scale_end:.2g}"])
-    bar.set_label("visits / target; a node's area: its visits")
+    bar.set_label("visits / target; node area shows visits")
     bar.outline.set_visible(False)
 
 

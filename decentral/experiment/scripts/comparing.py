@@ -31,7 +31,9 @@ from decentral.experiment.scripts.variants import SCRIPT, TREES_FOR_DDP, Variant
 from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.measurement.step_log import Measurement
 
-UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
+UNKNOWN_RANKS = (
+    "the pattern matches no line that a rank has printed from Python, so the first rank that reaches the target counts"
+)
 
 
 @dataclass(frozen=True)
@@ -258,14 +260,14 @@ def _build_records(variants: Sequence[Variant]) -> list[ScriptVariant]:
 def _explain_missing_steps(logs: RunLogs) -> str | None:
     """Return why a run that exited without an error lacks the timings of its steps; None if it has them."""
     if not logs.find("method"):
-        return "it ended without a call of decentral.wrap, which makes a loop train by each method"
+        return "it exited without calling decentral.wrap, which applies each method to the training loop"
     if missing := sorted(logs.events.keys() - logs.find("end").keys()):
-        return f"rank {missing[0]} took no step of the first model that decentral.wrap returned"
+        return f"rank {missing[0]} took no step with the first model that decentral.wrap returned"
     if any("step_s" not in end for end in logs.find("end").values()):
         return "it ended after one step; a comparison needs two or more"
     size = next(iter(logs.find("method").values()))["size"]
     if len(logs.events) < size:
-        return f"found measurements of {len(logs.events)} ranks of {size}; give an --out folder that all hosts share"
+        return f"found measurements of {len(logs.events)} of {size} ranks; give an --out folder that all hosts share"
     return None
 
 
@@ -282,7 +284,7 @@ def _explain_missing_values(logs: RunLogs, target: Target) -> str:
 
 
 def _describe_run(run: ScriptRun, target: Target | None) -> str:
-    text = f"{run.steps} steps, {1 / run.step_s:.3g} a second" if run.step_s else f"{run.steps} steps"
+    text = f"{run.steps} steps, {1 / run.step_s:.3g} per second" if run.step_s else f"{run.steps} steps"
     if target is None:
         return text
     reached = "not reached" if run.arrived_s is None else f"after {run.arrived_s:.3g} s"

@@ -117,5 +117,5 @@ def read_script_comparison(folder: Path) -> ScriptComparison:
         return ScriptComparison.model_validate_json(path.read_bytes())
     except (OSError, ValidationError) as error:
         raise ConfigError(
-            f"{path}: not what `decentral compare` writes; give the folder of one that finished"
+            f"{path}: not the output of `decentral compare`; give the folder of a finished comparison"
         ) from error

@@ -24,20 +24,24 @@ def build_notes(
     notes = []
     if ranks > cores:
         notes.append(
-            f"{ranks} ranks share {cores} cores: they wait for the processor more than for messages, and on machines "
-            "with a core or a GPU for each rank the result may be another."
+            f"{ranks} ranks share {cores} cores, so they wait longer for the CPU than for messages. With a core or a "
+            "GPU per rank, the result may differ."
         )
     other_cores = median([run.other_cores for run in runs if run.other_cores is not None] or [0.0])
     if other_cores > BUSY_SHARE * cores:
-        notes.append(f"Other programs kept {other_cores:.1f} of {cores} cores busy; repeat it on an idle machine.")
+        notes.append(
+            f"Other programs kept {other_cores:.1f} of {cores} cores busy; repeat the comparison on an idle machine."
+        )
     if baseline is not None:
         notes += _describe_scatter(variants, baseline, has_target)
     pairs = min((len(variant.runs) for variant in variants if variant.runs), default=0)
     if 0 < pairs < FEWEST_PAIRS:
-        notes.append(f"A difference needs at least {FEWEST_PAIRS} repetitions of each variant; found {pairs}.")
+        notes.append(
+            f"Showing a difference requires at least {FEWEST_PAIRS} repetitions of each variant; found {pairs}."
+        )
     if not has_target and len([variant for variant in variants if variant.runs]) > 1:
         notes.append(
-            "Steps of different methods do not train equally well; --until compares the time to a value, such as "
+            "Methods differ in their progress per step; use --until to compare the time to a target, such as "
             "accuracy=0.9."
         )
     return notes
@@ -58,6 +62,6 @@ def _describe_scatter(variants: Sequence[ScriptVariant], baseline: ScriptVariant
     if spreads[widest] <= difference or spreads[widest] == inf:
         return []
     return [
-        f"Repetitions of {widest} scatter by {spreads[widest]:.0%}, and the variants differ by {difference:.0%}; an "
-        "idle machine, more --repetitions or longer runs tell them apart."
+        f"Repetitions of {widest} vary by {spreads[widest]:.0%}, while the variants differ by {difference:.0%}; to "
+        "tell them apart, use an idle machine, more --repetitions or longer runs."
     ]

@@ -132,7 +132,10 @@ def _watch(
         if monotonic() > hint_at:
             hint_at = inf
             if not RunLogs.read(folder).method:
-                log(f"no call of decentral.wrap in {HINT_S:g} s, so nothing is measured yet; see {folder / LOG_FILE}")
+                log(
+                    f"decentral.wrap was not called within {HINT_S:g} s, so nothing is measured yet; see "
+                    f"{folder / LOG_FILE}"
+                )
         if target is None:
             continue
         logs = RunLogs.read(folder)

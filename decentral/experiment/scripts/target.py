@@ -44,7 +44,7 @@ class Target:
             value = None
         if match is None or value is None:
             raise ConfigError(
-                f"--until {one_line(text)}: required: a name and a number, as accuracy=0.9 or 'loss<=0.3'"
+                f"--until {one_line(text)}: required: a name and a number, such as accuracy=0.9 or 'loss<=0.3'"
             )
         name = match[1]
         relation = match[2]
@@ -71,7 +71,7 @@ def _compile(pattern: str) -> re.Pattern[str]:
     try:
         compiled = re.compile(pattern)
     except re.error as error:
-        raise ConfigError(f"--pattern {one_line(pattern)}: no regular expression: {error}") from error
+        raise ConfigError(f"--pattern {one_line(pattern)}: not a regular expression: {error}") from error
     if compiled.groups != 1:
         raise ConfigError(
             f"--pattern {one_line(pattern)}: found {compiled.groups} groups; required: one, around the number, as in "

@@ -96,7 +96,8 @@ def parse_variants(texts: Sequence[str]) -> list[Variant]:
     names = [variant.name for variant in variants]
     if repeated := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError(
-            f"--variant: found {repeated!r} twice; name them, as --variant 'short={{name: dsgd, every: 4}}'"
+            f"--variant: found {repeated!r} twice; give the variants names, as in --variant 'short={{name: dsgd, "
+            "every: 4}'"
         )
     return variants
 
@@ -130,7 +131,7 @@ def parse_rates(text: str | None) -> list[str]:
     """
     rates = [] if text is None else [part.strip() for part in text.split(",") if part.strip()]
     if text is not None and not rates:
-        raise ConfigError("--lr without a rate; give some, as 0.03,0.1,0.3")
+        raise ConfigError("--lr without a learning rate; give one or more, such as 0.03,0.1,0.3")
     for rate in rates:
         try:
             parse_rate(rate)

@@ -38,12 +38,12 @@ def compare(folder: Path, **settings: Any) -> Comparison:
 @pytest.mark.parametrize(
     ("settings", "difference"),
     [
-        ({"algorithm": "qg-dsgdm"}, "momentum (0.9 against none)"),
+        ({"algorithm": "qg-dsgdm"}, "momentum (0.9 vs none)"),
         ({"algorithm": "qg-dsgdm", "optimizer": {"lr": 0.1, "momentum": 0.9}}, None),
-        ({"baselines": [{"algorithm": {"name": "allreduce", "every": 4}}]}, "batch (32 against 128)"),
+        ({"baselines": [{"algorithm": {"name": "allreduce", "every": 4}}]}, "batch (32 vs 128)"),
         (
             {"baselines": [{"algorithm": "allreduce", "optimizer": {"name": "adam", "lr": 0.01}}]},
-            "optimizer (SGD against Adam), momentum (none against 0.9) and tuning (lr 0.1 from the file against",
+            "optimizer (SGD vs Adam), momentum (none vs 0.9) and tuning (lr 0.1 from the file vs",
         ),
     ],
     ids=["momentum", "equal", "batch", "optimizer"],
@@ -91,7 +91,7 @@ def test_the_verdict_names_the_rival_that_has_too_few_seeds(rival: str, tmp_path
     verdict = build_verdict(comparison.model_copy(update={"methods": compare_with_best_baseline(methods)}))
     assert verdict.answer.count("95% CI") == 1
     assert verdict.caveats == [
-        ("few seeds", f"It takes 6 seeds to show a difference, and the comparison with {rival} has 1.")
+        ("few seeds", f"Showing a difference requires 6 seeds, and the comparison with {rival} has 1.")
     ]
 
 
@@ -111,5 +111,5 @@ def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -
     assert "is ahead of allreduce, which has hardly begun to learn. It is 0." in verdict
     assert verdict.endswith("as the best baseline, one node.")
     assert list_caveats(comparison)[0].startswith("One node that sends nothing beats allreduce;")
-    assert "allreduce has hardly begun to learn" in build_full_caption(comparison)
+    assert "allreduce has barely started to learn" in build_full_caption(comparison)
     assert comparison.methods[1].bytes_per_node == 0

@@ -67,15 +67,15 @@ def test_the_slowest_node_is_named_in_the_picture_and_who_cannot_see_it_hears_th
     paces, staleness = labels(page)
     assert "swift: slowest node 2 with 0.50, median 4.50, fastest 6.00" in paces
     assert "ddp: slowest node 0 with 0.45, median 0.45, fastest 0.45" in paces
-    assert "swift: 80.0% of staleness 0, median 0, 95% at most 1, oldest 2" in staleness
+    assert "swift: 80.0% with staleness 0, median 0, 95% at most 1, oldest 2" in staleness
     assert "dsgd" not in staleness
 
 
 def test_the_slowest_node_is_not_named_where_it_does_not_stand_out(tmp_path: Path) -> None:
     near = section(checked(tmp_path, told(tmp_path, {"swift": [5.0, 4.5, 5.0, 6.0]})))
     assert not re.findall(r">(node \d: [\d.]+)<", near)
-    assert "log scale<" in near.partition("Staleness of what")[2]
-    assert "log scale<" not in near.partition("Staleness of what")[0]
+    assert "log scale<" in near.partition("Staleness of the values")[2]
+    assert "log scale<" not in near.partition("Staleness of the values")[0]
 
 
 @pytest.mark.long
@@ -93,7 +93,7 @@ def test_what_staleness_counts_is_said_for_each_method(tmp_path: Path) -> None:
     found = html.unescape(section(checked(tmp_path, told(tmp_path, paces, ages, kinds, sketches))))
     for name, counts in kinds.items():
         assert f"in {name} {counts}" in found
-    assert "Node 0 of hub is the\nhub" in found
+    assert "Node 0 of hub is the\nparameter server" in found
 
 
 CASES: dict[str, dict[str, Any]] = {
@@ -146,7 +146,7 @@ def test_the_table_has_the_median_node_and_under_it_the_slowest_and_the_fastest(
     assert max(map(len, lines)) <= width
     for cell in cells.values():
         assert any(line.rstrip().endswith(f" {cell.text}") for line in lines), "the last column is not cut off"
-    assert "under them of the slowest" in " ".join(" ".join(lines).split())
+    assert "the slowest and the fastest node below" in " ".join(" ".join(lines).split())
 
 
 def test_the_last_place_of_a_histogram_is_the_one_that_methods_fill() -> None:

@@ -58,7 +58,7 @@ def test_the_verdict_says_which_baseline_is_missing(baselines: list[Sketch], end
 
 def test_few_seeds_show_neither_a_win_nor_a_best_value(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [OURS, DDP])
-    assert list_caveats(comparison) == ["It takes 6 seeds to show a difference, and this comparison has 3."]
+    assert list_caveats(comparison) == ["Showing a difference requires 6 seeds, and this comparison has 3."]
     assert not any(cell.best for row in build_rows(comparison) for cell in row.cells)
 
 

@@ -56,7 +56,7 @@ def test_errors_are_drawn_against_visits_and_bytes_and_what_alpha_gains_beside_t
     assert re.fullmatch(r"\d\.\de-0\d ± \d+%", error)
     assert "After 600 visits." in text
     assert "is asymptotic" in text
-    assert "Here it is 1.9 times as large" in text
+    assert "Here the weight is 1.9 times as large" in text
 
 
 @pytest.mark.usefixtures("blank_curves")

@@ -52,7 +52,7 @@ def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
     assert len(order) == 12
     assert found.baseline == "ddp"
     assert (found.ratios["script"].median, found.ratios["script"].finding) == (2, "faster")
-    assert build_verdict(build_comparison(found)).answer == ("script takes steps 2.00x as fast as ddp (95% CI 2.00).")
+    assert build_verdict(build_comparison(found)).answer == ("Per step, script is 2.00x as fast as ddp (95% CI 2.00).")
     assert json.loads((tmp_path / "script-comparison.json").read_text()) == found.model_dump(mode="json")
 
 
@@ -148,7 +148,7 @@ def test_a_command_that_does_not_train_is_told(tmp_path: Path, monkeypatch: pyte
 
     run_command([sys.executable, "-c", WAITS_FOR_A_FILE, str(told)], {}, tmp_path, None, log)
     (line,) = lines
-    assert line.startswith("no call of decentral.wrap in 0 s, so nothing is measured yet")
+    assert line.startswith("decentral.wrap was not called within 0 s, so nothing is measured yet")
 
 
 def measure(folder: Path) -> str:
@@ -258,7 +258,7 @@ def test_notes_say_when_the_machine_is_too_busy(tmp_path: Path) -> None:
     notes = " ".join(build_notes(found.variants, found.variants[1], False, ranks=4, cores=2))
     assert "4 ranks share 2 cores" in notes
     assert "Other programs kept 1.0 of 2 cores busy" in notes
-    assert "Repetitions of script scatter by 67%, and the variants differ by 0%" in notes
+    assert "Repetitions of script vary by 67%, while the variants differ by 0%" in notes
     assert "at least 6 repetitions of each variant; found 2" in notes
 
 
@@ -266,7 +266,7 @@ WRONG = {
     ("--variant", "dsdg"): "--variant dsdg: algorithm.name: unknown name 'dsdg'; did you mean 'dsgd'?",
     ("--variant", "a={algoritm: ddp}"): "--variant a={algoritm: ddp}: algoritm: unknown key; did you mean 'algorithm'?",
     ("--variant", "ddp", "--variant", "ddp"): "--variant: found 'ddp' twice",
-    ("--until", "accuracy"): "--until accuracy: required: a name and a number, as accuracy=0.9",
+    ("--until", "accuracy"): "--until accuracy: required: a name and a number, such as accuracy=0.9",
     ("--until", "a=1", "--pattern", "a: .*"): "--pattern a: .*: found 0 groups; required: one, around the number",
     ("--until", "a=1", "--lr", "0.1,high"): "--lr: found high; required: a learning rate",
     ("--lr", "0.1"): "--lr without --until",
