@@ -130,7 +130,7 @@ def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, 
     failure = None
     if not prepared.reaches_end(rows):
         found = f"its evaluations end with round {rows[-1].round}" if rows else "it has no evaluation"
-        rest = f"a node on {host} has trained to the end" if host else "look on the hosts whose nodes went on"
+        rest = f"a node on {host} finished training" if host else "check the hosts whose nodes continued"
         failure = f"{PARTIAL}: {found}; {rest}"
     if not (folder / COMPARISON_FILE).exists():
         results = {prepared.label: [prepared.summarize(".", rows, failure)]}

@@ -122,12 +122,13 @@ def check_simulatable(prepared: PreparedRun) -> None:
         return
     if clock is None:
         raise ConfigError(
-            f"{section.name} is asynchronous and needs virtual time; give it, such as clock: {{gradient_s: 0.01}}",
+            f"{section.name} is asynchronous and needs virtual time; add a clock, such as clock: {{gradient_s: 0.01}}",
             section.path,
         )
     if clock.replay is None and min(read_gradient_seconds(clock, prepared.nodes)) == 0:
         raise ConfigError(
-            f"found a gradient that takes 0 s; {section.name} would make endless steps at one time; give a longer one",
+            f"found a gradient that takes 0 s; {section.name} would take infinitely many steps without advancing the "
+            "clock; give a time above 0",
             (*clock.path, "gradient_s"),
         )
 

@@ -87,7 +87,7 @@ def compare_experiment(
         experiment = choose_baselines(experiment, simulated=True)
         for key in ("budget_s", "limit"):
             if getattr(experiment, key) and experiment.clock is None:
-                problem = "found no `clock:`, without which simulated runs have no time"
+                problem = "found no `clock:`, which simulated runs need to measure time"
                 raise ConfigError(f"{problem}; give one, such as `-s clock.gradient_s=0.02`", (key,))
         if tuning:
             check_tuning(experiment)  # before the run folder exists

@@ -10,17 +10,17 @@ def ignore(*beginnings: str) -> pytest.MarkDecorator:
     return pytest.mark.filterwarnings(*(f"ignore:{beginning}" for beginning in beginnings))
 
 
-ALL_SAMPLES = "batch_size changes nothing for"
+ALL_SAMPLES = "batch_size does not affect the result of"
 BATCH_NORM = r"model \S+ has BatchNorm"
-BIASED = ".*the model will be biased to that of fast nodes"
+BIASED = ".*the model will be biased toward the data of fast nodes"
 COLUMNS = r"\S+ .*(rows for training|the targets,|standardized|categories, an input for each|taken for pixels|not used)"
 LACKING_CLASS = r"\S+ node \d+ has no row of class"
 LAST_STEPS = r"the local steps of the last \d+ of \d+ rounds do not reach the server"
-LATE_SCHEDULE = "the learning rate's schedule has .*which counts rounds"
-LATER_CHECKPOINTS = r"going on from round \d+ removes the checkpoints"
-LONG_CURRICULUM = r"order. \S+ admits all samples after"
+LATE_SCHEDULE = "the learning-rate schedule has .*in rounds, but the run"
+LATER_CHECKPOINTS = r"resuming from round \d+ removes the checkpoints"
+LONG_CURRICULUM = r"order. \S+ uses all samples only after"
 NO_EPSILON = "no epsilon will be claimed"
-NOTHING_LEFT = r"all \d+ rounds are trained already"
+NOTHING_LEFT = r"all \d+ rounds are already trained"
 SAME_SAMPLES = r"the test samples of \S+ are training samples too"
 SCALED_RATE = r".*the learning rate is lr \* "
 SMALL_NODES = r"\d+ of \d+ nodes hold fewer samples than batch_size"

@@ -132,7 +132,7 @@ def test_a_paused_node_holds_nobody_up(copies: list[int], monkeypatch: pytest.Mo
     assert rows[1].free_run.steps[2] == 0 < rows[1].round
     assert rows[1].node_test_loss[2] == rows[0].node_test_loss[2]
     assert max(copies) <= CAPACITY
-    assert sum("evaluations are left out" in line for line in event_log.messages) == 1
+    assert sum("evaluations are skipped" in line for line in event_log.messages) == 1
 
 
 def test_the_clock_counts_messages_but_no_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:

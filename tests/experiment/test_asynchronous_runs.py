@@ -182,7 +182,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "backwards": ({"clock": {"crashes": [{"node": 1, "from_s": 3, "until_s": 2}]}}, "required: later than from_s, 3 s"),
     "hasty": ({"clock": {"loss": 0.1, "latency_s": 0.1}}, "required: more than 0.2 s"),
     "no log": ({"clock": {"replay": "nowhere.jsonl"}}, "nowhere.jsonl cannot be read"),
-    "a log and times": ({"clock": {"replay": "x", "gradient_s": 1.0}}, "leave gradient_s out"),
+    "a log and times": ({"clock": {"replay": "x", "gradient_s": 1.0}}, "remove gradient_s"),
     "a trace of nothing": ({"clock": {"varies": {"name": "trace", "file": "x.csv"}}}, "x.csv cannot be read"),
     "seconds of no time": ({"duration_s": None}, "found no duration_s"),
     "a changing graph": ({"topology": {"name": "ring", "schedule": "matchings"}}, "changes from turn to turn"),

@@ -39,7 +39,7 @@ def test_a_resumed_run_ends_as_that_of_a_small_model(
     assert metrics(resumed) == metrics(whole)
     with (first / "node-1.safetensors").open("ab") as file:
         file.write(b" ")
-    with pytest.raises(ConfigError, match="torn or changed"):
+    with pytest.raises(ConfigError, match="truncated or changed"):
         place.simulate("large", resume=first.name)
 
 

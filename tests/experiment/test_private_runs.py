@@ -48,7 +48,7 @@ def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_p
 
 
 def test_a_method_that_takes_all_samples_says_what_the_batch_size_sets(tmp_path: Path) -> None:
-    with pytest.warns(Notice, match="batch_size changes nothing for diff2, which takes all samples"):
+    with pytest.warns(Notice, match="batch_size does not affect the result of diff2, which uses all samples"):
         prepare_main_method(build_place(tmp_path, name="diff2", noise=1).experiment())
 
 
@@ -86,7 +86,7 @@ def test_exact_curvature_voids_the_claim(tmp_path: Path) -> None:
     with pytest.warns(Notice, match="no epsilon will be claimed: evaluations record the exact curvature"):
         found = read_privacy(build_place(tmp_path, noise=2).simulate("run", rounds=1, diagnostics=["sharpness"]))
     assert found.epsilon is None
-    assert ["leave sharpness out" in reason for reason in found.voided_by] == [True]
+    assert ["remove sharpness" in reason for reason in found.voided_by] == [True]
 
 
 def test_a_run_that_diverges_ends_and_is_charged_in_full(tmp_path: Path) -> None:

@@ -202,7 +202,7 @@ def test_an_encoder_gets_a_head_for_samples_that_are_mappings(lora: Any, command
 @pytest.mark.parametrize("architecture", ["bert", pytest.param("distilbert", marks=pytest.mark.long)])
 def test_an_encoder_is_refused_as_a_language_model(architecture: str) -> None:
     """DistilBERT has no causal head; to say so, transformers imports the configurations of all that have one."""
-    told = {"bert": "sees the whole text", "distilbert": r"cannot use \./tiny"}
+    told = {"bert": "attends to the whole text", "distilbert": r"cannot use \./tiny"}
     with pytest.raises(ConfigError, match=told[architecture]):
         build(model=save_tiny_model(architecture))
 
@@ -221,7 +221,7 @@ def test_settings_that_do_not_fit_a_pretrained_model_are_refused() -> None:
         build(model={"name": name, "lora": {"modules": ["q_proj"]}})
     with pytest.raises(ConfigError, match=r"found samples of 65 tokens; ./tiny takes up to 64"):
         build(model=name, data={"name": "corpus.txt", "context": 65})
-    with pytest.raises(ConfigError, match="has tokens of its own"):
+    with pytest.raises(ConfigError, match="has its own tokenizer"):
         build(model=name, data="pydoc-topics")
 
 

@@ -178,7 +178,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "too few times": (
         {"clock": {"gradient_s": [1.0, 2.0]}},
-        "found 2 times, the least 1 s; required: one for each of 4 nodes",
+        "found 2 times, the shortest 1 s; required: one for each of 4 nodes",
     ),
     "a link to nobody": (
         {"clock": {"links": [{"between": [0, 4]}]}},

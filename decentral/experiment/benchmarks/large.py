@@ -49,7 +49,9 @@ class LargeLoop:
 def check_nodes(nodes: int) -> None:
     """Raise a `ConfigError` if the benchmark cannot run on this number of nodes."""
     if nodes % 2:
-        raise ConfigError(f"found {nodes} nodes; required: an even number, whose gradients cancel", ("nodes",))
+        raise ConfigError(
+            f"found {nodes} nodes; required: an even number, so that the nodes' gradients cancel", ("nodes",)
+        )
 
 
 def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: Callable[[str], None]) -> dict[str, Any]:

@@ -58,7 +58,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     main = prepared[0]
     gossip = [run for run in prepared if run.experiment_topology and not run.algorithm.works_on_request]
     if main.task.groups or main.task.device.type != "cpu":
-        raise ConfigError("bench memory measures one model in main memory; give one model, and device: cpu", ("model",))
+        raise ConfigError("bench memory measures one model in CPU memory; give one model, and device: cpu", ("model",))
     warm_up(main.task.dtype)
     recording = Recording(folder, "decentral bench memory", lambda *_: None, writes=world.rank == 0)
     subjects: dict[str, Callable[[], object]] = {

@@ -18,7 +18,9 @@ def reset_peak() -> int:
         MissingEnvironmentError: the system is not Linux.
     """
     if not RESET.exists():
-        raise MissingEnvironmentError(f"this benchmark reads the peak of memory in {STATUS}, which only Linux has")
+        raise MissingEnvironmentError(
+            f"this benchmark reads the peak memory usage from {STATUS}, which exists only on Linux"
+        )
     gc.collect()
     return_freed_memory()
     RESET.write_text("5")  # the kernel's code for resetting the peak

@@ -93,7 +93,9 @@ def bench_step(
     data = load_own_site(experiment, world)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world), data)
     if prepared[0].task.groups:
-        raise ConfigError("found different models; bench step times one against DDP: give one model", ("model",))
+        raise ConfigError(
+            "found different models; bench step compares a single model with DDP, so give one model", ("model",)
+        )
     names = select_subjects(prepared, with_baselines, only)
     report(f"preparing {len(names)} rows")
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops

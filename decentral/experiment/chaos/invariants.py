@@ -59,10 +59,10 @@ def find_wrong_results(rows: Sequence[Evaluation], members: Iterable[int], token
         return
     last = rows[-1]
     if missing := [node for node in members if last.node_test_loss[node] is None]:
-        yield f"nodes {', '.join(map(str, missing))} have trained to the end, and have no finite result"
+        yield f"nodes {', '.join(map(str, missing))} finished training without a finite result"
     numbers = sorted(token.number for token in last.tokens or ())
     if tokens is not None and numbers != list(range(tokens)):
-        yield f"the run has ended with the tokens {numbers}; required: each of {tokens} once"
+        yield f"the run ended with the tokens {numbers}; required: each of the {tokens} tokens exactly once"
 
 
 def find_left_processes(pids: Iterable[int]) -> Iterator[str]:
@@ -72,4 +72,4 @@ def find_left_processes(pids: Iterable[int]) -> Iterator[str]:
             os.killpg(pid, 0)  # signal 0 only tests whether the group exists
         except (ProcessLookupError, PermissionError):
             continue
-        yield f"process {pid}, or one that it has started, is left behind"
+        yield f"process {pid}, or one of its children, is still running"

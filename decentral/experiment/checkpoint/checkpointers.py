@@ -81,7 +81,7 @@ class Checkpointer:
             self._save(number, round, snapshots())
         if request is CheckpointRequest.STOP and not is_last:
             self.wait_until_complete()
-            raise self._preemption_error(f"round {round} is checkpointed: go on with `{self.policy.command}`")
+            raise self._preemption_error(f"round {round} is checkpointed: resume with `{self.policy.command}`")
 
     def is_requested(self, number: int) -> bool:  # noqa: ARG002  here all nodes reach the next boundary together
         """Whether a checkpoint is requested for the next boundary, whose number is `number`."""
@@ -92,7 +92,7 @@ class Checkpointer:
         return every is not None and round > 0 and (round % every == 0 or round == self.policy.rounds)
 
     def _preemption_error(self, outcome: str) -> PreemptedError:
-        return PreemptedError(f"SIGTERM ended the run; {outcome}")
+        return PreemptedError(f"SIGTERM stopped the run; {outcome}")
 
     def _begin(self, round: int) -> None:
         """Hook for subclasses, called once before the first boundary."""

@@ -61,7 +61,7 @@ class Recovery:
             missing = f"no host of the job has {whole.describe_files(lost)} of round-{whole.round}"
             with self._share_error():
                 self._check_replaceable(whole, manifest, missing)
-            warnings.warn(f"{missing}; the run goes on without them", Notice, stacklevel=2)
+            warnings.warn(f"{missing}; the run continues without them", Notice, stacklevel=2)
         warn_of_changes(manifest, self._prepared)
         return manifest
 
@@ -140,5 +140,5 @@ class Recovery:
         snapshot = self._checkpoints.read_snapshot(remaining, remaining.find_source(self._node))
         has_only_model_and_optimizer = snapshot.for_another_node().tree == snapshot.tree
         if not (has_only_model_and_optimizer or self._prepared.algorithm.resumes_from_models):
-            raise ConfigError(f"{missing}, without which {self._prepared.label} cannot go on; {advice}")
+            raise ConfigError(f"{missing}, without which {self._prepared.label} cannot resume; {advice}")
         check_manifest(remaining, self._prepared)

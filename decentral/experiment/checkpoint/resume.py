@@ -109,7 +109,7 @@ def check_manifest(manifest: Manifest, prepared: PreparedRun) -> None:
 
 def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
     """Warn if torch, numpy, the device or the user's code has changed since the checkpoint, as results may differ."""
-    consequence = "the run may differ in its last bits from one that was never stopped"
+    consequence = "results may not be bitwise identical to those of an uninterrupted run"
     now = collect_versions()
     for package in ("torch", "numpy"):
         before = manifest.versions.get(package)
@@ -125,7 +125,9 @@ def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
         files = ", ".join(sorted(changed)[:5])
         if len(changed) > 5:
             files += f" and {len(changed) - 5} more files"
-        warnings.warn(f"changed since the checkpoint: {files}; the run goes on with the new code", Notice, stacklevel=3)
+        warnings.warn(
+            f"changed since the checkpoint: {files}; the run continues with the new code", Notice, stacklevel=3
+        )
 
 
 def _digest_user_code(prepared: PreparedRun) -> dict[str, str]:
@@ -183,10 +185,10 @@ def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
     section = prepared.experiment.checkpoint
     problem = ""
     if prepared.algorithm.needs_real_processes:
-        problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
+        problem = "DDP runs cannot be checkpointed or resumed; remove this setting, or use algorithm: allreduce"
     elif prepared.is_ddp and prepared.experiment.ranks_per_node != 1:
         name = prepared.method.algorithm.name
-        problem = f"{name} is checkpointed only with ranks_per_node: 1; remove this, or make each rank a node"
+        problem = f"{name} is checkpointed only with ranks_per_node: 1; remove this setting, or make each rank a node"
     if problem:
         if section.every is not None or section.every_s is not None or resumes:
             raise ConfigError(problem, section.path or prepared.method.algorithm.path)
@@ -203,9 +205,10 @@ def _check_interval_unit(section: Checkpoint, prepared: PreparedRun) -> None:
             (*section.path, "every"),
         )
     if section.every_s is not None and not prepared.is_timed:
-        how = "makes `rounds` steps at each node" if prepared.is_asynchronous else "runs in rounds"
+        how = "takes `rounds` steps per node" if prepared.is_asynchronous else "runs for a number of rounds"
         raise ConfigError(
-            f"found every_s: {section.every_s:g}; {prepared.label} {how}: give every, their number between checkpoints",
+            f"found every_s: {section.every_s:g}; {prepared.label} {how}, so set `every`, the number of steps between "
+            "checkpoints",
             (*section.path, "every_s"),
         )
 
@@ -228,15 +231,18 @@ def restore_run_folder(
     run = policy.run_folder
     experiment = prepared.experiment
     if experiment.ranks_per_node != 1 and (manifest.clock == "wall") != (policy.manifest.clock == "wall"):
-        remedy = "resume by the command that has begun the run"
-        raise ConfigError(f"simulated nodes have no ranks, and so other checkpoints; {remedy}", ("ranks_per_node",))
+        remedy = "resume with the command that started the run"
+        raise ConfigError(
+            f"simulated nodes have no ranks, so their checkpoints differ from those of real processes; {remedy}",
+            ("ranks_per_node",),
+        )
     checkpoints = CheckpointStore(run)
     snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
     if (change := _describe_changed_edges(manifest, prepared)) is not None:
         # All nodes drop their state about neighbors, because the two ends of an edge must agree on that state.
         snapshots = {node: snapshot.for_another_node() for node, snapshot in snapshots.items()}
         if 0 in hosted:
-            warnings.warn(f"{change}, so nodes resume with models and optimizers alone", Notice, stacklevel=2)
+            warnings.warn(f"{change}, so nodes resume with only their model and optimizer state", Notice, stacklevel=2)
     rows = [row for row in checkpoints.read_metrics(manifest) if _is_evaluated(row, manifest, prepared)]
     if 0 in hosted:
         _warn_of_consequences(checkpoints, manifest.round, prepared)
@@ -253,7 +259,7 @@ def restore_run_folder(
 def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | None:
     """Return why the nodes' saved state about their neighbors is no longer valid; None if it is still valid."""
     if manifest.nodes != prepared.nodes or not manifest.has_all_nodes:
-        return "the checkpoint is not of the same nodes"
+        return "the checkpoint has a different set of nodes"
     has_survived = manifest.experiment["transport"].get("survive", False)
     is_switched = has_survived != prepared.survives and not prepared.algorithm.passes_tokens
     return "transport.survive has changed since the checkpoint" if is_switched else None
@@ -262,11 +268,11 @@ def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | 
 def _warn_of_consequences(checkpoints: CheckpointStore, round: int, prepared: PreparedRun) -> None:
     """Warn about later checkpoints that will be removed, and about a run with no rounds left."""
     if later := [str(other) for other in checkpoints.list_rounds() if other > round]:
-        removed = f"going on from round {round} removes the checkpoints of rounds {', '.join(later)}"
+        removed = f"resuming from round {round} removes the checkpoints of rounds {', '.join(later)}"
         warnings.warn(removed, Notice, stacklevel=3)
     rounds = prepared.experiment.rounds
     if round >= rounds and not prepared.is_timed:
-        done = f"all {rounds} rounds are trained already; to go on give more, such as -s rounds={2 * round}"
+        done = f"all {rounds} rounds are already trained; to continue, set more rounds, such as -s rounds={2 * round}"
         warnings.warn(done, Notice, stacklevel=3)
 
 
@@ -307,21 +313,23 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
     schedule = prepared.method.optimizer.schedule
     if needs_rounds(schedule) and manifest.experiment["rounds"] != experiment.rounds:
         raise ConfigError(
-            f"found {experiment.rounds}; required: {manifest.experiment['rounds']}, in which the learning rate falls; "
-            "a run that is to grow needs optimizer.schedule.rounds from its beginning",
+            f"found {experiment.rounds}; required: {manifest.experiment['rounds']}, the length of the learning-rate "
+            "schedule; a run can be extended only if it set optimizer.schedule.rounds from the start",
             ("rounds",),
         )
     if isinstance(schedule, Refined) and manifest.schedule != schedule.fingerprint:
         problem = f"the factors in {schedule.file} have changed since the checkpoint; restore them, or start a new run"
         raise ConfigError(problem, schedule.path)
     if manifest.data != prepared.task.fingerprint:
-        raise ConfigError("the samples are not those that the checkpoint was trained on", ("data",))
+        raise ConfigError("the samples differ from those that the checkpoint was trained on", ("data",))
     resizes = manifest.nodes != experiment.nodes
     if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):
         section = prepared.method.participation
         if section and section.trace:
             raise ConfigError(f"{section.trace} or the graph has changed since the checkpoint", section.path)
-        raise ConfigError("the graph or its weights are not those that the checkpoint was trained on", ("topology",))
+        raise ConfigError(
+            "the graph or its weights differ from those that the checkpoint was trained on", ("topology",)
+        )
 
 
 def _check_same_settings(manifest: Manifest, prepared: PreparedRun) -> None:

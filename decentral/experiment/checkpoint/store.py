@@ -215,7 +215,7 @@ class CheckpointStore:
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror}){self._suggest_other_round(round)}") from error
         except (ValueError, TypeError, KeyError) as error:
-            kind = "not a manifest" if isinstance(error, ValidationError) else "torn, or not a manifest"
+            kind = "not a manifest" if isinstance(error, ValidationError) else "truncated, or not a manifest"
             raise ConfigError(f"{path}: {kind}{self._suggest_other_round(round)}") from error
         if expected != actual or manifest.round != round:
             raise ConfigError(f"{path}: changed (sha256 {actual}, not {expected}){self._suggest_other_round(round)}")
@@ -285,14 +285,16 @@ class CheckpointStore:
         except OSError as error:
             if isinstance(error, FileNotFoundError) and expected.host not in (None, gethostname()):
                 absent = manifest.describe_files(file for file in manifest.files if not path.with_name(file).exists())
-                raise ConfigError(f"{path.parent} lacks {absent}; copy them here from the same folder there") from error
+                raise ConfigError(
+                    f"{path.parent} lacks {absent}; copy them here from the same folder on the hosts that wrote them"
+                ) from error
             problem = f"cannot be read ({error.strerror}); sha256 {expected.sha256} is required"
             raise ConfigError(f"{path}: {problem}{self._suggest_other_round(manifest.round)}") from error
         actual = _digest(content)
         if actual != expected.sha256:
             raise ConfigError(
-                f"{path}: torn or changed: sha256 {actual} of {len(content)} bytes, required {expected.sha256} of "
-                f"{expected.bytes}{self._suggest_other_round(manifest.round)}"
+                f"{path}: truncated or changed: sha256 {actual} of {len(content)} bytes, required {expected.sha256} "
+                f"of {expected.bytes}{self._suggest_other_round(manifest.round)}"
             )
         return content
 
@@ -300,7 +302,7 @@ class CheckpointStore:
         """Return the end of an error message, which names the newest intact checkpoint other than round `bad`."""
         for round in reversed([round for round in self.list_rounds() if round != bad]):
             if self._is_complete(round, bad):
-                return f"; round-{round} is complete: --from round-{round} goes on from there"
+                return f"; round-{round} is complete: --from round-{round} resumes from it"
         return "; there is no other complete checkpoint"
 
     def _is_complete(self, round: int, bad: int) -> bool:

@@ -58,7 +58,7 @@ class SurvivorCheckpointer(Checkpointer):
             self._save(number, round, snapshots())
         if is_agreed and self._take_request(number, is_last) is CheckpointRequest.STOP:
             if self._intents != [_STOPS]:  # other nodes may go on, and must learn that this node leaves
-                self._driver.leave("it has got SIGTERM")
+                self._driver.leave("it received SIGTERM")
             saved = f"round {round} is checkpointed" if self._completed_round == round else "no checkpoint was written"
             raise self._preemption_error(saved)
 
@@ -76,7 +76,7 @@ class SurvivorCheckpointer(Checkpointer):
             warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
             return
         if self.policy.needs_all_nodes and len(reports) < self._world.size:
-            warnings.warn("no checkpoint while a node is missing: this method resumes only with all", stacklevel=2)
+            warnings.warn("no checkpoint while a node is missing: this method needs all nodes to resume", stacklevel=2)
         else:
             with suppress(FileNotFoundError):
                 self._commit(round, parse_reports(reports))

@@ -73,4 +73,4 @@ def _run_as_node(world: World, run: Callable[[World], TrainedModules]) -> Traine
 
 def _wait_for_all(job: World, epoch: int) -> None:
     """Wait until all ranks have ended a run, however long that takes; a launcher ends the job if one of them dies."""
-    job.meet(f"world/{epoch}/ended", call="a comparison, between two runs", patience_s=inf)
+    job.meet(f"world/{epoch}/ended", call="the barrier between two runs of a comparison", patience_s=inf)

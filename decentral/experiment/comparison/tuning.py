@@ -257,7 +257,9 @@ def _read_section(experiment: Experiment) -> Tune:
     if (section := experiment.tune) is None:
         raise ConfigError("--tune found no `tune:` section; give it the grid, such as `tune: {lr: [0.01, 0.1, 1]}`")
     if section.trials and find_target(experiment) is None and experiment.budget_s is None:
-        message = "found neither a target nor budget_s, so a search would not see what messages cost; give one of them"
+        message = (
+            "found neither a target nor budget_s, so a search would ignore the cost of communication; give one of them"
+        )
         raise ConfigError(message, (*section.path, "trials"))
     return section
 

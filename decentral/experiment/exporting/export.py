@@ -131,8 +131,10 @@ def _load_finished_run(run: Path) -> RunModels:
         try:
             return load(file.read_bytes())
         except (OSError, SafetensorError) as error:
-            survivors = f"its {nodes} nodes that run to its end"
-            raise ConfigError(f"{file}: cannot be read ({error}); a run leaves one for each of {survivors}") from error
+            survivors = f"its {nodes} nodes that finish training"
+            raise ConfigError(
+                f"{file}: cannot be read ({error}); a run writes such a file for each of {survivors}"
+            ) from error
 
     def read_model(node: int) -> StateDict:
         return read(run / "models" / f"node-{node}.safetensors")
@@ -166,8 +168,8 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
     """
     if which == "average" and source.model_walks and source.read_averaged_model is None:
         raise ConfigError(
-            "--model average: this run's model moves from node to node, and each node has kept what it saw last; use "
-            f"--model best, or node=0 to node={source.nodes - 1}"
+            "--model average: this run's model moves from node to node, and each node holds only the last version "
+            f"that visited it; use --model best, or node=0 to node={source.nodes - 1}"
         )
     last = source.last_evaluation
     if which == "average" and not last.has_averaged_model:
@@ -178,7 +180,7 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
     # Only asynchronous runs have `free_run`. Their `last.round` is a mean number of steps, so it is not compared.
     if which == "best" and last.free_run is None and last.round < source.round:
         warnings.warn(
-            f"--model best: round {source.round} was not evaluated; the node is the one that was best after round "
+            f"--model best: round {source.round} was not evaluated; using the node that was best after round "
             f"{last.round}",
             Notice,
             stacklevel=2,

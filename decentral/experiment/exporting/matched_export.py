@@ -34,7 +34,9 @@ def load_model(
             nodes' models, or that has no units to permute.
     """
     if weight_matching and which != "average":
-        raise ConfigError(f"found weight matching for model {which}; it precedes an average: leave one of the two out")
+        raise ConfigError(
+            f"found weight matching for model {which}; it applies only to the averaged model, so omit one of the two"
+        )
     source = load_run_models(run, checkpoint)
     moved_share = source.last_evaluation.moved_units
     was_matched = moved_share is not None
@@ -42,9 +44,10 @@ def load_model(
     if not is_average or not (was_matched or weight_matching):
         return select_model(source, which)
     if not was_matched and (source.has_hub or source.model_walks):
-        owner = "its hub or server" if source.has_hub else "its tokens"
+        owner = "its parameter server" if source.has_hub else "its tokens"
         raise ConfigError(
-            f"found weight matching for a run whose model is that of {owner}, and no mean of the nodes'; leave it out"
+            f"found weight matching for a run whose model comes from {owner}, not from averaging the nodes' models; "
+            "omit weight matching"
         )
     if not was_matched or source.read_averaged_model is None:
         source, moved_share = _match_nodes(source, _rebuild_matching(run, was_matched=was_matched))
@@ -79,7 +82,7 @@ def _rebuild_matching(run: Path, *, was_matched: bool) -> WeightMatching:
     sparsity = settings.get("sparsity")
     if not was_matched and sparsity and sparsity["name"] != "none":
         raise ConfigError(
-            f"found a run with sparsity: {sparsity['name']}, which a mean of its nodes' final models would not have; "
-            "leave weight matching out, or train with weight_matching: evaluation"
+            f"found a run with sparsity: {sparsity['name']}, which averaging the nodes' final models would not "
+            "preserve; omit weight matching, or train with weight_matching: evaluation"
         )
     return build_matching(task)

@@ -34,9 +34,9 @@ def write_folder(experiment: Experiment, weights: StateDict, output: Path) -> No
     assert isinstance(experiment.model, Pretrained)
     is_model = output.is_dir() and (output / "model.safetensors").exists() and (output / "config.json").exists()
     if output.exists() and not is_model and (output.is_file() or any(output.iterdir())):
-        raise ConfigError(f"{output} exists, and is no folder of a model; give a new one with --output")
+        raise ConfigError(f"{output} exists and is not a model folder; give a new folder with --output")
     if output.resolve() == (experiment.folder / experiment.model.name).resolve():
-        raise ConfigError(f"{output} is the model with which the run began; give another folder with --output")
+        raise ConfigError(f"{output} holds the run's initial model; give another folder with --output")
     with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
         model = build_task(experiment, experiment.seeds[0]).initial_model
     model.load_state_dict(weights)

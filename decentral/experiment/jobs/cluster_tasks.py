@@ -14,7 +14,7 @@ def choose_command(given: str, experiment: Experiment, options: tuple[str, ...])
     if given not in ("", "train", "speedup", "sweep"):
         raise ConfigError(f"found --command {given}; required: train, speedup or sweep")
     if given == "train" and options:
-        raise ConfigError(f"{options[0]} is for speedup and sweep; leave it out, or give --command speedup")
+        raise ConfigError(f"{options[0]} is for speedup and sweep; omit it, or give --command speedup")
     return given or ("sweep" if experiment.sweep else "speedup" if options else "train")
 
 
@@ -29,7 +29,7 @@ def list_experiments(loaded: LoadedExperiment, command: str, tune: bool) -> list
 def warn_of_dropped_runs(experiment: Experiment, command: str) -> None:
     """Name what the file asks for, and the job does not run."""
     if experiment.sweep and command != "sweep":
-        warnings.warn("the job leaves the file's sweep out; --command sweep runs it", Notice, stacklevel=2)
+        warnings.warn("the job ignores the file's sweep; --command sweep runs it", Notice, stacklevel=2)
     further = {
         "the methods in compare": experiment.compare,
         "the baselines": "baselines" in experiment.model_fields_set and experiment.baselines,
@@ -53,11 +53,15 @@ def count_ranks(experiment: Experiment, ranks_per_host: int | None) -> RankCount
     nodes = len(experiment.transport.list_starting_nodes(experiment.nodes))
     if experiment.ranks_per_node == "host":
         if ranks_per_host is None:
-            raise ConfigError("found ranks_per_node: host without --ranks-per-host; give that, such as 8 for 8 GPUs")
+            raise ConfigError(
+                "found ranks_per_node: host without --ranks-per-host; add that option, such as 8 for 8 GPUs"
+            )
         return RankCounts(nodes * ranks_per_host, ranks_per_host, ranks_per_host)
     count = experiment.ranks_per_node
     if ranks_per_host is not None and ranks_per_host % count:
-        raise ConfigError(f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple")
+        raise ConfigError(
+            f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple of `ranks_per_node`"
+        )
     return RankCounts(nodes * count, count, ranks_per_host or count)
 
 
@@ -68,8 +72,8 @@ def warn_without_checkpoints(experiment: Experiment) -> None:
     if isinstance(method, MethodSection) and method.is_asynchronous and not (checkpoint.every or checkpoint.every_s):
         key = "every" if experiment.duration_s is None else "every_s"
         warnings.warn(
-            f"{method.name} is asynchronous and writes checkpoints only on a signal, so after a crash it would begin "
-            f"anew; set `checkpoint.{key}`",
+            f"{method.name} is asynchronous and writes checkpoints only on a signal, so after a crash it would "
+            f"restart from scratch; set `checkpoint.{key}`",
             Notice,
             stacklevel=2,
         )

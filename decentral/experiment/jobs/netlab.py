@@ -80,7 +80,7 @@ class NetworkLab:
         if code == INTERRUPTED:
             return JobOutcome(code, "interrupted", is_reported=False)
         if code > 128:  # as in a shell: 128 plus the number of the signal
-            return JobOutcome(code, f"ended by {signal.Signals(code - 128).name}", is_reported=False)
+            return JobOutcome(code, f"terminated by {signal.Signals(code - 128).name}", is_reported=False)
         return JobOutcome(code, "the network lab failed; see its message on stderr")
 
     def _command(self) -> list[str]:
@@ -105,7 +105,9 @@ def build_lab(
             raise ConfigError(f"{' '.join(given)} given without --netlab HOSTS; add --netlab to create the network")
         return None
     if (this := detect_launcher()) is not None:
-        raise ConfigError(f"--netlab starts its own ranks, and {this.launcher} has started this one; use one of them")
+        raise ConfigError(
+            f"--netlab starts its own ranks, and {this.launcher} has started this process; use only one of the two"
+        )
     return NetworkLab(hosts, tuple(word for pair in given.items() for word in pair))
 
 

@@ -68,13 +68,13 @@ class _Newcomer(OneOfSeveral):
     def check_job(self, job: JobStore, where: str, launched: LaunchedRank | None) -> None:
         if job.runs_script():
             raise ConfigError(
-                f"the job {where} runs a script; join it by `decentral supervise --join {job.address} SCRIPT`"
+                f"the job {where} runs a script; join it with `decentral supervise --join {job.address} SCRIPT`"
             )
         running = self._running = receive_job(job, "this process")
         experiment = self._loaded or load_experiment(running.file, running.overrides).experiment
         self.take(experiment, job.ranks_per_node)
         job.use_interface(get_named_interface(self.transport))
-        who = f"a process on {socket.gethostname()}, with {running.file} as it is now,"
+        who = f"a process on {socket.gethostname()}, with the current version of {running.file},"
         job.check_experiment(who, self.digest, self.settings)
         super().check_job(job, where, launched)
         self.invocation = Invocation("train", running.file, running.overrides, running.options)
@@ -99,7 +99,8 @@ def _find_job(running: RunningJob, transport: Transport, run: str) -> JobStore:
     """Connect to the described job at the first of its addresses that answers; `run` names the job in errors."""
     if is_loopback(running.host) and running.machine != socket.gethostname():
         raise ConfigError(
-            f"the job in {run} listens on {running.machine} alone; join it there, or start it with transport.interface"
+            f"the job in {run} accepts connections only from {running.machine}; join it on that host, or start it "
+            "with transport.interface"
         )
     addresses = running.list_addresses()
     for address in addresses:

@@ -51,7 +51,9 @@ if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
     from decentral.runtime.launch.launchers.torchrun import JobOutcome
 
-ONE_SIMULATOR_REMEDY = "all simulated nodes run in one process, so start one, or use `decentral train` for ranks"
+ONE_SIMULATOR_REMEDY = (
+    "all simulated nodes run in one process, so start only one process, or use `decentral train` for several ranks"
+)
 
 
 @dataclass(frozen=True)
@@ -112,11 +114,14 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     if lab is not None:
         if experiment.transport.survive:
             raise ConfigError(
-                "survive with --netlab, which stops all ranks when one fails; leave one of the two out",
+                "found `survive` with --netlab, which stops all ranks when one fails; omit one of the two",
                 (*experiment.transport.path, "survive"),
             )
         if nproc is not None:
-            raise ConfigError("--nproc starts processes on this machine and --netlab on the hosts of a lab; give one")
+            raise ConfigError(
+                "--nproc starts processes on this machine and --netlab on the hosts of a network lab; give only one "
+                "of the two"
+            )
         refuse_several_ranks(experiment, "--netlab")
         lab.check(nodes)
     check_nproc(nproc, experiment, None, len(experiment.transport.vacant))
@@ -187,7 +192,7 @@ def run_on_ranks(
     this = detect_launcher()
     with loaded.document.locate_errors():
         if experiment.transport.vacant:
-            problem = f"found vacant nodes, but all nodes train in {invocation.verb}; leave vacant out"
+            problem = f"found vacant nodes, but all nodes train in {invocation.verb}; remove `vacant`"
             raise ConfigError(problem, (*experiment.transport.path, "vacant"))
         if this is None:
             with check_before_launch(nproc, unsupervised, lab):
@@ -244,9 +249,9 @@ def _describe_preemption(folder: Path, command: str) -> str:
     from decentral.experiment.checkpoint.store import CheckpointStore
 
     if not (rounds := CheckpointStore(folder).list_rounds()):
-        return "ended by SIGTERM; there is no checkpoint to resume from"
+        return "terminated by SIGTERM; there is no checkpoint to resume from"
     resume = shlex.join(["--resume", str(folder)])
-    return f"ended by SIGTERM; the newest checkpoint is of round {rounds[-1]}: go on with `{command} {resume}`"
+    return f"terminated by SIGTERM; the newest checkpoint is from round {rounds[-1]}: resume with `{command} {resume}`"
 
 
 def is_launched_by_decentral() -> bool:

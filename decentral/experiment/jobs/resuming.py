@@ -62,10 +62,10 @@ def find_begun_run(out: Path | None, continues: bool, rounds: Sequence[int] = ()
         return None
     rounds = rounds or CheckpointStore(out).list_rounds()
     if rounds:
-        print_stderr(f"started again: the run goes on from round {rounds[-1]}")
+        print_stderr(f"restarted: the run resumes from round {rounds[-1]}")
         return ResumePoint(out, f"round-{rounds[-1]}")
     if (out / COMPARISON_FILE).exists():
-        raise ConfigError(f"the run in {out} is complete, and has no checkpoint to go on from; give another --out")
+        raise ConfigError(f"the run in {out} is complete, and has no checkpoint to resume from; give another --out")
     return None
 
 
@@ -75,7 +75,9 @@ def clear_begun_run(out: Path | None, continues: bool) -> None:
     if continues and out is not None and (out / "started.json").exists():
         with lock_run_folder(out):
             kept = move_run_aside(out)
-        print_stderr(f"started again: without a checkpoint the run begins anew; {kept} has the last attempt")
+        print_stderr(
+            f"restarted: there is no checkpoint, so the run starts from scratch; the last attempt is in {kept}"
+        )
 
 
 def list_checkpoints(out: Path | None, resume_point: ResumePoint | None) -> list[int]:

@@ -106,7 +106,7 @@ def add_addresses(folder: Path, addresses: list[Address]) -> None:
 
 def advise_join(experiment: Experiment, folder: Path) -> str:
     """Return advice on how to bring back a lost node; an empty string if the method's nodes cannot come back."""
-    return f"`decentral join {shlex.quote(str(folder))}` brings it back" if can_return(experiment) else ""
+    return f"it can rejoin with `decentral join {shlex.quote(str(folder))}`" if can_return(experiment) else ""
 
 
 def parse_job_address(job: str) -> Address | None:
@@ -124,13 +124,15 @@ def read_running_job(folder: Path) -> RunningJob:
     try:
         return RunningJob.model_validate_json((folder / JOB_FILE).read_bytes())
     except ValidationError as error:
-        raise ConfigError(f"{folder / JOB_FILE} was not written by this program; copy that of the job") from error
+        raise ConfigError(f"{folder / JOB_FILE} was not written by decentral; copy the job's own file here") from error
     except (FileNotFoundError, NotADirectoryError) as error:
         if not (folder / "started.json").exists():
-            raise ConfigError(f"{folder} is not a run folder; give that of a running `decentral train`") from error
+            raise ConfigError(
+                f"{folder} is not a run folder; give the folder of a running `decentral train`"
+            ) from error
         raise ConfigError(
-            f"the job in {folder} is over, or runs without transport.survive; only a running job with survive can be "
-            "joined, and `decentral train --resume` goes on from a checkpoint"
+            f"the job in {folder} has ended, or runs without transport.survive; only a running job with survive can "
+            "be joined, and `decentral train --resume` resumes from a checkpoint"
         ) from error
     except OSError as error:
         raise ConfigError(f"{folder / JOB_FILE} cannot be read ({error.strerror}); join as the job's user") from error

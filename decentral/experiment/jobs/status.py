@@ -43,7 +43,7 @@ def read_status(job: str) -> Status:
         raise ConfigError(
             f"found {job!r}; required: HOST:PORT of a member of a job, or the folder of `decentral train`"
         )
-    raise NoJobError(f"no job trains in {folder} now; `decentral report {folder}` shows what it has recorded")
+    raise NoJobError(f"no job is running in {folder}; `decentral report {folder}` shows what it has recorded")
 
 
 def request_stop(job: str) -> Status:

@@ -144,10 +144,10 @@ class _LaunchedRank(OneOfSeveral):
         self._continues = continues
         with ranks.advise_if_left_over():
             if this.size != len(self.starting):
-                rule = "one rank is one node" if count == 1 else f"{count} ranks are one node"
+                rule = "1 rank" if count == 1 else f"{count} ranks"
                 raise ConfigError(
-                    f"{this.launcher} started {this.size} ranks for nodes: {experiment.nodes}; {rule} that is not "
-                    f"vacant, so start {len(self.starting)} ranks"
+                    f"{this.launcher} started {this.size} ranks for nodes: {experiment.nodes}; each node that is not "
+                    f"vacant needs {rule}, so start {len(self.starting)} ranks"
                 )
         ranks.warn_of_separate(this)
 

@@ -58,7 +58,7 @@ class SupervisedExperiment(Program):
         is_returning = launched is None or job.was_linked(self.starting[launched.rank])
         if is_returning and not can_return(self.experiment):
             name = self.experiment.algorithm.name
-            raise ConfigError(f"nodes of {name} cannot come back; the job goes on without them")
+            raise ConfigError(f"nodes of {name} cannot rejoin; the job continues without them")
 
     def explain_over(self, where: str) -> ConfigError:
         return explain_ended_job(where)
@@ -94,7 +94,7 @@ class OneOfSeveral(SupervisedExperiment):
 def receive_job(job: JobStore, who: str) -> RunningJob:
     """Wait for the job's description, which node 0 publishes; `who` names this process in the error."""
     if (text := job.read_description(waits=True)) is None:
-        raise LostNeighborError(f"{who} got no run folder from node 0; see what rank 0 has printed")
+        raise LostNeighborError(f"{who} received no run folder from node 0; see the output of rank 0")
     return RunningJob.model_validate_json(text)
 
 
@@ -107,4 +107,4 @@ def adopt_job(job: JobStore, running: RunningJob) -> None:
 
 def explain_ended_job(where: str, alternative: str = "") -> ConfigError:
     """Build the error for a job that has ended; `alternative` is a clause with another possible cause."""
-    return ConfigError(f"the job {where} is over{alternative}; `decentral train --resume` goes on from a checkpoint")
+    return ConfigError(f"the job {where} has ended{alternative}; `decentral train --resume` resumes from a checkpoint")

@@ -87,7 +87,10 @@ def run_sweep(request: SweepRequest, cores: int | None = None, gpus: Sequence[in
         ConfigError: bad input, found before any cell has begun.
     """
     if (launched := detect_launcher()) is not None and launched.size > 1:
-        raise ConfigError("a launcher has started this sweep, which starts its own processes; see `decentral launch`")
+        raise ConfigError(
+            "a launcher has started this sweep, but a sweep starts its own processes; run it directly, or see "
+            "`decentral launch`"
+        )
     cells = request.read_cells()
     devices = Devices.find(cores, gpus)
     if gpus and not any(count_devices(cell.experiment, request.simulated)[1] for cell in cells):
@@ -166,7 +169,7 @@ def run_cell(request: SweepRequest, index: int) -> SweepFolder | None:
     """
     cells = request.read_cells()
     if not 0 <= index < len(cells):
-        raise ConfigError(f"found --cell {index}; required: 0 to {len(cells) - 1}, since the sweep has so many cells")
+        raise ConfigError(f"found --cell {index}; required: 0 to {len(cells) - 1}, the indices of the sweep's cells")
     if request.out is None:
         raise ConfigError("--cell without --out; give the folder that all cells share")
     folder = request.create_folder(cells)

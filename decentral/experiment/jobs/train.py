@@ -87,7 +87,7 @@ def train_experiment(
         resume_point = resuming.parse_resume_point(resume, checkpoint, out)
         if traced_rounds and transport.vacant:
             raise ConfigError(
-                "--trace needs all nodes from the start; leave it or vacant out", (*transport.path, "vacant")
+                "--trace needs all nodes from the start; omit --trace or `vacant`", (*transport.path, "vacant")
             )
         job = _TrainingJob(invocation, loaded.experiment, out, resume_point, continues, nproc)
         folder: Path | None

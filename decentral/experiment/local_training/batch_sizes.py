@@ -32,8 +32,8 @@ def scale_learning_rate(
     # A method with `adaptive_batch: none` passes this check, so that it can share the experiment's optimizer section.
     if section.reference is None and method.local_training.adaptive_batch is None:
         raise ConfigError(
-            "found neither a reference nor adaptive_batch, so the rate has nothing to follow; give the batch size for "
-            "which lr holds, such as {reference: 32}",
+            "found neither a reference nor adaptive_batch, so the learning rate cannot be scaled; give the batch size "
+            "to which lr applies, such as {reference: 32}",
             section.path,
         )
     size = fmean(experiment.batch_size) if isinstance(experiment.batch_size, list) else experiment.batch_size
@@ -55,7 +55,9 @@ def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
         return "sqrt"
     if rule := find_scaling_rule(find_stepping_class(method.optimizer)[1]):
         return rule
-    raise ConfigError(f"found auto; no rule is known for {method.optimizer.name}: give linear or sqrt", section.path)
+    raise ConfigError(
+        f"found auto; no scaling rule is known for {method.optimizer.name}: give linear or sqrt", section.path
+    )
 
 
 def set_up_batches(task: Task, algorithm: Algorithm, method: ResolvedMethod) -> Task:
@@ -83,14 +85,16 @@ def set_up_batches(task: Task, algorithm: Algorithm, method: ResolvedMethod) -> 
 def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm, name: str) -> None:
     """Refuse to scale the learning rate for a `batch_size` that the steps do not really use."""
     if algorithm.takes_all_samples:
-        raise ConfigError(f"{name} takes all samples in every step, whatever batch_size; leave this out", section.path)
+        raise ConfigError(
+            f"{name} takes all samples in every step, regardless of batch_size; remove batch_scaling", section.path
+        )
     if task.data.stream is not None:
         return
     largest_shard = max(map(len, task.shards))
     if largest_shard < max(task.batch_sizes):
         raise ConfigError(
             f"found batch_size {max(task.batch_sizes)}, and no node has more than {largest_shard} samples, so the "
-            "rate would be too large; lower batch_size",
+            "learning rate would be too large; lower batch_size",
             section.path,
         )
 
@@ -101,7 +105,7 @@ def _check_method(section: GrowingBatch, algorithm: Algorithm, name: str) -> Non
     remedy = "give it adaptive_batch: none"
     check_parts(Part("adaptive_batch", needs=Guarantee.BATCH_GROWTH, remedy=remedy, at=section.path), method)
     if section.agree_every:
-        remedy = "leave agree_every out, so that each node has its own size"
+        remedy = "remove agree_every, so that each node chooses its own batch size"
         at = (*section.path, "agree_every")
         check_parts(Part("agree_every", needs=Guarantee.SIZE_AGREEMENT, remedy=remedy, at=at), method)
 
@@ -116,11 +120,18 @@ def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
             section.path,
         )
     if all(policy.find_max_size(size, task.count_samples(node)) == size for node, size in enumerate(sizes)):
-        raise ConfigError("no node has samples for two batches, so none can grow; lower batch_size", section.path)
+        raise ConfigError(
+            "no node has enough samples for two batches, so no batch can grow; lower batch_size", section.path
+        )
     if section.agree_every and len(set(sizes)) > 1:
-        raise ConfigError("found different sizes; with agree_every all begin alike: give one number", ("batch_size",))
+        raise ConfigError(
+            "found different batch sizes; with agree_every all nodes must start with the same size, so give one number",
+            ("batch_size",),
+        )
     if isinstance(section, DiveBatch) and section.samples is None and task.data.stream is not None:
-        raise ConfigError("found a stream, whose epoch has no known length; give one as samples: 1000", section.path)
+        raise ConfigError(
+            "found a stream, whose epoch has no known length; give the length, such as samples: 1000", section.path
+        )
     # The controllers need the gradients of single samples: try that on two samples, at one node of each model.
     trial_task = replace(task, device_name="cpu", batch_sizes=(2,) * len(sizes), batch_policy=None)
     first_nodes = [group.nodes[0] for group in task.groups if not task.data.is_local]
@@ -134,13 +145,13 @@ def _check_changing_rate(
 ) -> None:
     """Check that the method allows learning rates that follow growing batches; warn if the nodes' rates may differ."""
     name = method.stepping_algorithm.name
-    remedy = "leave out batch_scaling or adaptive_batch"
+    remedy = "remove batch_scaling or adaptive_batch"
     part = Part("batch_scaling with adaptive_batch", needs=Guarantee.OWN_RATES, remedy=remedy, at=scaling.path)
     check_parts(part, algorithm.to_part(name))
     if section.agree_every or not algorithm.communicates:
         return
     if algorithm.takes_common_steps:
-        reason = "must take the same step, and their sizes differ"
+        reason = "must take the same step, but their batch sizes differ"
         raise ConfigError(f"nodes of {name} {reason}; give adaptive_batch an agree_every, such as 10", scaling.path)
     text = f"{method.label}: nodes with larger batches take longer steps, so their samples weigh more in the result"
     warnings.warn(text, Notice, stacklevel=2)
@@ -149,5 +160,5 @@ def _check_changing_rate(
 def report_first_size(task: Task) -> None:
     """Tell the user that measured step times hold only for the initial batch size, if batches grow."""
     if isinstance(task.local_training.adaptive_batch, GrowingBatch):
-        text = "step times are those of the first batch size, without the measurements of adaptive_batch"
+        text = "step times apply to the initial batch size, and exclude the measurements of adaptive_batch"
         warnings.warn(text, Notice, stacklevel=1)

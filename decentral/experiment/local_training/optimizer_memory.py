@@ -21,7 +21,7 @@ def warn_of_large_history(section: Optimizer, local: TorchOptimizerFactory, task
     node_bytes = count_state_vectors(local) * task.parameter_count * task.dtype.itemsize
     if nodes * node_bytes > LARGE_BYTES:
         warnings.warn(
-            f"M-FAC takes {node_bytes / 1e9:.3g} GB at each node and {nodes * node_bytes / 1e9:.3g} GB in all, "
-            "in memory and in each checkpoint; a lower `history` takes less",
+            f"M-FAC takes {node_bytes / 1e9:.3g} GB per node and {nodes * node_bytes / 1e9:.3g} GB in total, in "
+            "memory and in each checkpoint; lower `history` to reduce this",
             stacklevel=2,
         )

@@ -24,13 +24,13 @@ def check_order(task: Task, algorithm: Algorithm, method: ResolvedMethod, experi
     check_parts(part, algorithm.to_part(method.stepping_algorithm.name))
     is_full_batch = all(len(shard) <= size for shard, size in zip(task.shards, task.batch_sizes, strict=True))
     if is_full_batch and order.name != "with-replacement":
-        text = f"order: {order.name} changes nothing: every minibatch is all samples of its node; lower batch_size"
+        text = f"order: {order.name} has no effect: every minibatch contains all samples of its node; lower batch_size"
         warnings.warn(text, Notice, stacklevel=2)
     if not isinstance(order, PacedOrder):
         return
     # A paced order admits samples little by little, by their loss under a teacher: a briefly trained copy of the model.
     if order.teacher_steps == 0 and order.teacher_lr != PacedOrder.model_fields["teacher_lr"].default:
-        raise ConfigError("found teacher_lr, which changes nothing with teacher_steps: 0; leave it out", order.path)
+        raise ConfigError("found teacher_lr, which has no effect with teacher_steps: 0; remove it", order.path)
     if order.batches > experiment.rounds and experiment.duration_s is None:
-        text = f"order: {order.name} admits all samples after {order.batches} minibatches of a node (order.batches)"
-        warnings.warn(f"{text}, and the run has {experiment.rounds} rounds", Notice, stacklevel=2)
+        text = f"order: {order.name} uses all samples only after {order.batches} minibatches per node (order.batches)"
+        warnings.warn(f"{text}, but the run has {experiment.rounds} rounds", Notice, stacklevel=2)

@@ -75,10 +75,17 @@ def _check_pilot(prepared: PreparedRun) -> None:
     """Refuse DDP, private methods and timed runs, which cannot serve as a pilot."""
     section = prepared.method.algorithm
     if prepared.algorithm.needs_real_processes:
-        raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
+        raise ConfigError(
+            "the pilot run is simulated, and DDP cannot be simulated; refine with -s algorithm=allreduce", section.path
+        )
     if prepared.algorithm.is_private:
-        problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"
+        problem = (
+            "a refined learning-rate schedule leaks information on exact gradients, which the privacy guarantee of "
+            f"{section.name} does not cover"
+        )
         raise ConfigError(f"{problem}; use linear, or refine with another method on public data", section.path)
     if prepared.is_timed:
-        problem = "a schedule counts steps, not seconds; for the pilot, remove duration_s and give rounds"
+        problem = (
+            "a learning-rate schedule counts steps, not seconds; for the pilot run, remove duration_s and give rounds"
+        )
         raise ConfigError(problem, ("duration_s",))

@@ -13,8 +13,8 @@ def check_regularizers(task: Task, algorithm: Algorithm, name: str) -> None:
     for section in task.local_training.regularizers or ():
         if algorithm.is_private:
             raise ConfigError(
-                f"found {section.name} with {name}, which steps by the clipped gradients of single samples alone; "
-                "set regularizers: none for it",
+                f"found {section.name} with {name}, which uses only clipped per-sample gradients; set regularizers: "
+                "none for it",
                 section.path,
             )
         if section.name == "ghost-noise" and min(task.batch_sizes) == 1:

@@ -46,14 +46,16 @@ def set_up_sparsity(algorithm: Algorithm, task: Task, method: ResolvedMethod) ->
             rule.init_state(trained)  # a trial, which raises if the model does not fit
     if rule.changes_updates and algorithm.stepping_method.replaces_optimizer:
         raise ConfigError(
-            f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
-            "takes that step itself; use dpf or none for it, or a method such as dsgd",
+            f"found {section.name}, which works inside the local optimizer's step, but {method.algorithm.name} "
+            "replaces that step; use dpf or none for it, or a method such as dsgd",
             section.path,
         )
     if not isinstance(section, DPF):
         return algorithm
     if section.gossip == "dense" and section.consensus_step is not None:
-        raise ConfigError("found consensus_step without gossip: mask; set that, or leave it out", section.path)
+        raise ConfigError(
+            "found consensus_step without gossip: mask; set gossip: mask, or remove consensus_step", section.path
+        )
     if section.gossip == "dense" or (method.baseline and method.algorithm.centralized):
         return algorithm
     with locate_at((*section.path, "gossip")):
@@ -71,8 +73,8 @@ def _mask_messages(algorithm: Algorithm, task: Task, section: DPF, name: str) ->
     dense_bytes = build_compressor(masked.compression, space).message_bytes
     if masked_bytes >= dense_bytes:
         raise ConfigError(
-            f"found mask, whose values and indices take {masked_bytes} bytes, and the dense model {dense_bytes}; "
-            "prune more, or use gossip: dense"
+            f"found mask, whose values and indices take {masked_bytes} bytes, while the dense model takes "
+            f"{dense_bytes}; prune more, or use gossip: dense"
         )
     return masked
 

@@ -51,11 +51,16 @@ def set_up_matching(algorithm: Algorithm, task: Task, name: str) -> Algorithm:
     sparsity = task.local_training.sparsity
     if sparsity is not None and sparsity.name == "core":
         raise ConfigError(
-            "found sparsity: core, whose units are chosen by their place, which matching changes; leave one out",
+            "found sparsity: core, which selects units by their position, and weight matching permutes them; remove "
+            "one of the two",
             section.path,
         )
     if section.name == "mixing" and getattr(sparsity, "gossip", None) == "mask":
-        raise ConfigError("found gossip: mask; mixing matches whole models: use dense, or evaluation", section.path)
+        raise ConfigError(
+            "found gossip: mask, but weight_matching: mixing needs whole models; use gossip: dense, or "
+            "weight_matching: evaluation",
+            section.path,
+        )
     with locate_at(section.path):
         matching = build_matching(task)
         if algorithm.uses_torch_ddp or section.name == "evaluation":  # DDP averages gradients at equal models

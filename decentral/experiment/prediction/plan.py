@@ -60,8 +60,10 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
         if not is_user_method(prepared.method):
             raise
         name = prepared.method.algorithm.name
-        cause = f"{name} cannot be dry-run on tensors without numbers: {describe_error(error)}"
-        raise ConfigError(f"{cause}. A step that reads values still trains; `simulate` counts its bytes") from error
+        cause = f"{name} cannot be dry-run on tensors without data: {describe_error(error)}"
+        raise ConfigError(
+            f"{cause}. A method that reads tensor values can still train; `simulate` counts its bytes"
+        ) from error
     return dry, state
 
 

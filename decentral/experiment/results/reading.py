@@ -14,7 +14,7 @@ from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from decentral.experiment.results.summary import compute_medians
 
-EXPECTED_CONTENT = "what a finished `speedup`, `train` or `simulate` writes; give the whole folder of one that finished"
+EXPECTED_CONTENT = "the output of `speedup`, `train` or `simulate`; give the whole folder of a finished run"
 
 
 def read_comparison(path: Path) -> Comparison:

@@ -84,7 +84,7 @@ def create_run_folder(out: Path | None, name: str) -> Path:
         with (folder / "started.json").open("x") as claim:  # fails for the second of two commands at the same moment
             claim.write(format_start())
     except FileExistsError as error:
-        raise ConfigError(f"another command has just begun in {folder}; give another folder with --out") from error
+        raise ConfigError(f"another command has just started in {folder}; give another folder with --out") from error
     except OSError as error:
         raise ConfigError(f"{folder}: cannot be created ({error.strerror}); give another with --out") from error
     return folder
@@ -115,7 +115,7 @@ def _take_over(folder: Path) -> bool:
             return False
         if any(path.name not in _HARMLESS_FILES for path in folder.iterdir()):
             kept = move_run_aside(folder, staying=_HARMLESS_FILES)
-            print_stderr(f"the last command in {folder} has ended without results; what it left is now in {kept}")
+            print_stderr(f"the last command in {folder} ended without results; its files were moved to {kept}")
         claim.truncate()  # in place, since the lock belongs to this file
         claim.write(format_start())
     return True
@@ -130,7 +130,7 @@ def open_comparison_folder(out: Path | None, name: str, continues: bool) -> Path
     if not continues or out is None or not read_start(out):
         return create_run_folder(out, name)
     if (out / "metrics.jsonl").exists():
-        raise ConfigError(f"{out} has a single run, not a comparison; go on with `decentral train --resume {out}`")
+        raise ConfigError(f"{out} has a single run, not a comparison; resume it with `decentral train --resume {out}`")
     return out
 
 
@@ -168,7 +168,7 @@ def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
             return
         if not resumes and any((folder / name).exists() for name in ("config.json", "checkpoints", "models")):
             kept = move_run_aside(folder)
-            print_stderr(f"{folder} on {platform.node()} had another run, which is now in {kept}")
+            print_stderr(f"{folder} on {platform.node()} contained another run, which was moved to {kept}")
         write_atomically(folder / "started.json", start.encode())
     finally:
         os.close(descriptor)
@@ -219,7 +219,7 @@ def _open_claim(folder: Path) -> Iterator[TextIO]:
         with (folder / "started.json").open("r+") as claim:
             yield claim
     except BlockingIOError as error:
-        raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
+        raise ConfigError(f"another command is running in {folder}; wait for it to finish, or stop it") from error
 
 
 def try_lock(descriptor: int, *, waits: bool = False) -> bool:

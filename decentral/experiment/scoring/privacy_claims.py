@@ -23,9 +23,9 @@ from decentral.experiment.results.privacy_ledger import LEDGER_FILE, LedgerEntry
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.private_setup import get_private_method
 
-EXACT_GRADIENTS = "evaluations record statistics of exact gradients (leave gradients out of diagnostics)"
-TUNED = "the learning rate was chosen by exact scores on training samples (tune on public data, and leave out --tune)"
-INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so what the run has spent is not known"
+EXACT_GRADIENTS = "evaluations record statistics of exact gradients (remove gradients from diagnostics)"
+TUNED = "the learning rate was chosen by exact scores on training samples (tune on public data, and omit --tune)"
+INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so the privacy budget that the run has spent is unknown"
 
 
 def is_private(prepared: PreparedRun) -> bool:
@@ -95,7 +95,9 @@ def _warn_of_excess(method: PrivateMethod, releases: Counter[Release]) -> None:
         return
     spent = method.account(releases)
     if spent > method.epsilon:
-        text = f"with its earlier rounds this run will spend epsilon {round_up(spent, 3):g}, not {method.epsilon:g}"
+        text = (
+            f"including its earlier rounds, this run will spend epsilon {round_up(spent, 3):g}, not {method.epsilon:g}"
+        )
         warnings.warn(text, Notice, stacklevel=2)
 
 
@@ -129,7 +131,7 @@ def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]
     if "gradients" in prepared.diagnostics:
         yield EXACT_GRADIENTS
     if "sharpness" in prepared.diagnostics:
-        yield "evaluations record the exact curvature on training samples (leave sharpness out of diagnostics)"
+        yield "evaluations record the exact curvature on training samples (remove sharpness from diagnostics)"
     train = prepared.task.data.train_inputs
     test = prepared.task.data.test_inputs
     if isinstance(train, Tensor) and isinstance(test, Tensor) and torch.equal(train, test):
@@ -145,6 +147,8 @@ def _list_preprocessing(section: config.Data) -> Iterator[str]:
     if isinstance(section, config.OwnCode | config.Quadratics):
         return
     if (source := getattr(section, "standardize_by", None)) is None:
-        yield "scales or vocabulary of the inputs come from the training samples (load them by a function of your own)"
+        yield (
+            "scales or vocabulary of the inputs come from the training samples (load the data with your own function)"
+        )
     elif source == "training":
         yield "inputs are standardized by statistics of the training samples (set data.standardize_by: test)"

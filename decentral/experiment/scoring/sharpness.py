@@ -108,7 +108,8 @@ def compute_curvatures(
             return [float(differentiate(gradient @ z) @ z) for z in directions]
     except RuntimeError as error:
         raise ConfigError(
-            f"sharpness needs second derivatives of the model, which failed: {describe_error(error)}; leave it out",
+            f"sharpness needs second derivatives of the model, which failed: {describe_error(error)}; remove "
+            "sharpness from diagnostics",
             ("diagnostics",),
         ) from error
 

@@ -114,7 +114,7 @@ def _look_up_optimum(prepared: PreparedRun, decay: float) -> Optimum | None:
             _optima[problem] = find_optimum(task, decay)
         if (optimum := _optima[problem]) is not None:
             return optimum
-        reason = f"L-BFGS has not found it in {MAX_ITERATIONS:,} iterations"
+        reason = f"L-BFGS did not find it in {MAX_ITERATIONS:,} iterations"
     warnings.warn(f"the distance to the optimum is not measured, since {reason}", Notice, stacklevel=2)
     return None
 
@@ -124,9 +124,9 @@ def _explain_unknown_optimum(data: Data, decay: float) -> str | None:
     if data.is_local or not isinstance(data.train_inputs, Tensor):
         return "no process holds all samples in memory"
     if data.loss not in (torch.nn.functional.cross_entropy, half_mean_squared_error):
-        return "the data has a loss of its own, which need not be convex"
+        return "the data has a custom loss, which need not be convex"
     if data.classes is not None and not decay:
-        return "without `optimizer.weight_decay` the loss of classes may have no minimum"
+        return "without `optimizer.weight_decay` a classification loss may have no minimum"
     return None
 
 

@@ -54,7 +54,9 @@ def _read(folder: Path) -> dict[str, ConsensusStepResult]:
     try:
         return _ADAPTER.validate_json(path.read_bytes())
     except ValidationError as error:
-        raise ConfigError(f"{path} was not written by this program; remove it to search for the steps again") from error
+        raise ConfigError(
+            f"{path} was not written by decentral; remove it to search for the consensus step sizes again"
+        ) from error
 
 
 def _write(folder: Path, known: Mapping[str, ConsensusStepResult]) -> None:

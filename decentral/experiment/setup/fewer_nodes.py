@@ -38,8 +38,8 @@ def keep_first_nodes(experiment: Experiment, count: int) -> Experiment:
     if (clock := experiment.clock) is not None:
         if count > 1 and read_graph_links(clock, experiment.nodes, experiment.folder):
             raise ConfigError(
-                f"found a method on {count} of the {experiment.nodes} nodes of a graph that is the network; let it run "
-                "on one node or on all"
+                f"found a method on {count} of the {experiment.nodes} nodes of a graph that defines the network; run "
+                "it on one node or on all nodes"
             )
         clock_changes = cut(clock, "gradient_s") | {"preset": None, "network": ALL_PAIRS}
         clock_changes["crashes"] = [crash for crash in clock.crashes if crash.node < count]

@@ -28,13 +28,15 @@ def read_gradient_seconds(section: config.Clock, nodes: int) -> list[float]:
     """
     if isinstance(section.varies, TraceTime):
         if "gradient_s" in section.model_fields_set:
-            raise ConfigError("the trace has the seconds of gradients; leave gradient_s out", section.varies.path)
+            raise ConfigError(
+                "the trace already gives the time of each gradient; remove gradient_s", section.varies.path
+            )
         return [1.0] * nodes
     seconds = section.gradient_s if isinstance(section.gradient_s, list) else [section.gradient_s] * nodes
     if len(seconds) != nodes or min(seconds) < 0:
         raise ConfigError(
-            f"found {len(seconds)} times, the least {min(seconds, default=0):g} s; required: one for each of {nodes} "
-            "nodes, none below 0",
+            f"found {len(seconds)} times, the shortest {min(seconds, default=0):g} s; required: one for each of "
+            f"{nodes} nodes, none below 0",
             (*section.path, "gradient_s"),
         )
     return seconds
@@ -83,13 +85,13 @@ def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int,
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{varies.file} cannot be read: {error}", at) from error
     except ValueError as error:
-        raise ConfigError(f"{varies.file}: {error}; required: seconds, a line for each gradient", at) from error
+        raise ConfigError(f"{varies.file}: {error}; required: times in seconds, one line per gradient", at) from error
     widths = {len(row) for row in table}
     if widths not in ({1}, {nodes}):
         counts = ", ".join(map(str, sorted(widths))) or "no"
         raise ConfigError(f"{varies.file} has lines of {counts} numbers; required: 1 or {nodes}", at)
     if not all(0 < seconds < inf for row in table for seconds in row):
-        raise ConfigError(f"{varies.file} has a time that is not above 0 and finite", at)
+        raise ConfigError(f"{varies.file} has a time that is not positive and finite", at)
     columns = list(zip(*table, strict=True))
     return {node: cycle(columns[node % len(columns)]) for node in range(nodes)}
 
@@ -143,7 +145,9 @@ def complete_clock(experiment: config.Experiment) -> config.Clock | None:
     if clock.batch_size is None:
         return clock
     if isinstance(clock.varies, TraceTime) or clock.replay is not None:
-        raise ConfigError("the file has the seconds of gradients; leave batch_size out", (*clock.path, "batch_size"))
+        raise ConfigError(
+            "the file already gives the time of each gradient; remove batch_size", (*clock.path, "batch_size")
+        )
     sizes = experiment.batch_size
     seconds = read_gradient_seconds(clock, experiment.nodes)
     batches = cycle(sizes if isinstance(sizes, list) else [sizes])  # another check names a list of the wrong length

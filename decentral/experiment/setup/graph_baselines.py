@@ -55,7 +55,7 @@ def choose_baselines(experiment: Experiment, *, simulated: bool) -> Experiment:
     if "baselines" not in experiment.model_fields_set:
         entries.append(use_trees(Method()))
     elif entries != experiment.baselines:
-        text = f"the graph is the network, so {TREES} in {DDP_BITS} bits stands for the baseline ddp"
+        text = f"the graph is the network, so {TREES} in {DDP_BITS} bits replaces the baseline ddp"
         warnings.warn(text, Notice, stacklevel=2)
     return experiment.model_copy(update={"baselines": entries})
 

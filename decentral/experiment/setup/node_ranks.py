@@ -31,14 +31,16 @@ def assume_node_ranks(experiment: Experiment) -> int:
     """Return the number of ranks of each node for a prediction. Without a launcher, "host" counts as 1."""
     if isinstance(experiment.ranks_per_node, int):
         return experiment.ranks_per_node
-    warnings.warn('ranks_per_node: "host" is predicted as 1; give the number, such as -s ranks_per_node=8', Notice, 2)
+    warnings.warn(
+        'ranks_per_node: "host" counts as 1 in a prediction; give the number, such as -s ranks_per_node=8', Notice, 2
+    )
     return 1
 
 
 def refuse_several_ranks(experiment: Experiment, subject: str) -> None:
     """Raise ConfigError if nodes have several ranks. `subject` names the feature that does not support them."""
     if experiment.ranks_per_node != 1:
-        raise ConfigError(f"{subject} needs nodes of one rank; leave this out, or use -s ranks_per_node=1", _KEY)
+        raise ConfigError(f"{subject} needs one rank per node; remove this setting, or use -s ranks_per_node=1", _KEY)
 
 
 def check_node_ranks(experiment: Experiment, algorithm: Algorithm, name: str, task: Task) -> None:

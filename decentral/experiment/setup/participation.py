@@ -38,7 +38,7 @@ def adapt_method(algorithm: Algorithm, method: ResolvedMethod, experiment: Exper
     if section.is_full:
         raise ConfigError("found every, but no node is ever absent; give a fraction below 1, or a trace", section.path)
     if experiment.transport.survive:
-        raise _build_refusal(section, "transport.survive would take absent nodes for late ones", "leave survive out")
+        raise _build_refusal(section, "transport.survive would mistake absent nodes for stragglers", "remove `survive`")
     if algorithm.has_idle_hub:
         return _limit_jobs(cast(HubMethod, algorithm), section, method, experiment.nodes - 1)
     algorithm = algorithm.for_absence()
@@ -58,10 +58,12 @@ def _limit_jobs(algorithm: HubMethod, section: Participation, method: ResolvedMe
     options = method.algorithm
     if section.trace is not None or section.every is not None:
         raise _build_refusal(
-            section, f"{options.name} has no common rounds for a trace or every", "give a fraction alone"
+            section,
+            f"{options.name} has no synchronous rounds, which `trace` and `every` require",
+            "give only a fraction",
         )
     if algorithm.concurrency is not None:
-        raise _build_refusal(section, "concurrency sets the number of jobs too", "leave it out")
+        raise _build_refusal(section, "concurrency also sets the number of jobs", "remove concurrency")
     if algorithm.assign == "ready" and "assign" in options.model_fields_set:
         raise _build_refusal(section, "assign: ready keeps the same clients busy", "use random or shuffled")
     jobs = count_drawn(section, max(clients, 1))
@@ -81,7 +83,7 @@ def build_server_graph(algorithm: Algorithm, name: str, experiment: Experiment) 
     every = getattr(algorithm, "every", 1)
     if rest := experiment.rounds % every:
         unused = f"the local steps of the last {rest} of {experiment.rounds} rounds do not reach the server"
-        warnings.warn(f"{unused}; give a multiple of every: {every}", Notice, stacklevel=2)
+        warnings.warn(f"{unused}; set rounds to a multiple of every: {every}", Notice, stacklevel=2)
     return Topology.static("star", nx.star_graph(experiment.nodes - 1), "metropolis")
 
 
@@ -100,7 +102,7 @@ def add_participation(
         return graph
     kind = graph.schedule.kind
     if kind != "symmetric" and algorithm.mixing != "column-stochastic":
-        reason = f"the mixing matrix of {graph.name} is {kind}, so the mean of the models would drift"
+        reason = f"the mixing matrix of {graph.name} is {kind}, so the averaged model would drift"
         raise _build_refusal(section, reason, "use undirected links or sgp")
     if kind == "symmetric" and graph.schedule.period == 1 and not algorithm.has_server:
         # Absent nodes make a static graph change over time. The result below is unused: the call only lets the
@@ -134,7 +136,11 @@ def describe_participation(algorithm: Algorithm, graph: Topology | None) -> str 
     is_served = algorithm.has_server
     draws = graph.participation
     if draws is None:
-        return "node 0 serves all others" if is_served else None
+        return "node 0 is the parameter server" if is_served else None
     period = "each round" if draws.every == 1 else f"{draws.every} rounds at a time"
-    rest = "node 0 serves them" if is_served else "the bytes are a mean over all rounds, the gap is that of all nodes"
+    rest = (
+        "node 0 is their parameter server"
+        if is_served
+        else "the bytes are averaged over all rounds, and the spectral gap assumes that all nodes take part"
+    )
     return f"{draws.mean_count:.4g} of {graph.nodes} nodes are drawn for {period}; {rest}"

@@ -309,7 +309,7 @@ def _check_use_of_samples(
         text = f"`augment` changes minibatches only, and not the samples that {name} reads in other ways"
         warnings.warn(text, Notice, stacklevel=2)
     if "objective" in diagnostics and task.data.stream is not None:
-        raise ConfigError("found objective, which needs all samples, and the data is a stream", ("diagnostics",))
+        raise ConfigError("found objective, which needs all samples, but the data is a stream", ("diagnostics",))
     if "objective" in diagnostics and not has_averaged_model(algorithm, task):
         warnings.warn(f"the objective is not measured for {name}, which has no averaged model", Notice, stacklevel=2)
 

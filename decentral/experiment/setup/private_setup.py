@@ -40,7 +40,10 @@ def set_up_privacy(algorithm: Algorithm, method: ResolvedMethod, experiment: Exp
     _check_task(task, section.name)
     is_batch_size_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
     if is_batch_size_given and calibrated.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
-        text = f"batch_size changes nothing for {section.name}, which takes all samples; it only sets how many at once"
+        text = (
+            f"batch_size does not affect the result of {section.name}, which uses all samples in each step; it only "
+            "sets how many are processed at once"
+        )
         warnings.warn(text, Notice, stacklevel=2)
     return calibrated
 
@@ -50,12 +53,14 @@ def _check_task(task: Task, name: str) -> None:
     if task.data.stream is not None:
         raise ConfigError(f"found a stream; {name} draws from all samples: use a data set with a length", ("data",))
     if task.precision.name in ("bf16", "fp16"):
-        raise ConfigError(f"found {task.precision.name}; {name} has no mixed precision: leave it out", ("precision",))
+        raise ConfigError(
+            f"found {task.precision.name}; {name} does not support mixed precision: remove this setting", ("precision",)
+        )
     for layer in task.initial_model.modules():
         if isinstance(layer, BatchNormBase) or getattr(layer, "track_running_stats", False):
             raise ConfigError(
-                f"found {type(layer).__name__}, whose statistics of several samples get neither clipping nor noise, so "
-                f"{name} would not be private; use GroupNorm or LayerNorm",
+                f"found {type(layer).__name__}, whose batch statistics are neither clipped nor noised, so {name} "
+                "would not be private; use GroupNorm or LayerNorm",
                 ("model",),
             )
     # Try a batch of two samples, so that a model without per-sample gradients fails before the run.
@@ -64,8 +69,8 @@ def _check_task(task: Task, name: str) -> None:
     compute_sample_gradients(objective, small.initial_vector(), objective.next_batch())
     if not is_weighted_mean(objective.module, task.data):
         warnings.warn(
-            f"{name} trains on the losses of single samples, and the loss of a batch is no mean of these, not even one "
-            "weighted by class; so it minimizes another loss than other methods do: use a mean over samples",
+            f"{name} trains on per-sample losses, but the batch loss is neither their mean nor their class-weighted "
+            "mean, so it minimizes a different loss than other methods; use a mean over samples",
             stacklevel=2,
         )
 

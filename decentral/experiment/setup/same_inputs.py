@@ -20,12 +20,22 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.model_structure import describe_layers
 
 FAULTS = {
-    "data": "loaded other samples than node 0; all nodes must load identical data: seed all random numbers",
-    "split": "assigns the samples to nodes in another way than node 0; all must do it alike: seed all random numbers",
-    "model": "built a model of other layers than node 0; all must have the same shapes: seed all random numbers",
-    "schedule": "read another learning-rate schedule than node 0; copy the same file to all hosts",
-    "graph": "built another graph, or other weights, than node 0, or read another trace; all must be the same: seed "
-    "all random numbers",
+    "data": (
+        "loaded different samples than node 0; all nodes must load identical data: seed all random number generators"
+    ),
+    "split": (
+        "assigns the samples to nodes differently than node 0; all nodes must use the same partition: seed all random "
+        "number generators"
+    ),
+    "model": (
+        "built a model with different layers than node 0; all nodes must have the same shapes: seed all random number "
+        "generators"
+    ),
+    "schedule": "read a different learning-rate schedule than node 0; copy the same file to all hosts",
+    "graph": (
+        "has a different graph, mixing weights or participation trace than node 0; these must be the same on all "
+        "nodes: seed all random number generators"
+    ),
 }
 """For each input, the message that follows "node N" if that node's input differs from node 0's."""
 
@@ -63,7 +73,7 @@ def _describe_other_layers(node: int, differences: Mapping[str, str]) -> str:
     if not differences:
         return ""
     difference = next(iter(differences.values()))
-    return f"node {node} is refused: {difference}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
+    return f"node {node} was rejected: {difference}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
 
 
 def list_settings(experiment: Experiment) -> dict[str, str]:

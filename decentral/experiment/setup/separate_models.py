@@ -27,10 +27,10 @@ def check_models(algorithm: Algorithm, task: Task, experiment: Experiment, metho
     section = method.algorithm
     if task.groups and (isinstance(section, OwnCode) or not algorithm.allows_different_models):
         remedy = "set baselines: [{algorithm: alone}]" if method.baseline else "use trust-distillation, feddf or alone"
-        why = "as a method of your own" if isinstance(section, OwnCode) else "to mix parameters"
+        why = "since it is a custom method" if isinstance(section, OwnCode) else "since it averages parameters"
         raise ConfigError(
-            f"found {len(task.groups)} different models; {section.name} needs the same at all nodes, {why}: give one "
-            f"model, or {remedy}",
+            f"found {len(task.groups)} different models; {section.name} needs the same model on all nodes, {why}: "
+            f"give one model, or {remedy}",
             section.path,
         )
     unmeasured = ", ".join(name for name in experiment.diagnostics if name != "predictions")

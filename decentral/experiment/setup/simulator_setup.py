@@ -154,7 +154,7 @@ def _check_retransmission(section: config.Clock, latency_s: float) -> None:
     """Raise ConfigError if a message would be sent again before its acknowledgment can have arrived."""
     if section.retransmit_s <= 2 * latency_s:
         raise ConfigError(
-            f"found {section.retransmit_s:g} s; required: more than {2 * latency_s:g} s, the latency there and back",
+            f"found {section.retransmit_s:g} s; required: more than {2 * latency_s:g} s, the round-trip time",
             (*section.path, "retransmit_s"),
         )
 
@@ -164,11 +164,13 @@ def _read_replay_log(section: config.Clock, nodes: int, folder: Path) -> Recorde
         return None
     key_path = (*section.path, "replay")
     if given := sorted(section.model_fields_set - {"replay", "log", "starving"}):
-        raise ConfigError(f"a log has all times; leave {', '.join(given)} out", key_path)
+        raise ConfigError(f"a replayed log already gives all times; remove {', '.join(given)}", key_path)
     with locate_at(key_path):
         recorded = RecordedRun.read(folder / section.replay)
     if recorded.nodes != nodes:
-        raise ConfigError(f"{section.replay} is of {recorded.nodes} nodes; the experiment has {nodes}", key_path)
+        raise ConfigError(
+            f"{section.replay} was recorded with {recorded.nodes} nodes; the experiment has {nodes}", key_path
+        )
     return recorded
 
 

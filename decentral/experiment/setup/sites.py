@@ -85,9 +85,12 @@ def check_samples_stay(algorithm: Algorithm, task: Task, method: ResolvedMethod)
     name = method.algorithm.name
     at = method.algorithm.path
     if algorithm.has_idle_hub:
-        problem = f"{name} deals the samples of its hub to the other nodes, and local data stays where it is"
-        raise ConfigError(f"{problem}; use a method without a hub, such as ad-psgd", at)
+        problem = (
+            f"{name} distributes the parameter server's samples to the other nodes, but local data cannot leave its "
+            "node"
+        )
+        raise ConfigError(f"{problem}; use a method without a parameter server, such as ad-psgd", at)
     layers = [layer for layer in task.initial_model.modules() if isinstance(layer, NormBase)]
     if (algorithm.model_walks or algorithm.has_server) and any(layer.track_running_stats for layer in layers):
-        problem = f"{name} computes running statistics on samples of all nodes, and local data stays where it is"
+        problem = f"{name} computes running statistics on samples of all nodes, but local data cannot leave its node"
         raise ConfigError(f"{problem}; use GroupNorm or LayerNorm", ("model",))

@@ -32,7 +32,7 @@ def build_straggler(experiment: Experiment, node: int, seed: int) -> Straggler |
         if entry.cpu is not None:  # enforced by the operating system
             continue
         if entry.slowdown is None and entry.until_s is None and entry.every_s is None:
-            problem = "stands still for ever; give it slowdown, until_s, or every_s and lasting_s"
+            problem = "would pause forever; give it slowdown, until_s, or every_s and lasting_s"
             raise ConfigError(f"node {entry.node} {problem}", at)
         if entry.node == node:
             slowdowns.append(Slowdowns(intervals, slowdown))

@@ -39,11 +39,11 @@ def warn_unused_settings(
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
     if compared and not simulated and experiment.transport.survive and experiment.transport.restarts:
-        lines.append("transport.restarts is for train; in speedup, a process that dies ends the job")
+        lines.append("transport.restarts applies only to train; in speedup, the job stops when a process dies")
     if simulated and experiment.clock is not None and experiment.clock.real_size is not None:
         lines += _unused_real_size(experiment, compared)
     if experiment.sweep:
-        lines.append("sweep: is read by `decentral sweep` only; this runs the file's own values")
+        lines.append("sweep: is read by `decentral sweep` only; this command uses the file's base values")
     if not compared:
         lines += _other_runs(experiment)
     elif experiment.tune is not None and not tunes:
@@ -57,7 +57,10 @@ def _unused_checkpoints(experiment: Experiment, compared: bool) -> Iterator[str]
     given = [key for key in ("every", "every_s") if getattr(section, key) is not None]
     if not given:
         if "keep" in section.model_fields_set and not compared and section.interval_s is None:
-            yield "checkpoint.keep alone asks for no checkpoints; give every, or every_s, or send SIGUSR1 for each"
+            yield (
+                "checkpoint.keep alone enables no checkpoints; set every or every_s, or send SIGUSR1 for each "
+                "checkpoint"
+            )
         return
     if compared:
         yield f"speedup writes no checkpoints: checkpoint.{given[0]} is for train and simulate"
@@ -66,18 +69,18 @@ def _unused_checkpoints(experiment: Experiment, compared: bool) -> Iterator[str]
 def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
     transport = experiment.transport
     if simulated and experiment.stragglers and experiment.clock is None:
-        yield "stragglers change nothing in simulated runs without `clock:`, which have no time"
+        yield "stragglers have no effect in simulated runs without `clock:`, which do not model time"
     if simulated and transport.emulate is not None and not (experiment.clock and experiment.clock.network):
-        yield "transport.emulate changes nothing in simulated runs; their links are those of `clock:`"
+        yield "transport.emulate has no effect in simulated runs; `clock:` defines their links"
     if not simulated and experiment.vectorize:
-        yield "vectorize changes nothing on real processes, which compute one node each; it is for the simulator"
+        yield "vectorize has no effect on real processes, which compute one node each; it is for the simulator"
     if experiment.precision == "tf32" and experiment.device == "cpu":
-        yield "precision: tf32 changes nothing on the CPU; use bf16, or set device: cuda"
+        yield "precision: tf32 has no effect on the CPU; use bf16, or set device: cuda"
     for key in (*_SURVIVAL_KEYS, "heal"):
         if key in transport.model_fields_set and not transport.survive:
-            yield f"transport.{key} changes nothing without transport.survive"
+            yield f"transport.{key} has no effect without transport.survive"
     if not simulated and transport.interface is not None and transport.name == "shared-memory":
-        yield "transport.interface changes nothing: shared memory needs no network"
+        yield "transport.interface has no effect: shared memory needs no network"
 
 
 def _list_algorithms(experiment: Experiment, compared: bool) -> list[Algorithm]:
@@ -89,11 +92,11 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     """Yield a notice for each way in which a simulated run with `transport.survive` differs from `train`."""
     clock = experiment.clock
     if given := [f"transport.{key}" for key in _SURVIVAL_KEYS if key in experiment.transport.model_fields_set]:
-        yield f"simulated runs ignore {', '.join(given)}: nodes fail and come back as clock.crashes says"
+        yield f"simulated runs ignore {', '.join(given)}: clock.crashes determines when nodes fail and rejoin"
     if clock is None:
         return
     if clock.stragglers or experiment.stragglers:
-        yield "simulated runs leave no straggler out, even with transport.survive"
+        yield "simulated runs never evict a straggler, even with transport.survive"
     if not clock.crashes and clock.replay is None:
         return
     sections = _list_algorithms(experiment, compared)
@@ -102,12 +105,12 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     pausing = {section.name for section in shipped if section.is_asynchronous or section.method.passes_tokens}
     if pausing:
         yield (
-            f"in simulated runs of {', '.join(sorted(pausing))}, nodes do not drop a neighbor that crashes: "
-            "messages wait until it is back, even with transport.survive"
+            f"in simulated runs of {', '.join(sorted(pausing))}, nodes do not evict a neighbor that crashes: messages "
+            "wait until it rejoins, even with transport.survive"
         )
     asks_for_own_model = any(crash.rejoin == "own" and "rejoin" in crash.model_fields_set for crash in clock.crashes)
     if names - pausing and asks_for_own_model:
-        yield "rejoin: own changes nothing with transport.survive: a node comes back with a neighbor's model"
+        yield "rejoin: own has no effect with transport.survive: a node rejoins with a neighbor's model"
 
 
 def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
@@ -115,7 +118,10 @@ def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
 
     shipped = [section for section in _list_algorithms(experiment, compared) if isinstance(section, MethodSection)]
     if not any(section.is_asynchronous and issubclass(section.mixing_class, PacingOptions) for section in shipped):
-        yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
+        yield (
+            "clock.real_size has no effect: it applies only to asynchronous streams, such as those of algorithm: "
+            "streaming"
+        )
 
 
 def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool, graphs: RatedGraphs) -> Iterator[str]:
@@ -131,7 +137,7 @@ def _unused_topologies(experiment: Experiment, compared: bool, simulated: bool, 
                 continue
             where = format_key_path(section.path)
             why = "nodes share one model, without a graph" if class_of(names[0]).communicates else "nodes send nothing"
-            yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
+            yield f"{where}: {section.name} has no effect: with {names[0]}, {why}"
 
 
 def _is_network(experiment: Experiment, simulated: bool, graphs: RatedGraphs) -> bool:
@@ -150,13 +156,13 @@ def _unused_bandwidths(experiment: Experiment, simulated: bool, graphs: RatedGra
     graph = graphs.load(experiment.topology)
     if graph is None:
         return
-    unused = f"the bandwidths of {experiment.topology.short_name} set no times"
+    unused = f"the bandwidths of {experiment.topology.short_name} are ignored"
     if section is None:
-        yield f"{unused}, since a simulation without `clock:` has none; give `clock.gradient_s`"
+        yield f"{unused}, since a simulation without `clock:` does not model time; give `clock.gradient_s`"
         return
     key = format_key_path(section.path)
     if section.has_own_links:
-        yield f"{unused}, since `{key}` has links of its own; `{key}.network: graph` makes that graph the network"
+        yield f"{unused}, since `{key}` defines its own links; `{key}.network: graph` makes that graph the network"
     else:
         try:
             read_edge_links(graph)
@@ -172,13 +178,13 @@ def _unused_in_simulated_comparison(experiment: Experiment, graphs: RatedGraphs)
         is_other = topology.name != experiment.topology.name
         if is_all_pairs and is_other and graphs.load(topology) is not None:
             yield (
-                f"the bandwidths of {topology.short_name} set no times, since all methods have one network; "
-                f"`clock.network: {topology.name}` makes it that graph"
+                f"the bandwidths of {topology.short_name} are ignored, since all methods share one network; "
+                f"`clock.network: {topology.name}` makes that graph the network"
             )
     algorithms = [method.algorithm for method in resolve_methods(experiment)]
     has_low_rank_ddp = any(each.name == "ddp" and each.compression == "low-rank" for each in algorithms)
     if has_low_rank_ddp and not any(each.name == "powersgd" for each in algorithms):
-        yield "ddp with `compression: low-rank` is left out, since it needs real processes; add `powersgd` for it"
+        yield "ddp with `compression: low-rank` is skipped, since it needs real processes; add `powersgd` in its place"
 
 
 def _other_runs(experiment: Experiment) -> Iterator[str]:
@@ -187,8 +193,11 @@ def _other_runs(experiment: Experiment) -> Iterator[str]:
     if len(experiment.seeds) > 1:
         rest.append(f"seeds {', '.join(map(str, experiment.seeds[1:]))}")
     if experiment.budget_s is not None:
-        yield f"budget_s is for `decentral speedup`; this takes all {experiment.rounds} rounds"
+        yield f"budget_s is for `decentral speedup`; this command runs all {experiment.rounds} rounds"
     if experiment.compare:
         rest.append("the methods in compare")
     if rest:
-        yield f"this runs one method at seed {experiment.seeds[0]}; `decentral speedup` runs {' and '.join(rest)} too"
+        yield (
+            f"this command runs one method at seed {experiment.seeds[0]}; `decentral speedup` runs "
+            f"{' and '.join(rest)} too"
+        )

@@ -46,11 +46,11 @@ def _check_method(prepared: PreparedRun) -> None:
     name = prepared.method.algorithm.name
     clock = prepared.experiment.clock
     if prepared.is_asynchronous:
-        raise _NotVectorizedError(f"the nodes of {name} step at their own pace")
+        raise _NotVectorizedError(f"the nodes of {name} step asynchronously")
     if prepared.algorithm.sends_messages or prepared.algorithm.passes_tokens:
         raise _NotVectorizedError(f"a node of {name} steps when a token or a message reaches it")
     if prepared.survives and clock is not None and (clock.crashes or clock.replay):
-        raise _NotVectorizedError("nodes that survive crashes step in the order of virtual time")
+        raise _NotVectorizedError("nodes of a fault-tolerant run with crashes step in the order of virtual time")
 
 
 def _check_task(task: Task) -> None:
@@ -75,7 +75,10 @@ def _try_model(task: Task) -> int:
     node_bytes = measure_activation_bytes(task.build_module(), inputs) + 3 * x.nbytes
     pass_nodes = (CPU_PASS_BYTES if on_cpu else GPU_PASS_BYTES) // node_bytes
     if pass_nodes < LEAST_PASS_NODES:
-        raise _NotVectorizedError(f"one node's pass has {node_bytes / 1e6:,.0f} MB of tensors, and more are no faster")
+        raise _NotVectorizedError(
+            f"one node's forward and backward pass uses {node_bytes / 1e6:,.0f} MB of tensors, so batching several "
+            "nodes would not be faster"
+        )
     buffers = {name: torch.stack([buffer, buffer]) for name, buffer in module.named_buffers()}
     at, inputs, targets = (torch.stack([tensor, tensor]) for tensor in (x, inputs, targets))
     model = StackedModel(module, task.data.loss, task.precision)

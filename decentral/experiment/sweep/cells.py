@@ -105,10 +105,14 @@ def _read_swept_values(experiment: Experiment) -> dict[str, list[Any]]:
     if not swept:
         raise ConfigError("found nothing to vary; give a key such as `sweep: {nodes: [1, 2, 4]}`", ("sweep",))
     if SCALING in swept and ("nodes" not in swept or "batch_size" in list_swept_keys(experiment)):
-        raise ConfigError("scaling sets batch_size by the swept nodes; sweep nodes, and not batch_size", ("sweep",))
+        raise ConfigError(
+            "scaling derives batch_size from the swept number of nodes; sweep nodes, and not batch_size", ("sweep",)
+        )
     if (count := prod(map(len, swept.values()))) > MAX_CELLS:
         factors = " x ".join(str(len(values)) for values in swept.values())
-        raise ConfigError(f"found {count:,} cells ({factors}); required: at most {MAX_CELLS:,}; split it", ("sweep",))
+        raise ConfigError(
+            f"found {count:,} cells ({factors}); required: at most {MAX_CELLS:,}; split the sweep", ("sweep",)
+        )
     return swept
 
 
@@ -128,12 +132,14 @@ def _is_case(value: Any) -> bool:
 def _check_cases(values: list[Any], path: KeyPath) -> None:
     """Raise ConfigError unless all values of a swept key are cases with different names."""
     if path[1] in (*Experiment.model_fields, SEED, SCALING, "method", "baseline"):  # these two name columns
-        raise ConfigError(f"found cases under `{path[1]}`, which has a meaning; choose a name such as problem", path)
+        raise ConfigError(
+            f"found cases under `{path[1]}`, which is a reserved key; choose a name such as problem", path
+        )
     names = []
     for index, value in enumerate(values):
         name = value[CASE] if _is_case(value) else None
         if not isinstance(name, str) or not name or name in names:
-            required = f"a mapping with a name of its own, such as {{{CASE}: small, batch_size: 8}}"
+            required = f"a mapping with a unique name, such as {{{CASE}: small, batch_size: 8}}"
             raise ConfigError(f"found {format_value(value)} among cases; required: {required}", (*path, index))
         names.append(name)
 
@@ -184,6 +190,6 @@ def _divide_batch(experiment: Experiment, nodes: int) -> int:
     sizes = experiment.batch_size
     total = sum(sizes) if isinstance(sizes, list) else sizes * experiment.nodes
     if total % nodes:
-        problem = f"found {total} samples in a round, which strong scaling cannot divide among {nodes} nodes"
-        raise ConfigError(f"{problem}; give a multiple", ("batch_size",))
+        problem = f"found {total} samples per round, which strong scaling cannot divide among {nodes} nodes"
+        raise ConfigError(f"{problem}; make the total a multiple of each swept number of nodes", ("batch_size",))
     return total // nodes

@@ -80,7 +80,9 @@ class SweepFolder:
             if names and not (path / SWEEP_FILE).exists():
                 raise ConfigError(f"{path} is not empty, and has no sweep; give another folder with --out")
             if names and not continues:
-                raise ConfigError(f"{path} has a sweep; go on with --resume {path}, or give another folder with --out")
+                raise ConfigError(
+                    f"{path} already has a sweep; continue it with --resume {path}, or give another folder with --out"
+                )
             write_json(path / SWEEP_FILE, folder.plan.model_dump(mode="json"))
             (path / "logs").mkdir(exist_ok=True)
         except OSError as error:
@@ -144,8 +146,8 @@ class SweepFolder:
         outcomes = {cell.title: self.read_outcome(cell) for cell in self.plan.cells}
         failed = {title: outcome for title, outcome in outcomes.items() if outcome and outcome.failure}
         for title, outcome in failed.items():
-            count = f"{len(failed)} of {len(outcomes)} cells failed, which --resume {self.path} tries again"
-            raise build_error(f"{count}; the first, {title}: {outcome.failure}", outcome.exit_code)
+            count = f"{len(failed)} of {len(outcomes)} cells failed, and --resume {self.path} retries them"
+            raise build_error(f"{count}; the first is {title}: {outcome.failure}", outcome.exit_code)
 
 
 @contextmanager
@@ -159,5 +161,5 @@ def hold_lock(folder: Path, name: str, *, waits: bool) -> Iterator[None]:
         try:
             try_lock(file.fileno(), waits=waits)
         except BlockingIOError as error:
-            raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
+            raise ConfigError(f"another command is running in {folder}; wait for it to finish, or stop it") from error
         yield

@@ -38,7 +38,7 @@ class Devices:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         own_gpus = (visible.split(",") if visible else [*map(str, range(count))])[:count]
         if absent := [number for number in gpus or () if not 0 <= number < count]:
-            raise ConfigError(f"found GPU {absent[0]}, but torch sees {count} GPUs here; leave it out")
+            raise ConfigError(f"found GPU {absent[0]}, but torch sees {count} GPUs here; omit that GPU")
         return cls(own_cores[:cores], own_gpus if gpus is None else [own_gpus[number] for number in sorted({*gpus})])
 
     def take(self, cores: int, gpus: int) -> "Devices | None":

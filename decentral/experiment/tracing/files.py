@@ -192,7 +192,7 @@ def _name_span(span: Span) -> str:
         case "wait" if span.neighbor >= 0:
             return f"wait for node {span.neighbor}"
         case "poll" if span.neighbor >= 0:
-            return f"found from node {span.neighbor}"
+            return f"poll: message from node {span.neighbor}"
         case _:
             return span.category
 
@@ -212,7 +212,7 @@ def read_rank_traces(run: Path) -> list[RankTrace]:
     if not files:
         raise ConfigError(
             f"no trace in {run}: found no {TRACE_FOLDER}/rank-*.json; record one with `decentral train FILE --trace` "
-            "and give its run folder (of `speedup`, the folder of one method and seed)"
+            "and give its run folder (for `speedup`, the folder of one method and seed)"
         )
     traces = sorted((_read_rank_trace(file) for file in files), key=lambda trace: trace.otherData.node)
     _check_one_run(run, traces)
@@ -238,8 +238,8 @@ def _check_one_run(run: Path, traces: Sequence[RankTrace]) -> None:
     for other in (trace.otherData for trace in traces):
         if (other.nodes, other.label, other.seed) != (first.nodes, first.label, first.seed):
             raise ConfigError(
-                f"{run / TRACE_FOLDER} has traces of two runs: {first.label} on {first.nodes} nodes (node {first.node})"
-                f" and {other.label} on {other.nodes} (node {other.node}); keep the files of one"
+                f"{run / TRACE_FOLDER} has traces of two runs: {first.label} on {first.nodes} nodes (node "
+                f"{first.node}) and {other.label} on {other.nodes} (node {other.node}); keep the files of only one run"
             )
     if missing := sorted(set(range(first.nodes)) - {trace.otherData.node for trace in traces}):
         warnings.warn(

@@ -91,7 +91,7 @@ class RankTraining(AsynchronousTraining):
             return False
         self.elapsed_s = max([driver.quiet_s, *(snapshot.seconds for snapshot in self._kept.by_row.values())])
         if self._reporter.has_ended and not self._segments.is_requested():
-            self._warn_once("the job's store is gone, so evaluations come late or are left out; training goes on")
+            self._warn_once("the job's store is gone, so evaluations are delayed or skipped; training continues")
         return True
 
     def _begin_together(self) -> None:
@@ -237,7 +237,7 @@ class RankTraining(AsynchronousTraining):
         self._earliest_meeting_s = self.elapsed_s + mean_wait_s / MAX_WAITING_SHARE
         if max(strides) > 1:
             key = "evaluate_every_s" if self.is_timed else "evaluate_every"
-            self._warn_once(f"some evaluations are left out, since nodes would have to wait for them; raise `{key}`")
+            self._warn_once(f"some evaluations are skipped, since nodes would have to wait for them; increase `{key}`")
         rows = range(int(min(first_rows)), due_row + 1)
         self._evaluate_kept([row for row in rows if row % max(strides) == 0], end_s)
         kept.clear()

@@ -109,7 +109,7 @@ def ddp_group(
         ConfigError: DDP cannot train the model.
         LostNeighborError: another rank failed or timed out.
     """
-    who = f"node {world.rank} lost another node"
+    who = f"node {world.rank} lost its connection to another node"
     with explain_ddp_errors(who, None), open_run_group(world, epoch, nbytes):
         group = world.prepare_groups(epoch).build_gradient_group() if has_averager else None
         if group is None:
@@ -140,8 +140,8 @@ def explain_ddp_errors(
     except (RuntimeError, BrokenLinkError) as error:
         if is_about_unused_parameters(error):
             raise ConfigError(
-                "DDP cannot train this model: some of its parameters take no part in the loss; freeze them "
-                "(requires_grad=False) or leave the ddp baseline out"
+                "DDP cannot train this model: some of its parameters do not contribute to the loss; freeze them "
+                "(requires_grad=False) or remove the ddp baseline"
             ) from error
         cause = error if averager is None else averager.failure or error
         reason = str(cause) if isinstance(cause, BrokenLinkError) else describe_connection_error(cause)

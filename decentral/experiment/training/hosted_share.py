@@ -94,7 +94,7 @@ class HostedShare(HostedRank):
             return None
         summand, weight = weighted
         if summand is not node.x and not torch.allclose(summand, node.x * weight, equal_nan=True):
-            raise ConfigError("found a `weighted_model` that is no multiple of the model; leave ranks_per_node out")
+            raise ConfigError("found a `weighted_model` that is not a multiple of the model; remove ranks_per_node")
         whole = self.read_model(node)
         return whole if weight == 1 else whole * weight, weight
 

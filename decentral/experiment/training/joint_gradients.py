@@ -133,7 +133,7 @@ class JointGradients:
         try:
             losses = self._model.differentiate(stack_rows(points), buffers, inputs, targets, stack)
         except Exception as error:
-            remedy = "if it trains node by node, set `vectorize: false`"
+            remedy = "if the model works without vectorization, set `vectorize: false`"
             raise ConfigError(f"the model failed in training: {describe_error(error)}; {remedy}") from error
         for name, own in own_buffers.items():
             torch.unbind_copy(buffers[name], out=own)

@@ -49,7 +49,7 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
         results = list(_run_model(module, inputs, trains=is_own_model))
     except Exception as error:
         raise ConfigError(
-            f"model {section.name} does not take the samples of data {experiment.data.name}, "
+            f"model {section.name} does not accept the samples of data {experiment.data.name}, "
             f"{tuple(data.sample_shape)} each: {describe_error(error)}",
             section.path,
         ) from error
@@ -124,14 +124,16 @@ def _check_prediction(outputs: Any, targets: Tensor, data: Data, section: Model,
         required = " or ".join(map(str, prediction_format.list_shapes(targets)))
         raise ConfigError(
             f"{model} returned {describe_outputs(outputs)} for {len(targets)} samples; required: {required}, one "
-            f"number for each {'target' if data.classes is None else 'class'} of {name}; change the model's last "
+            f"value for each {'target' if data.classes is None else 'class'} of {name}; change the model's last "
             "layer, or the targets",
             section.path,
         )
     fitting = [tensor for tensor in list_tensors(outputs) if prediction_format.find(tensor, targets) is not None]
     if len(fitting) > 1 and not (isinstance(outputs, Mapping) and "logits" in outputs):
         finding = f"{model} returns {describe_outputs(outputs)}"
-        warnings.warn(f"{finding}: scores are those of the first that fits the targets", Notice, stacklevel=3)
+        warnings.warn(
+            f"{finding}: scores are computed from the first output that fits the targets", Notice, stacklevel=3
+        )
 
 
 def _check_loss(
@@ -159,9 +161,7 @@ def _check_loss(
             ) from failure
     for loss in losses:
         if not isinstance(loss, Tensor) or loss.shape != ():
-            raise ConfigError(
-                f"the loss of {name} is {describe_outputs(loss)}; a tensor with one number is required", path
-            )
+            raise ConfigError(f"the loss of {name} is {describe_outputs(loss)}; a scalar tensor is required", path)
     return takes_prediction
 
 
@@ -206,8 +206,8 @@ def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experim
         if not loss.format.align(gradient, targets)[targets == data.ignored].any():
             return candidate
     raise ConfigError(
-        f"the loss of data {experiment.data.name} does not leave out targets {data.ignored}, which are ignored; give "
-        f"its cross-entropy ignore_index={data.ignored}, or leave them out in another way",
+        f"the loss of data {experiment.data.name} does not exclude targets {data.ignored}, which must be ignored; "
+        f"give its cross-entropy ignore_index={data.ignored}, or mask them in another way",
         experiment.data.path,
     )
 

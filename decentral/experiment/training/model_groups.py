@@ -72,8 +72,8 @@ def deal_models(experiment: Experiment) -> list[tuple[Model, list[int]]]:
     block_size, remainder = divmod(experiment.nodes, len(sections))
     if remainder:
         raise ConfigError(
-            f"found {len(sections)} models for {experiment.nodes} nodes; required: one for each node, or for each of "
-            "some groups of equal size; repeat a model to give it more nodes",
+            f"found {len(sections)} models for {experiment.nodes} nodes; required: one for each node, or one for each "
+            "of several equally large groups of nodes; repeat a model to give it more nodes",
             ("model",),
         )
     by_settings: dict[str, tuple[Model, list[int]]] = {}

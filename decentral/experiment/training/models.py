@@ -57,7 +57,7 @@ def build_model(
     if any(isinstance(module, BatchNormBase) and module.training for module in model.modules()):
         warnings.warn(
             f"model {section.name} has BatchNorm: its running statistics are not averaged in training, and each node "
-            "normalizes by its own samples, which harms if the nodes' data differ; prefer GroupNorm",
+            "normalizes by its own samples, which hurts on non-IID data; prefer GroupNorm",
             stacklevel=2,
         )
     return model.to(dtype)
@@ -154,8 +154,8 @@ def _read_context_length(section: config.GRU | config.GPT, sample_shape: Shape) 
     """Return the number of characters in a sample; raise ConfigError if samples are not sequences."""
     if len(sample_shape) != 1:
         raise ConfigError(
-            f"model {section.name!r} found samples of shape {sample_shape}; it needs (context,), the numbers of "
-            "characters: use a text as data, or model mlp or cnn",
+            f"model {section.name!r} found samples of shape {sample_shape}; it needs (context,), a sequence of "
+            "character indices: use a text as data, or model mlp or cnn",
             section.path,
         )
     return sample_shape[0]
@@ -174,7 +174,7 @@ def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.
     _set_training_mode(model, section.name)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not trained or any(is_lazy(parameter) for parameter in trained):
-        problem = "lazy parameters, of no size yet" if trained else "no trainable parameter"
+        problem = "uninitialized lazy parameters" if trained else "no trainable parameter"
         raise ConfigError(
             f"{section.name} returned a {type(model).__name__} with {problem}; "
             "it must have at least one parameter with requires_grad, and the shape of each must be set",
@@ -193,8 +193,8 @@ def _set_training_mode(model: nn.Module, name: str) -> None:
     for path, part in frozen.items():
         if _has_children(part) and _is_trained(part):
             warnings.warn(
-                f"{name} returned a model whose part `{path}` is in evaluation mode, and it is trained so, without "
-                "dropout or new running statistics; if that is not meant, call `train()` on it",
+                f"{name} returned a model whose submodule `{path}` is in evaluation mode, so it trains without "
+                "dropout and without updating its running statistics; if that is not intended, call `train()` on it",
                 Notice,
                 stacklevel=2,
             )

@@ -200,7 +200,9 @@ class Objective:
 
     def load_samples(self) -> Batch:
         if self._samples is None:
-            raise ConfigError("the method needs all samples of a node, and the data is a stream; use one with a length")
+            raise ConfigError(
+                "the method needs all samples of a node, but the data is a stream; use a data set with a length"
+            )
         return Batch(*self._samples(), self._forward_seed + self.batches.taken)
 
     def load_unlabeled(self) -> UnlabeledSamples:

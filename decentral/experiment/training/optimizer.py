@@ -53,7 +53,7 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
         ) from error
     schedule = section.schedule
     if schedule.warmup_from is not None and not schedule.warmup:
-        raise ConfigError("found no warm-up that could begin there; give `warmup` too", (*schedule.path, "warmup_from"))
+        raise ConfigError("found `warmup_from` without a warm-up; set `warmup` too", (*schedule.path, "warmup_from"))
     is_constant = isinstance(schedule, Constant) and not schedule.warmup
     lr_factor = None if is_constant else partial(schedule.factor, rounds=rounds, lr=section.lr)
     return TorchOptimizerFactory(factory, options, lr_factor)
@@ -80,7 +80,7 @@ def report_late_changes(section: config.Optimizer, rounds: int) -> None:
     if schedule.warmup > rounds:
         late.append(f"warmup: {schedule.warmup}")
     if late:
-        text = f"the learning rate's schedule has {', '.join(late)}, which counts rounds, and the run has {rounds}"
+        text = f"the learning-rate schedule has {', '.join(late)}, in rounds, but the run has only {rounds}"
         warnings.warn(text, Notice, stacklevel=2)
 
 
@@ -149,7 +149,7 @@ def _read_inner(options: Mapping[str, Any], at: KeyPath) -> tuple[str, dict[str,
         raise ConfigError(f"unknown optimizer {name!r}{suggest_name(name, SHORT_OPTIMIZERS)}", at)
     for key in inner:
         if key in config.Optimizer.model_fields:
-            raise ConfigError("belongs to Lookahead and its optimizer together; write it beside `of:`", (*at, key))
+            raise ConfigError("applies to both Lookahead and its inner optimizer; write it beside `of:`", (*at, key))
     return path, inner
 
 

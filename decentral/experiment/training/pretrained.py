@@ -56,8 +56,8 @@ def _check_language_model(section: config.Pretrained, model: Any, data: Data, tr
     """Raise ConfigError unless the model is causal, and takes sequences as long as the samples."""
     if type(model.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not model.config.is_decoder:
         raise ConfigError(
-            f"{section.name} sees the whole text, and so the next token; required: a causal language model, such as "
-            "distilbert/distilgpt2, or data with one class for each sample",
+            f"{section.name} attends to the whole text, including the next token; required: a causal language model, "
+            "such as distilbert/distilgpt2, or data with one class for each sample",
             section.path,
         )
     max_tokens = getattr(model.config, "max_position_embeddings", None)

@@ -41,7 +41,7 @@ def scatter_snapshot(ranks: NodeRanks, snapshot: Snapshot | None) -> Snapshot | 
     common = {name: tensor for name, tensor in tensors.items() if not name.startswith(RANK_PREFIX)}
     count = int(ranks.max(_LOAD, len(tensors) - len(common)))
     if count not in (0, ranks.size):
-        error = ConfigError(f"found nodes of {ranks.size} ranks; those of the checkpoint have {count}")
+        error = ConfigError(f"found nodes of {ranks.size} ranks; the nodes in the checkpoint have {count}")
         error.echo = not ranks.is_first
         raise error
     content = ranks.broadcast_bytes(_LOAD, b"" if snapshot is None else write_bytes(snapshot.to_document(), common))

@@ -72,5 +72,7 @@ def read_progress(snapshot: Snapshot, device: torch.device | None = None) -> Nod
     """
     progress = unpack(snapshot.progress, snapshot.tensors, None, device)
     if not isinstance(progress, NodeProgress):
-        raise ConfigError("the checkpoint is of a method with rounds; required: one of an asynchronous method")
+        raise ConfigError(
+            "the checkpoint is from a synchronous method; required: a checkpoint of an asynchronous method"
+        )
     return progress

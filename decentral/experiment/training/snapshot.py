@@ -142,7 +142,7 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
         ConfigError: the snapshot is of another model or another program.
     """
     if tuple(snapshot.layout) != tuple(objective.layout):
-        raise ConfigError("the checkpoint is of another model: its parameters have other names or shapes")
+        raise ConfigError("the checkpoint is from a different model: its parameters have different names or shapes")
     _restore_objective(objective, snapshot.tensors, snapshot.batches_taken)
     unpack(snapshot.tree, snapshot.tensors, state)
     model_names = [name for name in snapshot.tensors if name == "state.x" or name.startswith("module.")]
@@ -194,7 +194,7 @@ def _restore_objective(objective: Objective, tensors: Mapping[str, Tensor], batc
     current_kinds = {name: (tensor.shape, tensor.dtype) for name, tensor in current.items()}
     saved_kinds = {name: (tensor.shape, tensor.dtype) for name, tensor in saved.items()}
     if current_kinds != saved_kinds:
-        raise ConfigError("the checkpoint is of another model: its buffers have other names, shapes or types")
+        raise ConfigError("the checkpoint is from a different model: its buffers have different names, shapes or types")
     if objective.sparsity is not None:
         for name, tensor in objective.sparsity.state.items():
             tensor.copy_(tensors[f"sparsity.{name}"])

@@ -366,7 +366,7 @@ def load_experiment_data(experiment: Experiment, seed: int) -> Data:
                 tokenizer = load_tokenizer(model, folder) if isinstance(model, Pretrained) else None
                 return load_texts(section, files, tokenizer)
     if isinstance(section, PydocTopics | GCIDE) and isinstance(model, Pretrained):
-        found = f"found the characters of {section.name} for {model.name}, which has tokens of its own"
+        found = f"found the character-level data {section.name} for {model.name}, which has its own tokenizer"
         raise ConfigError(f"{found}; give a file or a folder of text as data", section.path)
     return loading.load_data(section, nodes, seed, folder, dtype, experiment.targets, experiment.workers, origin)
 
@@ -384,7 +384,7 @@ def _check_stream(experiment: Experiment) -> None:
 def _choose_precision(experiment: Experiment) -> Precision:
     if experiment.precision != "fp32" and experiment.dtype != "float32":
         raise ConfigError(
-            f"found {experiment.precision} with dtype: {experiment.dtype}; leave one of the two out", ("precision",)
+            f"found {experiment.precision} with dtype: {experiment.dtype}; remove one of the two", ("precision",)
         )
     return Precision(experiment.precision)
 
@@ -414,4 +414,4 @@ def _report_small_nodes(shards: tuple[Tensor, ...], sizes: tuple[int, ...], samp
     counts = [len(shard) for shard, size in zip(shards, sizes, strict=True) if len(shard) < size < samples]
     if 2 * len(counts) > len(shards):
         text = f"{len(counts)} of {len(shards)} nodes hold fewer samples than batch_size (the fewest: {min(counts)})"
-        warnings.warn(f"{text}; their batches have as many as they hold", Notice, stacklevel=2)
+        warnings.warn(f"{text}; each of their batches contains all their samples", Notice, stacklevel=2)

@@ -19,8 +19,8 @@ def test_a_doubled_token_and_a_node_without_a_result_are_found() -> None:
     tokens = [TokenLocation(number=number, visit=1, generation=0, holder=0, digest="") for number in (0, 1, 1)]
     last = row(9, 0.5, [0.3, 0.4]).model_copy(update={"tokens": tokens, "node_test_loss": [1.0, None]})
     assert [*find_wrong_results([last], [0, 1], 2)] == [
-        "nodes 1 have trained to the end, and have no finite result",
-        "the run has ended with the tokens [0, 1, 1]; required: each of 2 once",
+        "nodes 1 finished training without a finite result",
+        "the run ended with the tokens [0, 1, 1]; required: each of the 2 tokens exactly once",
     ]
     assert not [*find_wrong_results([last.model_copy(update={"tokens": tokens[:2]})], [0], 2)]
 

@@ -72,7 +72,7 @@ def test_a_signal_cuts_the_run_where_all_end_their_steps(tmp_path: Path, monkeyp
     monkeypatch.setenv("SIGNAL", "SIGUSR1")
     whole = place.simulate("whole", checkpoint={"keep": 9})
     monkeypatch.setenv("SIGNAL", "SIGTERM")
-    with pytest.raises(PreemptedError, match=r"round 6 is checkpointed: go on with `decentral simulate"):
+    with pytest.raises(PreemptedError, match=r"round 6 is checkpointed: resume with `decentral simulate"):
         place.simulate("run", checkpoint={"keep": 9})
     assert checkpoints(whole) == checkpoints(tmp_path / "run") == ["round-00000006"]
     saved = [CheckpointStore(whole).round_folder(6) / f"node-{node}.json" for node in range(NODES)]
@@ -116,8 +116,12 @@ def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path
     ("change", "told", "at"),
     [
         ({**TIME, "checkpoint": {"every": 5}}, "give every_s, in seconds, instead", ("checkpoint", "every")),
-        ({"checkpoint": {"every_s": 5}}, "makes `rounds` steps at each node: give every", ("checkpoint", "every_s")),
-        ({"algorithm": "dsgd", "checkpoint": {"every_s": 5}}, "runs in rounds: give every", ("checkpoint", "every_s")),
+        ({"checkpoint": {"every_s": 5}}, "takes `rounds` steps per node, so set `every`", ("checkpoint", "every_s")),
+        (
+            {"algorithm": "dsgd", "checkpoint": {"every_s": 5}},
+            "runs for a number of rounds, so set `every`",
+            ("checkpoint", "every_s"),
+        ),
     ],
 )
 def test_the_other_unit_is_refused(change: dict[str, Any], told: str, at: Sequence[str], tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], t
 
 def test_where_nothing_is_left_to_do_nothing_is_harmed(finished: Path, tmp_path: Path) -> None:
     shutil.copytree(finished, tmp_path / "run")
-    with pytest.warns(Notice, match="all 14 rounds are trained already"):
+    with pytest.warns(Notice, match="all 14 rounds are already trained"):
         run = Place(tmp_path).simulate("run", resume="")
     assert_same(finished, run)
 
@@ -149,7 +149,7 @@ def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
 def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(finished: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
     shutil.copytree(finished, tmp_path / "run")
-    with pytest.warns(Notice, match="going on from round 5 removes the checkpoints of rounds 10, 14"):
+    with pytest.warns(Notice, match="resuming from round 5 removes the checkpoints of rounds 10, 14"):
         run = place.simulate("run", resume="round-5", rounds=9)
     assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["round-00000005", "round-00000009"]
     assert_same(finished, place.simulate("run", resume=""))
@@ -165,7 +165,7 @@ def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(finished: Path, t
         ({"batch_size": 8}, "found 8", ("batch_size",)),
         ({"algorithm": "allreduce"}, '"allreduce"', ("algorithm", "name")),
         ({"rounds": 4}, "found 4; the checkpoint needs 14 or more", ("rounds",)),
-        ({"algorithm": "ddp"}, "neither checkpointed nor resumed", ("checkpoint",)),
+        ({"algorithm": "ddp"}, "cannot be checkpointed or resumed", ("checkpoint",)),
     ],
 )
 def test_another_experiment_is_refused_with_its_key(
@@ -187,9 +187,9 @@ def test_another_experiment_is_refused_with_its_key(
 def test_a_rate_that_has_fallen_by_the_last_round_cannot_go_on_for_more(tmp_path: Path) -> None:
     place = Place(tmp_path, optimizer={"lr": 0.1, "schedule": "cosine"}, diagnostics=[])
     place.simulate("run", rounds=5)
-    with pytest.raises(ConfigError, match=r"found 9; required: 5, in which the learning rate falls"):
+    with pytest.raises(ConfigError, match=r"found 9; required: 5, the length of the learning-rate schedule"):
         place.simulate("run", resume="", rounds=9)
-    with pytest.warns(Notice, match="all 5 rounds are trained already"):
+    with pytest.warns(Notice, match="all 5 rounds are already trained"):
         place.simulate("run", resume="", rounds=5)
 
 
@@ -212,7 +212,7 @@ def test_other_samples_are_refused(tmp_path: Path) -> None:
     (tmp_path / "changing_data.py").write_text(code.format("22.0"))
     experiment = place.experiment()
     ready = prepare_main_method(experiment)
-    with pytest.raises(ConfigError, match="not those that the checkpoint was trained on"):
+    with pytest.raises(ConfigError, match="differ from those that the checkpoint was trained on"):
         validate_checkpoint(ResumePoint(tmp_path / "run"), ready, range(NODES))
 
 

@@ -177,7 +177,7 @@ def test_another_runs_file_in_its_place_is_refused(run: tuple[Place, Path]) -> N
     place, folder = run
     files = folder / "checkpoints" / "round-00000014"
     shutil.copy(files / "node-0.safetensors", files / "node-1.safetensors")
-    with pytest.raises(ConfigError, match=r"node-1\.safetensors: torn or changed"):
+    with pytest.raises(ConfigError, match=r"node-1\.safetensors: truncated or changed"):
         place.simulate("run", resume="")
 
 

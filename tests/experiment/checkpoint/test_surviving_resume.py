@@ -64,7 +64,7 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
     assert [row.living_nodes for row in rows] == [everyone] * 2 + [everyone[1:]] * 2
     checkpoints = CheckpointStore(folder)
     assert [checkpoints.read_manifest(round).has_all_nodes for round in (5, 10, 14)] == [True, False, False]
-    with pytest.warns(Notice, match="not of the same nodes"):
+    with pytest.warns(Notice, match="has a different set of nodes"):
         place.on_ranks("run", resume="", rounds=24)
     last = read_metrics(folder / "metrics.jsonl")[-1]
     assert (last.round, last.living_nodes) == (24, everyone)
@@ -125,7 +125,9 @@ def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_
         checkpoint={"every": 8},
     )
     before = read_metrics(place.simulate("run") / "metrics.jsonl")[-1]
-    with pytest.warns(Notice, match="not of the same nodes, so nodes resume with models and optimizers alone"):
+    with pytest.warns(
+        Notice, match="has a different set of nodes, so nodes resume with only their model and optimizer state"
+    ):
         last = read_metrics(place.simulate("run", resume="", nodes=nodes, rounds=12) / "metrics.jsonl")[-1]
     assert (last.round, len(last.living_nodes)) == (12, nodes)
     assert last.test_loss is not None

@@ -16,7 +16,7 @@ def source(round: int, accuracies: list[float | None]) -> RunModels:
 
 def test_the_best_node_of_an_earlier_evaluation_is_told() -> None:
     """A checkpoint between two evaluations took the best node of the one before it, maybe of round 0, silently."""
-    with pytest.warns(Notice, match="round 15 was not evaluated; the node is the one that was best after round 10"):
+    with pytest.warns(Notice, match="round 15 was not evaluated; using the node that was best after round 10"):
         model, about = select_model(source(15, [0.2, 0.4]), "best")
     assert (model["x"].item(), about["node"]) == (1.0, "1")
 

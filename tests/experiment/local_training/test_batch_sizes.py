@@ -159,12 +159,12 @@ def test_a_node_that_comes_back_has_the_size_of_its_neighbors(place: Place) -> N
 
 REFUSED: dict[str, dict[str, Any]] = {
     "give 8 or more": {"adaptive_batch": NORM | {"max_size": 7}},
-    "none can grow": {"adaptive_batch": "norm-test", "batch_size": 500},
-    "all begin alike": {"adaptive_batch": AGREED, "batch_size": [4, 4, 4, 8]},
+    "no batch can grow": {"adaptive_batch": "norm-test", "batch_size": 500},
+    "start with the same size": {"adaptive_batch": AGREED, "batch_size": [4, 4, 4, 8]},
     "no known length": STREAM | {"adaptive_batch": "divebatch"},
-    "nothing to follow": {"optimizer": FOLLOWS},
+    "cannot be scaled": {"optimizer": FOLLOWS},
     "too large": {"optimizer": {"batch_scaling": {"reference": 4}}, "batch_size": 5000},
-    "no rule is known": {"adaptive_batch": NORM, "optimizer": FOLLOWS | {"name": "torch.optim.Rprop"}},
+    "no scaling rule is known": {"adaptive_batch": NORM, "optimizer": FOLLOWS | {"name": "torch.optim.Rprop"}},
     "the same step": {"adaptive_batch": NORM, "optimizer": FOLLOWS, "algorithm": "ddp"},
     "all samples": {"adaptive_batch": NORM, "algorithm": {"name": "local-descent", "gradient": "full"}},
     "absent": {"adaptive_batch": AGREED, "algorithm": "scaffold", "participation": 0.5},
@@ -198,7 +198,7 @@ def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -
     assert max(rows[-1].batch_sizes) == 12
     assert rows[-1].seconds > run(plain)[0][-1].seconds
     if name in NO_AGREEMENT or plain.is_asynchronous:
-        with pytest.raises(ConfigError, match="leave agree_every out"):
+        with pytest.raises(ConfigError, match="remove agree_every"):
             prepare(place, adaptive_batch=AGREED)
     else:  # all ask for the largest size at once, so agreement changes only the bytes
         section |= {"agree_every": 1}
@@ -206,7 +206,7 @@ def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -
         assert torch.equal(models, same)
         assert agreed[-1].bytes_per_node > rows[-1].bytes_per_node
     if name in NO_RATE:
-        with pytest.raises(ConfigError, match="leave out batch_scaling"):
+        with pytest.raises(ConfigError, match="remove batch_scaling"):
             prepare(place, adaptive_batch=section, optimizer=FOLLOWS)
     else:
         assert not torch.equal(models, run(prepare(place, adaptive_batch=section, optimizer=FOLLOWS))[1])

@@ -107,7 +107,7 @@ def test_default_is_as_without_the_key(data: str, tmp_path: Path) -> None:
         *(({"algorithm": name}, "accounting of privacy|takes all samples") for name in PRIVATE),
         ({"algorithm": "curriculum"}, "sample_order"),
         ({"algorithm": {"name": "local-descent", "gradient": "full"}}, "takes all samples"),
-        ({"order": PACED | {"teacher_steps": 0, "teacher_lr": 1}}, "changes nothing"),
+        ({"order": PACED | {"teacher_steps": 0, "teacher_lr": 1}}, "has no effect"),
         ({"order": PACED | {"teacher_lr": 1e30}}, "diverged"),
     ]
 )
@@ -118,7 +118,7 @@ def test_refusals(case: tuple[dict[str, Any], str], tmp_path: Path) -> None:
 
 
 def test_notices(tmp_path: Path) -> None:
-    with pytest.warns(Notice, match="changes nothing"):
+    with pytest.warns(Notice, match="has no effect"):
         build_task(tmp_path, order="single-shuffle", batch_size=20)
     with pytest.warns(Notice, match="after 100 minibatches"):
         build_task(tmp_path, order="curriculum")

@@ -40,7 +40,7 @@ def choose_sparsity(name: str, place: Place) -> str:
     if not class_of(name).replaces_optimizer:
         return take_in_turn(name, kinds)[0]
     for refused in kinds[1:]:
-        with pytest.raises(ConfigError, match="takes that step itself"):
+        with pytest.raises(ConfigError, match="replaces that step"):
             prepare_main_method(place.experiment(sparsity=SECTIONS[refused]))
     return kinds[0]
 

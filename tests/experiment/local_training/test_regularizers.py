@@ -56,7 +56,7 @@ def test_each_compared_method_has_its_own(tmp_path: Path) -> None:
     case=[
         ({"model": "linear"}, "no hidden layer"),
         ({"batch_size": 1}, "at least 2 samples"),
-        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "clipped gradients"),
+        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "clipped per-sample gradients"),
         ({"regularizers": {"name": "ghost-noise", "after": 7}}, "layer '7'"),
         ({"regularizers": {"name": "ghost-noise", "shift": False, "scale": False}}, "leaves no noise"),
         ({"regularizers": "spectrall"}, "did you mean 'spectral'"),

@@ -108,7 +108,7 @@ def test_only_steps_of_the_core_update_its_running_statistics(tmp_path: Path) ->
         ({"sparsity": {"name": "dpf", "consensus_step": 0.5}}, "without gossip: mask"),
         ({"sparsity": {"name": "dpf", "gossip": "mask", "amount": 0.1}}, "prune more"),
         ({"sparsity": SECTIONS["mask"], "algorithm": "allreduce"}, "messages of its own"),
-        ({"sparsity": "core", **VARIATIONS["consensus control"]}, "takes that step itself"),
+        ({"sparsity": "core", **VARIATIONS["consensus control"]}, "replaces that step"),
     ]
 )
 def test_what_cannot_work_is_refused(case: tuple[dict[str, Any], str], tmp_path: Path) -> None:

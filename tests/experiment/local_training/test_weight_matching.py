@@ -125,7 +125,7 @@ def test_folders_of_the_first_release_are_matched() -> None:
         torch.testing.assert_close(model, load_model(released / "run-dsgd", checkpoint, "average")[0])
     with pytest.raises(ConfigError, match="its tokens"):
         load_model(released / "run-sa-srrw", None, "average", weight_matching=True)
-    with pytest.raises(ConfigError, match="precedes an average"):
+    with pytest.raises(ConfigError, match="only to the averaged model"):
         load_model(released / "run-dsgd", None, "best", weight_matching=True)
 
 

@@ -39,7 +39,7 @@ def test_a_run_folder_is_locked_where_the_file_system_has_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "started.json").touch()
-    with lock_run_folder(tmp_path), pytest.raises(ConfigError, match="another command runs in"):
+    with lock_run_folder(tmp_path), pytest.raises(ConfigError, match="another command is running in"):
         lock_run_folder(tmp_path).__enter__()
 
     def refuse(*_: object) -> None:

@@ -105,5 +105,5 @@ def test_a_linear_loss_is_flat() -> None:
 
 def test_a_model_without_second_derivatives_is_refused() -> None:
     tokens = torch.tensor([[0, 1], [1, 2]])
-    with pytest.raises(ConfigError, match=r"sharpness needs second derivatives .*; leave it out"):
+    with pytest.raises(ConfigError, match=r"sharpness needs second derivatives .*; remove sharpness"):
         compute_curvatures(nn.EmbeddingBag(3, 2), cross_entropy, tokens, tokens[0], [torch.ones(6)])

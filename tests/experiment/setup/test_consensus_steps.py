@@ -36,5 +36,5 @@ def test_a_run_without_any_has_no_file(tmp_path: Path) -> None:
 
 def test_a_torn_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / CONSENSUS_STEPS_FILE).write_text('{"a": {"consensus_step": 0.1')
-    with pytest.raises(ConfigError, match=r"consensus_steps.json was not written by this program"):
+    with pytest.raises(ConfigError, match=r"consensus_steps.json was not written by decentral"):
         load_consensus_steps(tmp_path)

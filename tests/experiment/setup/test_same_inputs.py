@@ -106,18 +106,18 @@ def run_each(ready: list[PreparedRun], observe: Callable[[Evaluation], None]) ->
 @pytest.mark.parametrize(
     ("sections", "fault"),
     [
-        ({"topology": "./weights.py"}, "built another graph, or other weights, than node 0"),
-        ({"topology": "./schedule.py"}, "built another graph, or other weights, than node 0"),
-        ({"model": "own_inputs:widths"}, "built a model of other layers than node 0"),
-        ({"data": "own_inputs:samples"}, "loaded other samples than node 0"),
-        ({"data": "own_inputs:dealt"}, "assigns the samples to nodes in another way than node 0"),
+        ({"topology": "./weights.py"}, "has a different graph, mixing weights or participation trace than node 0"),
+        ({"topology": "./schedule.py"}, "has a different graph, mixing weights or participation trace than node 0"),
+        ({"model": "own_inputs:widths"}, "built a model with different layers than node 0"),
+        ({"data": "own_inputs:samples"}, "loaded different samples than node 0"),
+        ({"data": "own_inputs:dealt"}, "assigns the samples to nodes differently than node 0"),
     ],
     ids=["weights", "schedule", "shapes", "samples", "shards"],
 )
 @ignore(SAME_SAMPLES, TARGETS)
 def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections: dict[str, Any], fault: str) -> None:
     """The ranks used to wait for neighbors that they alone had, or to average with weights of their own."""
-    with pytest.raises(ConfigError, match=rf"node \d {fault}.*seed all random numbers"):
+    with pytest.raises(ConfigError, match=rf"node \d {fault}.*seed all random number generators"):
         run_each(by_each(tmp_path, **sections), lambda row: None)
 
 

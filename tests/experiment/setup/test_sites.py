@@ -118,7 +118,7 @@ def test_a_column_splits_one_table(file: Path) -> None:
         ("nodes=4", "site-3.csv: no such file"),
         ("partition=iid", "remove partition"),
         ("unlabeled=5", "remove unlabeled"),
-        ("algorithm=async-sgd", "stays where it is"),
+        ("algorithm=async-sgd", "cannot leave its node"),
     ],
 )
 @ignore(BIASED)
@@ -157,7 +157,7 @@ def test_processes_resume_with_the_bits_of_a_simulation_unless_a_row_has_changed
         assert found["together"] == pytest.approx(site.together.model_dump())
     write_rows(folder / "site-2.csv", draw_rows(2, 20)[::-1])
     done = type_commands("decentral simulate sites.yaml --resume real", folder)
-    assert (done.returncode, "the samples are not those" in done.stdout) == (2, True)
+    assert (done.returncode, "the samples differ from those" in done.stdout) == (2, True)
 
 
 def write_weights(folder: Path, label: str) -> None:

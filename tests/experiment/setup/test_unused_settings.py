@@ -1,4 +1,4 @@
-"""A setting that changes nothing in a run is told once; those that other verbs of the same file read are not."""
+"""A setting that has no effect in a run is told once; those that other verbs of the same file read are not."""
 
 import warnings
 from pathlib import Path
@@ -30,20 +30,24 @@ REAL_SIZE = "clock={gradient_s: 0.1, real_size: {parameters: 1e9, gradient_s: 1}
     ("overrides", "verb", "told"),
     [
         ([CHECKPOINTS], "speedup", "speedup writes no checkpoints: checkpoint.every is for train and simulate"),
-        (["checkpoint={keep: 5, interval_s: null}"], "train", "checkpoint.keep alone asks for no checkpoints"),
-        (["transport={restarts: 3}"], "train", "transport.restarts changes nothing without transport.survive"),
-        ([STRAGGLERS], "simulate", "stragglers change nothing in simulated runs without `clock:`"),
-        ([REAL_SIZE], "simulate", "clock.real_size changes nothing"),
-        ([REAL_SIZE, "algorithm={name: streaming, schedule: {delay: 2}}"], "simulate", "clock.real_size changes"),
-        (["transport={name: shared-memory, interface: eth0}"], "train", "transport.interface changes nothing"),
-        (["seeds=[7, 8, 9]"], "simulate", "this runs one method at seed 7; `decentral speedup` runs seeds 8, 9 too"),
+        (["checkpoint={keep: 5, interval_s: null}"], "train", "checkpoint.keep alone enables no checkpoints"),
+        (["transport={restarts: 3}"], "train", "transport.restarts has no effect without transport.survive"),
+        ([STRAGGLERS], "simulate", "stragglers have no effect in simulated runs without `clock:`"),
+        ([REAL_SIZE], "simulate", "clock.real_size has no effect"),
+        ([REAL_SIZE, "algorithm={name: streaming, schedule: {delay: 2}}"], "simulate", "clock.real_size has no effect"),
+        (["transport={name: shared-memory, interface: eth0}"], "train", "transport.interface has no effect"),
+        (
+            ["seeds=[7, 8, 9]"],
+            "simulate",
+            "this command runs one method at seed 7; `decentral speedup` runs seeds 8, 9 too",
+        ),
         (["compare=[{topology: torus}]"], "train", "`decentral speedup` runs the methods in compare too"),
         (
             ["algorithm=fedavg", "topology.weights=uniform"],
             "train",
-            "topology: ring changes nothing: with fedavg, nodes share one model, without a graph",
+            "topology: ring has no effect: with fedavg, nodes share one model, without a graph",
         ),
-        (["baselines=[{algorithm: ddp, topology: star}]"], "speedup", "baselines.0.topology: star changes nothing"),
+        (["baselines=[{algorithm: ddp, topology: star}]"], "speedup", "baselines.0.topology: star has no effect"),
     ],
 )
 def test_what_changes_nothing(tmp_path: Path, overrides: list[str], verb: str, told: str) -> None:

@@ -47,17 +47,17 @@ def test_strong_scaling_keeps_the_samples_of_a_round() -> None:
         ({"nodes": [2, 2]}, "found 2 twice"),
         ({"nodez": [2]}, "nodez: unknown key; did you mean 'nodes'"),
         ({"nodes": [2, 0]}, "sweep: nodes=0"),
-        ({"nodes": [{"case": "a", "rounds": 2}]}, "found cases under `nodes`, which has a meaning"),
-        ({"method": [{"case": "a", "rounds": 2}]}, "found cases under `method`, which has a meaning"),
+        ({"nodes": [{"case": "a", "rounds": 2}]}, "found cases under `nodes`, which is a reserved key"),
+        ({"method": [{"case": "a", "rounds": 2}]}, "found cases under `method`, which is a reserved key"),
         ({"scaling": ["strong"], "nodes": [2], "size": [{"case": "a", "batch_size": 2}]}, "and not batch_size"),
-        ({"size": [{"case": "a"}, 4]}, "found 4 among cases; required: a mapping with a name of its own"),
-        ({"size": [{"case": "a"}, {"case": "a", "nodes": 4}]}, "among cases; required: a mapping with a name of its"),
+        ({"size": [{"case": "a"}, 4]}, "found 4 among cases; required: a mapping with a unique name"),
+        ({"size": [{"case": "a"}, {"case": "a", "nodes": 4}]}, "among cases; required: a mapping with a unique name"),
         ({"size": [{"case": "a", "nodez": 4}]}, "nodez: unknown key; did you mean 'nodes'"),
         ({"size": [{"case": "a", "nodes": 4}], "nodes": [2]}, "found `nodes` in two lists of the sweep"),
         ({"size": [{"case": "a", "seeds": [1]}], "seed": [2]}, "found `seeds` in two lists of the sweep"),
         ({"scaling": ["strong"]}, "sweep nodes, and not batch_size"),
         ({"scaling": ["wide"], "nodes": [1]}, "required: strong or weak"),
-        ({"scaling": ["strong"], "nodes": [5]}, "found 24 samples in a round, which strong scaling cannot divide"),
+        ({"scaling": ["strong"], "nodes": [5]}, "found 24 samples per round, which strong scaling cannot divide"),
         ({key: [*range(1, 101)] for key in ("nodes", "rounds", "seed", "threads")}, "found 100,000,000 cells"),
     ],
 )
@@ -107,7 +107,7 @@ def test_a_job_never_drops_a_comparison_without_a_word(decentral: Command, small
     assert (compares.code, compares.err) == (0, "")
     assert "decentral speedup " in compares.out
     assert "--signal" not in compares.out  # which would end a comparison
-    assert "leaves the file's sweep out" in decentral(*launch, "--command", "speedup", "--vary", "nodes=1,2").line
+    assert "ignores the file's sweep" in decentral(*launch, "--command", "speedup", "--vary", "nodes=1,2").line
 
 
 def test_a_sweep_becomes_an_array_whose_tasks_have_their_own_ranks(decentral: Command, small: Path) -> None:

@@ -41,7 +41,7 @@ def test_a_sweep_outlives_a_cell_and_goes_on_with_it(decentral: Command, file: P
     assert "1 of 2 cells failed" in first.err
     assert "gradients are computed node by node, since `regularizers`" in first.err  # a sweep tries to vectorize
     assert "no graph of three" in (tmp_path / "run" / "report.html").read_text()
-    assert "has a sweep; go on with --resume run" in decentral(*sweep, "--out", "run").err
+    assert "has a sweep; continue it with --resume run" in decentral(*sweep, "--out", "run").err
     (finished,) = tmp_path.glob("run/logs/nodes=2-*.log")
     before = finished.stat().st_mtime_ns
     (tmp_path / "broken").unlink()

@@ -136,5 +136,5 @@ def test_only_a_loss_without_terms_of_single_samples_is_warned_of(tmp_path: Path
     private = {"name": "dp-sgd", "noise": 1}
     for name in [*LOSSES][:-1]:
         prepare_loss(tmp_path, name, algorithm=private)
-    with pytest.warns(UserWarning, match="the loss of a batch is no mean of these"):
+    with pytest.warns(UserWarning, match="the batch loss is neither their mean"):
         prepare_loss(tmp_path, "no mean", algorithm=private)

@@ -134,5 +134,5 @@ def test_only_parts_that_are_frozen_on_purpose_stay_in_evaluation_mode() -> None
     assert list_modes(FreezesItsNorm(*layers())) == [False, True]
     assert list_modes(nn.Sequential(Pretrained(*layers()).eval(), nn.Dropout())) == [True, True, True]
     assert list_modes(nn.Sequential(Pretrained(*layers()).eval().requires_grad_(False))) == [False, False]
-    with pytest.warns(Notice, match="part `0` is in evaluation mode"):
+    with pytest.warns(Notice, match="submodule `0` is in evaluation mode"):
         assert list_modes(nn.Sequential(nn.Sequential(*layers()).eval(), nn.Dropout())) == [False, False, True]

@@ -23,7 +23,7 @@ def test_other_rates_pass_in_silence(optimizer: dict[str, object]) -> None:
 def test_changes_of_the_rate_after_the_last_round_are_told() -> None:
     """`at: [30, 60]`, meant as epochs or left from a longer run, changed nothing without a word."""
     schedule = {"name": "step", "at": [5, 30, 60], "warmup": 11}
-    with pytest.warns(Notice, match=r"has at: 30, at: 60, warmup: 11, which counts rounds, and the run has 10$"):
+    with pytest.warns(Notice, match=r"has at: 30, at: 60, warmup: 11, in rounds, but the run has only 10$"):
         report_late_changes(validate_sections(optimizer={"schedule": schedule}).optimizer, 10)
 
 

@@ -46,7 +46,7 @@ def test_half_precision_trains_nearly_the_same_model(precision: str, tolerance: 
 
 
 def test_float64_with_less_precision_is_a_contradiction(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="found bf16 with dtype: float64; leave one of the two out"):
+    with pytest.raises(ConfigError, match="found bf16 with dtype: float64; remove one of the two"):
         trained(tmp_path, precision="bf16", dtype="float64")
 
 

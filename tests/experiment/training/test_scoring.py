@@ -151,7 +151,7 @@ def test_numbers_are_compared_in_the_shape_of_the_targets(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ("data.loss=counts all", "loss of data own:load does not leave out targets -100, which are ignored"),
+        ("data.loss=counts all", "loss of data own:load does not exclude targets -100, which must be ignored"),
         ("data.every=1", "returned train_targets that are all -100, which is ignored"),
         ("metric=own:rows", r"own:rows returned a tensor of shape \(14, 2\); required: one number"),
         ("metric=own:distance", "own:distance failed: own.py:.* AssertionError"),
@@ -178,6 +178,6 @@ def test_the_choice_among_outputs_is_told(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN)
     (tmp_path / "run.yaml").write_text(RUN)
     experiment = load_experiment(tmp_path / "run.yaml", ["model={name: own:build, kind: tuple}"]).experiment
-    told = r"returns a tuple of \(2, 2\), \(2, 2\): scores are those of the first that fits the targets"
+    told = r"returns a tuple of \(2, 2\), \(2, 2\): scores are computed from the first output that fits the targets"
     with forget_modules_of(tmp_path), pytest.warns(Notice, match=told):
         build_task(experiment, 0)

@@ -73,13 +73,13 @@ CLASSES = "data={name: MODULE:load, targets: classes}"
 @pytest.mark.parametrize(
     ("overrides", "told"),
     [
-        (["model.outputs=2"], "returned (2, 2) for 2 samples; required: (2, 1), one number for each target of data"),
+        (["model.outputs=2"], "returned (2, 2) for 2 samples; required: (2, 1), one value for each target of data"),
         (["model.last=tuple", "model.outputs=3"], "returned a tuple of (2, 3), (2, 2) for 2 samples; required: (2, 1)"),
-        (["model.inputs=5"], "does not take the samples of data MODULE:load, (2,) each"),
-        ([CLASSES, "model.outputs=1"], "returned (2, 1) for 2 samples; required: (2, 3), one number for each class"),
+        (["model.inputs=5"], "does not accept the samples of data MODULE:load, (2,) each"),
+        ([CLASSES, "model.outputs=1"], "returned (2, 1) for 2 samples; required: (2, 3), one value for each class"),
         ([CLASSES, "model.outputs=3", "model.last=more"], "returned (2, 3, 1) for 2 samples; required: (2, 3)"),
         (["data.loss=fails", "model.outputs=3"], "loss of data MODULE:load failed for outputs (2, 3) and targets (2,)"),
-        (["data.loss=float"], "the loss of data MODULE:load is a float; a tensor with one number is required"),
+        (["data.loss=float"], "the loss of data MODULE:load is a float; a scalar tensor is required"),
     ],
 )
 @ignore(TARGETS)
