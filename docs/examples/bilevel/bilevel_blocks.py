@@ -1,4 +1,4 @@
-"""Bilevel optimization that visits a few blocks a step (BSVRB).
+"""Bilevel optimization that visits a few blocks per step (BSVRB).
 
 Paper: Hu, Qiu, Guo, Zhang and Yang 2023, Blockwise Stochastic Variance-Reduced Methods for Multi-Block Bilevel
 Optimization, arXiv:2305.18730.
@@ -11,7 +11,7 @@ Subscripts are derivatives. For the drawn blocks, on one sample at the new and t
 
 Then y -= tau s and v -= tau u for all blocks, with v kept in a ball, and x -= eta z.
 
-Covers: the variant without inverse Hessians. Blocks that are not drawn step at once, and do not make up for it later.
+Covers: the variant without inverse Hessians. Blocks that are not drawn are updated immediately, not lazily.
 Our form: each node has 4 blocks and draws 2. Only x and the tracked z are sent.
 Checked against: authors' code (quanqihu/BSVRB_ICML2023).
 Run: python bilevel_blocks.py
@@ -54,7 +54,7 @@ def main():
     torch.set_default_dtype(torch.float64)
     norms = decentral.run_program(minimize, "ring", nodes=4).stack("gradient").mean(0).norm(dim=1)
     print(
-        f"With half of the blocks a step, and noise, the exact gradient falls from {norms[0]:.2f} to {norms[-1]:.2f}."
+        f"With noise and half of the blocks per step, the gradient norm falls from {norms[0]:.2f} to {norms[-1]:.2f}."
     )
 
 

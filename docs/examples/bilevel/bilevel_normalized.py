@@ -8,7 +8,7 @@ Subscripts are derivatives. y takes 3 steps in every second round only. In every
     z -= nu (g_yy z - f_y)        m <- beta m + (1 - beta) (f_x - g_xy z)        x -= eta m / |m|
 
 Covers: what the authors' code does; not the paper's first refinement of y, nor the ball around its steps.
-Our form: nodes normalize the tracked mean of m, and mix x. If each normalizes its own m, they stall.
+Our form: nodes normalize the tracked mean of m, and mix x. If each node normalizes its own m, training stalls.
 Checked against: authors' code (MingruiLiu-ML-Lab/Bilevel-Optimization-under-Unbounded-Smoothness).
 Run: python bilevel_normalized.py
 """
@@ -33,7 +33,7 @@ def compute_exact_gradient(x, A, B, c):
 
 
 async def minimize(peer, tracks=True, rounds=3000):
-    """Return the norm of the exact gradient at the end, when the rate has fallen 400-fold."""
+    """Return the norm of the exact gradient at the end, when the learning rate has fallen 400-fold."""
     (A, B, c), (x, y, z, m) = draw_problem(), torch.zeros(4, SIZE)
     for t in range(rounds):
         for _ in range(3 if t % 2 == 0 else 0):
@@ -48,9 +48,7 @@ async def minimize(peer, tracks=True, rounds=3000):
 def main():
     torch.set_default_dtype(torch.float64)
     runs = (decentral.run_program(partial(minimize, tracks=tracks), "ring", nodes=4) for tracks in (True, False))
-    print(
-        "The exact gradient ends at {:.0e} with tracking, and at {:.2f} without.".format(*(r.results[0] for r in runs))
-    )
+    print("The final gradient norm is {:.0e} with tracking, and {:.2f} without.".format(*(r.results[0] for r in runs)))
 
 
 if __name__ == "__main__":

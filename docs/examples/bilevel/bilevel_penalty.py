@@ -49,7 +49,7 @@ async def minimize(peer, sigma):
 def main():
     torch.set_default_dtype(torch.float64)
     runs = (decentral.run_program(partial(minimize, sigma=sigma), "ring", nodes=4) for sigma in (0.02, 0.01))
-    print("The exact gradient ends at {:.1e} for sigma = 0.02, {:.1e} for 0.01.".format(*(r.results[0] for r in runs)))
+    print("The final gradient norm is {:.1e} for sigma = 0.02, {:.1e} for 0.01.".format(*(r.results[0] for r in runs)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Gossip of a few parameters with changing neighbors (SPICE).
+"""Sparse parameter gossip with changing neighbors (SPICE).
 
 Paper: Cagnasso, Kopyshevskiy, Oyallon and Belilovsky 2026, SPICE: Sparse Parameter Gossip for LLM Pretraining,
 arXiv:2611.23053.
@@ -10,11 +10,11 @@ The local optimizer takes a node from x to y. Then, with e = 0 at first:
     G = x - mean of z                   for each parameter, over the node and the neighbors that selected it
     m <- mu m + G;  x <- x - eta (G + mu m)
 
-A message has the selected z, and 12 bits for the place of each. In every round the nodes stand on a new random circle,
-and the q nearest are neighbors. This file is that topology too.
+A message has the selected z, and a 12-bit index for each. In every round the nodes are placed on a new random circle,
+and each node's q nearest nodes are its neighbors. This file also defines that topology.
 
 Covers: Algorithm 1, with the settings for 8 nodes as defaults; not the deadline for late messages.
-Our form: the paper's. The last chunk is filled with zeros.
+Our form: the paper's. The last chunk is padded with zeros.
 Checked against: the paper (section 3 and appendix B).
 Run: python spice.py
 """
@@ -31,7 +31,7 @@ from decentral.interface import Algorithm, State, buffer
 
 
 def build(nodes, *, peers=4):
-    """Return the graph of all who may meet; `peers` is q."""
+    """Return the graph of all edges that can occur; `peers` is q."""
     if peers % 2 or not 0 < peers < nodes:
         raise ValueError(f"peers={peers} for nodes={nodes}; required: an even number from 2 to nodes-1")
     return nx.complete_graph(nodes)
@@ -44,7 +44,7 @@ def schedule(turn, nodes, *, peers=4):
 
 
 def pack(places):
-    """Return three bytes for each two of `places: (chunks, k)`."""
+    """Return three bytes for each pair of indices in `places: (chunks, k)`."""
     first, second = places.chunk(2, dim=1)
     return torch.stack([first % 256, second % 256, first // 256 * 16 + second // 256]).to(torch.uint8)
 
@@ -73,12 +73,13 @@ class Spice(Algorithm):
     def init(self, x, peer):
         if self.selected % 2 or not 0 < self.selected <= self.chunk <= 4096:
             raise decentral.ConfigError(
-                f"found {self.selected} selected of {self.chunk}; select an even number of a chunk of at most 4096"
+                f"found selected={self.selected}, chunk={self.chunk}; required: 0 < selected <= chunk <= 4096, "
+                "and selected even"
             )
         return SpiceState(x=x, local=self.local.bind(x, peer.layout), error=buffer(x), velocity=buffer(x))
 
     def split(self, vector):
-        """Return a copy of `vector: (d,)` with a row for each chunk."""
+        """Return a copy of `vector: (d,)` with one row per chunk."""
         return pad(vector, (0, -len(vector) % self.chunk)).view(-1, self.chunk)
 
     async def step(self, state, peer):

@@ -4,10 +4,10 @@ Paper: Kosson and Jaggi 2023, Multiplication-Free Transformer Training via Piece
 arXiv:2305.17190.
 
 For |a| = 2^e (1 + m) let L(a) = e + m. The piecewise affine product is sign(ab) L^-1(L(a) + L(b)): the sum of the two
-bit patterns of float32, less that of 1. The backward pass uses the same product with the incoming gradient.
+bit patterns of float32, minus that of 1. The backward pass uses the same product with the incoming gradient.
 
 Covers: the products of linear layers; not those of the loss and the optimizer.
-Our form: D-SGD on `one_peer_exponential`, whose weights of 1/2 are exact in this arithmetic; 1/3 is not.
+Our form: D-SGD on `one_peer_exponential`, whose weights of 1/2 are exact in this arithmetic, unlike 1/3.
 Checked against: authors' code (epfml/piecewise-affine-multiplication).
 Run: python affine_products.py
 """

@@ -4,11 +4,11 @@ Paper: Mohtashami and Jaggi 2023, Landmark Attention, arXiv:2305.16300.
 
 A query takes one softmax over the tokens of its own block and the landmarks of earlier blocks, and one within each
 earlier block. An earlier token's weight is its weight within its block times that of the block's landmark. Landmarks
-pass no value. Inference reads only the k blocks with the best landmarks.
+contribute no value vector. Inference reads only the k blocks with the best landmarks.
 
 Covers: the grouped softmax and retrieval, for one query; not positions or long texts. With one layer only, a landmark
-cannot attend to its block first, so it is the mean of the block's embeddings.
-Our form: D-SGD on a ring; each node is asked for other keys.
+cannot attend to its block first, so we use the mean of the block's embeddings.
+Our form: D-SGD on a ring; each node's queries ask for different keys.
 Checked against: authors' code (epfml/landmark-attention).
 Run: python landmarks.py
 """

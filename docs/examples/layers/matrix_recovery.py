@@ -2,10 +2,10 @@
 
 Paper: Ma and Fattahi 2023, Global Convergence of Sub-gradient Method for Robust Matrix Recovery, arXiv:2202.08788.
 
-Sub-gradient steps on the mean of |<A_k, UU'> - y_k|, at a rate that falls geometrically, from a tiny U that has more
-columns than the truth has rank.
+Sub-gradient steps on the mean of |<A_k, UU'> - y_k|, with a geometrically decaying learning rate. They start from a
+tiny U that has more columns than the rank of the true matrix.
 
-Covers: symmetric Gaussian measurements and rank 1, from a random start in place of a spectral one.
+Covers: symmetric Gaussian measurements and rank 1, from a random start instead of a spectral one.
 Our form: D-SGD on a ring. All nodes start from the same U, since UU' fixes U only up to a rotation.
 Checked against: nothing yet.
 Run: python matrix_recovery.py
@@ -46,7 +46,7 @@ def load(robust: bool) -> Data:
 
 
 def recover(robust):
-    """Return the error of UU'; the truth has norm 1."""
+    """Return the error of UU'; the true matrix has norm 1."""
     optimizer = {"lr": 0.1 if robust else 0.02, "schedule": {"name": "step", "by": 0.99, "at": [*range(1, 600)]}}
     experiment = {"nodes": NODES, "rounds": 600, "batch_size": MEASUREMENTS, "algorithm": "dsgd", "topology": "ring"}
     run = decentral.simulate(experiment, model=Factor, data={"name": load, "robust": robust}, optimizer=optimizer)
@@ -55,7 +55,7 @@ def recover(robust):
 
 
 def main():
-    print(f"With 20% outliers the error is {recover(True):.0e} by the L1 loss, and {recover(False):.1f} by squares.")
+    print(f"Error with 20% outliers: {recover(True):.0e} with the L1 loss, {recover(False):.1f} with least squares.")
 
 
 if __name__ == "__main__":

@@ -3,10 +3,11 @@
 Paper: Liu et al. 2023, Winner-Take-All Column Row Sampling, arXiv:2305.15265.
 
 A weight's gradient is sum_j g_j h_j' over the rows j of a minibatch. With p_j proportional to |h_j| |g_j|, a layer
-stores k rows: the c likeliest, whose mass is P, and k - c draws from the others, weighted by (1 - P) / ((k - c) p_j).
-c minimizes (1 - P) / (k - c). The forward pass does not know |g_j| yet, and takes the sample's last one.
+stores k rows: the c most probable ones, whose total probability is P, and k - c draws from the others, weighted by
+(1 - P) / ((k - c) p_j). c minimizes (1 - P) / (k - c). The forward pass does not know |g_j| yet, and uses its last
+value for that sample.
 
-Covers: the estimator, in linear layers; not the memory of transformers.
+Covers: the estimator, in linear layers; not the memory savings in transformers.
 Our form: D-SGD on a ring; each node has its own k and its own stored norms.
 Checked against: authors' code (zirui-ray-liu/WTACRS).
 Run: torchrun --master-port 29500 --nproc-per-node 4 sampled_backward.py
@@ -23,7 +24,7 @@ BATCH, STEPS, LEAST_NORM = 32, 400, 1e-4
 
 
 def split_rows(p, k):
-    """Return the rows that are kept for sure, and the probabilities with which the others are drawn."""
+    """Return the rows that are always kept, and the probabilities with which the others are drawn."""
     largest, rows = p.topk(k)
     mass_before = largest.cumsum(0) - largest
     kept = rows[: ((1 - mass_before) / torch.arange(k, 0, -1)).argmin()]
@@ -54,7 +55,7 @@ class SampledProduct(torch.autograd.Function):
 
 
 def train(inputs, labels, k):
-    """Return a model that has stored k rows of each minibatch; all of them for None."""
+    """Train a model that stores k rows of each minibatch, or all rows if k is None."""
     torch.manual_seed(decentral.rank())
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.3), algorithm="dsgd")

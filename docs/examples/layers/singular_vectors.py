@@ -3,10 +3,11 @@
 Paper: Ito, Yamada and Kumagai 2024, Analysis of Linear Mode Connectivity via Weight Matching, arXiv:2402.04051.
 
 With u_i, v_i and u'_j, v'_j the singular vectors of a layer in two models, their alignment is the sum over layers and
-over i, j <= k of (u_i.u'_j)(v_i.v'_j), divided by the number of vectors. Equal models have 1.
+over i, j <= k of (u_i.u'_j)(v_i.v'_j), divided by the number of vectors. Equal models have an alignment of 1.
 
-Covers: the alignment and the accuracy of the mean, before and after matching; not the straight-through search.
-Our form: nodes train alone from different starts, and each matches its neighbors' models to its own.
+Covers: the alignment and the accuracy of the averaged model, before and after matching; not the straight-through
+search.
+Our form: nodes train alone from different initializations, and each matches its neighbors' models to its own.
 Checked against: nothing yet.
 Run: python singular_vectors.py
 """
@@ -26,7 +27,7 @@ def build(width=256):
 
 
 def measure_alignment(first, second, k=None):
-    """Of two state dicts, by the k largest singular values of each matrix."""
+    """Return the alignment of two state dicts, over the k largest singular values of each matrix."""
     total = vectors = 0
     for name in (name for name in first if first[name].ndim == 2):
         (u, _, v), (other_u, _, other_v) = (torch.linalg.svd(each[name], False) for each in (first, second))
@@ -56,8 +57,9 @@ def main():
     run = decentral.run_program(compare_with_neighbors, "ring", nodes=4)
     large, every, accuracy = torch.stack([run.stack(name).mean((0, 1)) for name in ("before", "after")], 1)
     print(
-        f"Matching lifts the alignment of the ten largest from {large[0]:.2f} to {large[1]:.2f}, that of all from "
-        f"{every[0]:.2f} to {every[1]:.2f}, and the accuracy of the mean from {accuracy[0]:.0%} to {accuracy[1]:.0%}."
+        f"Matching raises the alignment of the top ten singular vectors from {large[0]:.2f} to {large[1]:.2f}, "
+        f"that of all vectors from {every[0]:.2f} to {every[1]:.2f}, "
+        f"and the averaged model's accuracy from {accuracy[0]:.0%} to {accuracy[1]:.0%}."
     )
 
 

@@ -3,11 +3,11 @@
 Paper: Lu et al. 2023, PA&DA: Jointly Sampling PAth and DAta for Consistent NAS, arXiv:2302.14772.
 
 Each step trains one random path of a shared network. After each epoch, p = tau s / sum(s) + (1 - tau) uniform, with
-tau = epoch / epochs. For operations s is the norm of their gradients, and for samples |softmax - one-hot|. As in the
-authors' code, the loss is not divided by p, so its gradient is biased.
+tau = epoch / epochs. For an operation, s is the norm of its gradients. For a sample, s is |softmax - one-hot|. As in
+the authors' code, the loss is not divided by p, so its gradient is biased.
 
 Covers: both samplers. Nine paths are too few to show that the ranking improves.
-Our form: weights gossip by D-SGD, the operations' scores are mixed once an epoch, and those of samples stay local.
+Our form: D-SGD trains the weights. Nodes gossip the operations' scores once per epoch. The samples' scores stay local.
 Checked against: authors' code (ShunLu91/PA-DA).
 Run: torchrun --master-port 29500 --nproc-per-node 4 supernet.py
 """

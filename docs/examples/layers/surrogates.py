@@ -5,10 +5,10 @@ Paper: Lavington, Vaswani, Babanezhad, Schmidt and Le Roux 2023, Target-based Su
 At the outputs z0 of a minibatch, take each sample's derivative q of the loss l once. Then take m steps on the mean of
 l(z0) + q.(z - z0) + |z - z0|^2 / (2 eta), where z are the current outputs.
 
-Covers: the surrogate, with steps of a fixed rate in place of the authors' line search.
-Our form: D-SGD with `every: m`, so that one message also serves m steps.
-Checked against: authors' code (WilderLavington/Target-Based-Surrogates-For-Stochastic-Optimization),
-which scales the terms otherwise.
+Covers: the surrogate, with a fixed learning rate instead of the authors' line search.
+Our form: D-SGD with `every: m`, so that nodes also communicate only once per m steps.
+Checked against: authors' code (WilderLavington/Target-Based-Surrogates-For-Stochastic-Optimization), which scales the
+terms differently.
 Run: torchrun --master-port 29500 --nproc-per-node 4 surrogates.py
 """
 
@@ -23,7 +23,7 @@ import decentral
 
 
 def build_surrogate(outputs, labels, eta=2.0):
-    """Return the surrogate of cross-entropy at these outputs, as a function of later ones."""
+    """Return the surrogate of cross-entropy at these outputs, as a function of later outputs."""
     start = outputs.detach().requires_grad_()
     loss = cross_entropy(start, labels, reduction="sum")
     (slopes,) = torch.autograd.grad(loss, start)

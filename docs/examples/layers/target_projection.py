@@ -6,7 +6,8 @@ Hidden layer l minimizes |h_l - P_l y|^2, where y is the one-hot label and P_l i
 detached. The last layer minimizes the task's loss.
 
 Covers: linear layers; not convolutions or recurrent networks.
-Our form: each layer is wrapped by itself and trained in its turn, so that only one is sent at a time. P_l is common.
+Our form: each layer is wrapped and trained separately, one after the other, so that only one layer is sent at a time.
+All nodes use the same P_l.
 Checked against: nothing yet; it follows a summary of the paper.
 Run: torchrun --master-port 29500 --nproc-per-node 4 target_projection.py
 """
@@ -24,7 +25,7 @@ def build():
 
 
 def fit(part, inputs, targets, loss, steps):
-    """Train a part of the model by D-SGD, and replace it by the mean of all nodes."""
+    """Train a part of the model with D-SGD, and replace it with its mean over all nodes."""
     part, optimizer = decentral.wrap(part, torch.optim.Adam(part.parameters(), lr=0.01), algorithm="dsgd")
     for batch in torch.randint(len(inputs), (steps, 32), generator=torch.Generator().manual_seed(decentral.rank())):
         optimizer.zero_grad()

@@ -1,14 +1,15 @@
-"""Online learning that expects the last gradient again.
+"""Optimistic online learning, which predicts that the last gradient repeats.
 
 Paper: Chen, Zhang, Tu, Zhao and Zhang 2024, Optimistic Online Mirror Descent for Bridging Stochastic and Adversarial
 Online Convex Optimization, arXiv:2302.04552.
 
-Play x = proj(h - eta g_old), observe the gradient g at x, and set h <- proj(h - eta g). The rate eta is proportional to
-1 / sqrt(100 + V), where V sums |g - g_old|^2. So regret is bounded by noise and drift; under drift it
-falls below 0, since it is against a fixed point.
+Play x = proj(h - eta g_old), observe the gradient g at x, and set h <- proj(h - eta g). The learning rate eta is
+proportional to 1 / sqrt(100 + V), where V sums |g - g_old|^2. So regret is bounded by noise and drift. Under drift it
+falls below 0, because it is measured against a fixed point.
 
 Covers: convex losses on the unit ball; not strong convexity or dynamic regret.
-Our form: nodes mix h and V, and track the mean gradient. Without tracking regret grows linearly, as eta does not fall.
+Our form: nodes mix h and V, and track the mean gradient. Without tracking regret grows linearly, because eta does not
+decay.
 Checked against: nothing yet.
 Run: python optimistic.py
 """
@@ -42,7 +43,7 @@ async def play(peer, rounds, tracks=True, noise=0.0, drift=0.0):
 
 
 def measure_regret(rounds, **options):
-    """Return, for each round, the nodes' mean regret on the loss of all, against the best fixed point up to then."""
+    """Return, for each round, the nodes' mean regret on the global loss, against the best fixed point so far."""
     run = decentral.run_program(partial(play, rounds=rounds, **options), "ring", nodes=4)
     x, c, t = run.stack("x"), run.stack("c").mean(0), torch.arange(1, rounds + 1)
     best = project(c.cumsum(0) / t[:, None])

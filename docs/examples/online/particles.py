@@ -6,7 +6,8 @@ v is the mean of all particles with the weights softmax(-alpha f). Each particle
 -dt (x - v) + sigma sqrt(dt) |x - v| xi, by coordinate, where xi is standard normal.
 
 Covers: consensus-based optimization with anisotropic noise; not its analysis as a relaxed gradient descent.
-Our form: a node sends the v of its own particles and l = logsumexp(-alpha f), and weighs by softmax(log w_ij + l_j).
+Our form: a node sends the v of its own particles and l = logsumexp(-alpha f), and weights the v that it knows by
+softmax(log w_ij + l_j).
 Checked against: authors' code (KonstantinRiedl/CBOGlobalConvergenceAnalysis).
 Run: python particles.py
 """
@@ -43,7 +44,7 @@ async def minimize(peer):
 def main():
     torch.set_default_dtype(torch.float64)
     distances = (torch.stack(decentral.run_program(minimize, "ring", nodes=8).results) - 1).norm(dim=1)
-    print(f"All 8 nodes end within {distances.max():.3f} of the global minimum; the next local one is 1 away.")
+    print(f"All 8 nodes end within {distances.max():.3f} of the global minimum; the nearest local one is 1 away.")
 
 
 if __name__ == "__main__":

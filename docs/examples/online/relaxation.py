@@ -1,14 +1,14 @@
-"""A linear solver that learns its relaxation from system to system.
+"""A linear solver that learns its relaxation parameter over a sequence of systems.
 
 Paper: Khodak, Chow, Balcan and Talwalkar 2024, Learning to Relax, arXiv:2310.02246.
 
 Successive over-relaxation is x <- x + (D / omega + L)^-1 (b - A x), with D the diagonal of A and L the part below it.
 For system t, the bandit Tsallis-INF draws omega from a grid with p_a = t / (K_a / scale - z)^2, where z makes the sum
-1. The drawn K_a grows by cost / p_a; the cost is the number of sweeps less one, and scale is its mean so far.
+1. The drawn K_a grows by cost / p_a; the cost is the number of sweeps minus one, and scale is its mean so far.
 
-Covers: the bandit without context, for one matrix and changing right sides.
-Our form: A is the ring's Laplacian plus 0.05 I, with one unknown a node; even and odd nodes take turns. All draw the
-same omega, and gather their residuals every 20 sweeps, so that they stop together.
+Covers: the bandit without context, for one matrix and changing right-hand sides.
+Our form: A is the ring's Laplacian plus 0.05 I, with one unknown per node; even and odd nodes take turns. All nodes
+draw the same omega, and gather their residuals every 20 sweeps, so that they stop together.
 Checked against: authors' code (mkhodak/learning-to-relax).
 Run: python relaxation.py
 """
@@ -32,7 +32,7 @@ async def sweep(peer, x, b, omega):
 
 
 async def count_sweeps(peer, b, omega):
-    """Solve a system; return the sweeps after which its residual had shrunk to the tolerance."""
+    """Solve a system; return the number of sweeps until its residual is within the tolerance."""
     x, norms = torch.zeros(()), torch.zeros(0)
     while not (norms < TOLERANCE * norms[:1]).any():
         residuals = torch.zeros(BETWEEN_CHECKS)
@@ -49,7 +49,7 @@ def compute_probabilities(losses, t):
 
 
 async def learn(peer):
-    """Return the sweeps of each system, and those that each omega takes for one more."""
+    """Return the number of sweeps for each system, and the number for each omega on one more system."""
     common, losses, costs = peer.generator("omega", common=True), torch.zeros(len(GRID)), []
     for t in range(1, SYSTEMS + 1):
         p = compute_probabilities(losses * len(costs) / (sum(costs) or 1), t)

@@ -2,10 +2,10 @@
 
 Paper: Liu and Zhou 2024, Revisiting the Last-Iterate Convergence of Stochastic Gradient Methods, arXiv:2312.08531.
 
-On convex Lipschitz losses the error after T steps is of order log(T) / sqrt(T), even on unbounded domains. A rate that
-falls linearly, here 4 (1 - t / T) / sqrt(T), removes the logarithm.
+On convex Lipschitz losses the error after T steps is of order log(T) / sqrt(T), even on unbounded domains. A learning
+rate that decays linearly, here 4 (1 - t / T) / sqrt(T), removes the logarithm.
 
-Covers: the rate in expectation, on losses |x - c_i| with noisy gradients, in 200 independent coordinates.
+Covers: the convergence rate in expectation, on losses |x - c_i| with noisy gradients, in 200 independent coordinates.
 Our form: D-SGD; the error is that of the mean of the nodes' last iterates.
 Checked against: nothing yet.
 Run: python last_iterate.py
@@ -29,7 +29,7 @@ async def descend(peer, steps, mixes):
 
 
 def measure_scaled_error(graph, steps):
-    """Return sqrt(T) times the error; without a graph nodes are alone."""
+    """Return sqrt(T) times the error. Without a graph, nodes train alone."""
     run = decentral.run_program(partial(descend, steps=steps, mixes=bool(graph)), graph or "ring", nodes=len(CENTERS))
     centers = torch.tensor(CENTERS)[:, None]
     return steps**0.5 * ((torch.stack(run.results).mean(0) - centers).abs().mean() - centers.abs().mean())

@@ -1,10 +1,11 @@
-"""Two small groups of samples whose losses rise and fall in turns.
+"""Two small groups of samples whose losses oscillate in opposite phase.
 
 Paper: Rosenfeld and Risteski 2024, Outliers with Opposing Signals Have an Outsized Effect on Neural Network
 Optimization, arXiv:2311.04163.
 
 Two groups share one large feature s and have opposite targets. A step multiplies the difference of their losses by
-1 - eta h, where h is the curvature along s. As the network fits the other samples h grows, until the factor passes -1.
+1 - eta h, where h is the curvature along s. As the network fits the other samples, h grows until the factor falls
+below -1.
 
 Covers: sharpening and alternation, in a two-layer linear network with full batches; not real images.
 Our form: D-SGD with both groups on one node, or on opposite nodes of a ring.
@@ -47,7 +48,7 @@ async def train(peer, places, mixes):
 
 
 def measure_losses(graph, places):
-    """Return both groups' losses at the averaged model, `(steps, 2)`; without a graph nodes are alone."""
+    """Return both groups' losses at the averaged model, `(steps, 2)`. Without a graph, nodes train alone."""
     run = decentral.run_program(partial(train, places=places, mixes=bool(graph)), graph or "ring", nodes=NODES)
     return (predict(run.stack("x").mean(0), SIGNAL * torch.eye(FEATURES + 1)[:1]) - torch.tensor([1, -1])).square() / 2
 
@@ -65,7 +66,7 @@ def main():
         for name, graph in {"alone": None, "ring": "ring", "all-reduce": "complete"}.items():
             losses = measure_losses(graph, nodes)
             turns[name, place] = count_turns(losses)
-            print(f"{name:12}{place:16}{turns[name, place]:4} turns")
+            print(f"{name:12}{place:16}{turns[name, place]:4} crossings")
             if name == "ring":
                 axes.semilogy(losses, linewidth=0.7, label=["target +1", "target -1"])
                 axes.set(title=f"ring, groups on {place}", xlabel="step", ylim=(0.01, 200))

@@ -2,8 +2,9 @@
 
 Paper: Ge, Tang, Fan and Jin 2024, On the Provable Advantage of Unsupervised Pretraining, arXiv:2303.01566.
 
-Fit a latent model to many unlabeled samples by likelihood, and then a small head to few labeled ones: labels pay only
-for the head. Here x = B z + noise and y = beta.z + noise, so the likeliest model spans the top eigenvectors of E xx'.
+Fit a latent model to many unlabeled samples by maximum likelihood, and then a small head to a few labeled ones. Only
+the head needs labels. Here x = B z + noise and y = beta.z + noise, so the maximum-likelihood model spans the top
+eigenvectors of E xx'.
 
 Covers: the factor model; not mixtures or contrastive learning.
 Our form: nodes agree on the covariance, and then on the normal equations of the head.
@@ -25,7 +26,7 @@ def draw_samples(B, beta, count):
 
 
 async def fit(unlabeled, x, y, average):
-    """Return the linear predictors: with pretraining, by least squares, and by each ridge."""
+    """Return the linear predictors: with pretraining, by least squares, and by ridge regression with each penalty."""
     basis = torch.linalg.eigh(await average(unlabeled.T @ unlabeled / UNLABELED)).eigenvectors[:, -FACTORS:]
     basis = basis * basis.sum(0).sign()  # all nodes need the same signs
     features = x @ basis
@@ -36,7 +37,7 @@ async def fit(unlabeled, x, y, average):
 
 
 async def measure_risks(peer):
-    """Return the excess risks with pretraining, by least squares and by the best ridge, for each way to average."""
+    """Return the excess risks with pretraining, by least squares and by tuned ridge, alone and with averaging."""
 
     async def keep(value):
         return value
@@ -58,7 +59,7 @@ def main():
     print(f"{'excess risk':12}pretrained  least squares  best ridge")
     for name, risks in {"alone": ring["alone"], "ring": ring["agreed"], "all-reduce": complete["agreed"]}.items():
         print(f"{name:12}{risks[0]:10.3f}{risks[1]:15.3f}{risks[2]:12.3f}")
-    result = "Excess risk with 40 labels: {:.3f} after pretraining, {:.2f} by least squares, {:.3f} by the best ridge."
+    result = "Excess risk with 40 labels: {:.3f} after pretraining, {:.2f} by least squares, {:.3f} by tuned ridge."
     print(result.format(*ring["agreed"]))
 
 

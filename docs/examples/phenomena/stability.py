@@ -1,4 +1,4 @@
-"""The largest rate at which SGD stays at a minimum.
+"""The largest learning rate at which SGD stays at a minimum.
 
 Paper: Wu and Su 2023, The Implicit Regularization of Dynamical Stability in SGD, arXiv:2305.17490.
 
@@ -7,7 +7,7 @@ least squares with the inputs sqrt(d) e_k, H = I, and the second moments between
 
     C <- W ((1 - eta)^2 C + eta^2 (d - 1) diag C) W'
 
-Covers: the condition of stability; not its bounds on generalization. Single runs can converge at larger rates.
+Covers: the condition of stability; not its bounds on generalization. Single runs can converge at larger learning rates.
 Our form: the map above, checked by running D-SGD.
 Checked against: nothing yet.
 Run: python stability.py
@@ -39,7 +39,7 @@ def build_map(W, rate):
 
 
 def measure(graph):
-    """Return the largest stable rate, and the second moment by the map and as measured; without a graph, alone."""
+    """Return the largest stable learning rate, and the predicted and measured second moments. None means no gossip."""
     run = decentral.run_program(partial(descend, mixes=bool(graph)), graph or "ring", nodes=NODES)
     W, measured = map(torch.stack, zip(*run.results, strict=True))
     largest = brentq(lambda rate: abs(eigvals(build_map(W, rate).numpy())).max() - 1, 1e-3, 2)
@@ -49,11 +49,11 @@ def measure(graph):
 def main():
     torch.set_default_dtype(torch.float64)
     rows = {"alone": measure(None), "ring": measure("ring"), "all-reduce": measure("complete")}
-    print(f"{'':12} largest rate   second moment after {STEPS} steps at rate {RATE}: by the map, measured")
+    print(f"{'':12}   largest lr   second moment after {STEPS} steps at lr {RATE}: predicted, measured")
     for name, (largest, predicted, measured) in rows.items():
         print(f"{name:12} {largest:12.3f}   {predicted:.3f}, {measured:.3f}")
     rates = (row[0] for row in rows.values())
-    print("The largest stable rate is {:.3f} alone, {:.3f} on a ring of 8, {:.3f} with all-reduce.".format(*rates))
+    print("Largest stable learning rate: {:.3f} alone, {:.3f} on a ring of 8, {:.3f} with all-reduce.".format(*rates))
 
 
 if __name__ == "__main__":

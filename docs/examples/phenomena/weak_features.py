@@ -1,9 +1,10 @@
-"""A large rate oscillates, and so learns a weak feature.
+"""With a large learning rate, SGD oscillates and so learns a weak feature.
 
 Paper: Lu, Wu, Yang and Zou 2024, Benign Oscillation of SGD with Large Learning Rates, arXiv:2310.17074.
 
-The output is f = relu(2 a)^2 + relu(0.4 b)^2, and the loss (f - 1)^2 / 4. At a small rate the strong feature a fits the
-data, and learning stops. Above the rate 0.25 the output oscillates, its errors do not cancel, and b keeps growing.
+The output is f = relu(2 a)^2 + relu(0.4 b)^2, and the loss (f - 1)^2 / 4. At a small learning rate, the strong feature
+a fits the data, and learning stops. Above a learning rate of 0.25, the output oscillates, its errors do not cancel, and
+b keeps growing.
 
 Covers: the mechanism, on one sample; not the bounds on the test error.
 Our form: D-SGD, with equal nodes and with a strong feature whose size differs by node.
@@ -22,7 +23,7 @@ STRONG = {"equal": (2.0, 2.0, 2.0, 2.0), "unequal": (1.8, 2.2, 1.9, 2.1)}
 
 
 async def descend(peer, strong, mixes):
-    """Return the weak term at the end, for each rate."""
+    """Return the weak term at the end, for each learning rate."""
     sizes, x = torch.tensor([strong[peer.node], WEAK]), torch.full((len(RATES), 2), 0.025)
     for _ in range(STEPS):
         active = (sizes * x).relu()
@@ -32,21 +33,21 @@ async def descend(peer, strong, mixes):
 
 
 def measure_weak_term(graph, strong):
-    """Without a graph nodes are alone."""
+    """Return the nodes' mean weak term for each learning rate. Without a graph, nodes train alone."""
     run = decentral.run_program(partial(descend, strong=strong, mixes=bool(graph)), graph or "ring", nodes=4)
     return torch.stack(run.results).mean(0)
 
 
 def main():
     torch.set_default_dtype(torch.float64)
-    print(f"{'weak term at the rate':22}", *(f"{rate:7}" for rate in RATES))
+    print(f"{'weak term at lr':22}", *(f"{rate:7}" for rate in RATES))
     terms = {}
     for kind, strong in STRONG.items():
         for name, graph in {"alone": None, "ring": "ring", "all-reduce": "complete"}.items():
             terms[kind, name] = measure_weak_term(graph, strong)
             print(f"{kind:10}{name:12}", *(f"{term:7.1e}" for term in terms[kind, name]))
     (small, large), (_, unequal) = terms["equal", "ring"], terms["unequal", "ring"]
-    print(f"The weak term ends at {small:.0e} for rate 0.02, at {large:.2f} for 0.3; with unequal nodes {unequal:.2f}.")
+    print(f"Weak term: {small:.0e} at learning rate 0.02, {large:.2f} at 0.3, {unequal:.2f} with unequal nodes.")
 
 
 if __name__ == "__main__":

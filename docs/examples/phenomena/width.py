@@ -7,7 +7,8 @@ The useful batch size grows with the gradients' diversity, the mean of |g|^2 ove
 equal number of parameters, wide networks have more of it than deep ones.
 
 Covers: linear networks with a random teacher of the same shape.
-Our form: D-SGD with one sample a node, at the best of several rates. All-reduce is one node with the batch of all.
+Our form: D-SGD with one sample per node, at the best of several learning rates. All-reduce is simulated by one node
+with the global batch.
 Checked against: nothing yet.
 Run: python width.py
 """
@@ -32,7 +33,7 @@ def compute_loss(network, inputs, teacher):
 
 
 def measure_diversity(shape):
-    """Return the median over 30 initial models."""
+    """Return the median gradient diversity over 30 initial models."""
     ratios = []
     for _ in range(30):
         inputs, teacher = torch.randn(500, 1, shape[0]), reduce(torch.matmul, draw_network(shape))
@@ -43,7 +44,7 @@ def measure_diversity(shape):
 
 
 async def descend(peer, shape, batch):
-    """Train one network for each rate, and record its error as a linear map."""
+    """Train one network for each learning rate, and record its error as a linear map."""
     common, rates = peer.generator("networks", common=True), torch.tensor(RATES)[:, None, None]
     teacher = reduce(torch.matmul, draw_network(shape, common))
     network = [layer.repeat(len(RATES), 1, 1) for layer in draw_network(shape, common)]
@@ -55,7 +56,7 @@ async def descend(peer, shape, batch):
 
 
 def count_rounds(shape, nodes, batch):
-    """Count the rounds until the nodes' mean error has fallen to a hundredth, at the best rate."""
+    """Count the rounds until the nodes' mean error has fallen to a hundredth, at the best learning rate."""
     errors = (
         decentral.run_program(partial(descend, shape=shape, batch=batch), "ring", nodes=nodes).stack("error").mean(0)
     )

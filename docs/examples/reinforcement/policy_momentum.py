@@ -7,10 +7,10 @@ With D = x - x_old and g the sampled policy gradient, x moves by gamma d / |d|, 
     IGT:    d <- (1 - eta) d + eta g(x + D (1 - eta) / eta)        eta = (2 / (t + 2))^0.8
     HARPG:  d <- (1 - eta) (d + B D) + eta g(x)                    eta = 2 / (t + 2)
 
-B D samples the product of the Hessian with D, on other paths, at a uniform point between x_old and x.
+B D estimates the Hessian times D, on separate trajectories, at a uniformly random point between x_old and x.
 
-Covers: IGT and the normalized HARPG, with 16 paths a step in place of one.
-Our form: nodes have different goals, normalize the tracked mean of d, and mix x. D includes the move by mixing.
+Covers: IGT and the normalized HARPG, with 16 trajectories per step instead of one.
+Our form: nodes have different goals, normalize the tracked mean of d, and mix x. D includes the change from gossip.
 Checked against: nothing yet; IGT follows a summary of the paper.
 Run: python policy_momentum.py
 """
@@ -26,7 +26,7 @@ PATHS, MOVES, NOISE, STEPS = 16, 10, 0.5, 300
 
 
 def run_policy(x, goal, paths):
-    """Steer points by a Gaussian linear policy `x: (3, 2)`; return each path's reward and log-probability."""
+    """Steer points by a Gaussian linear policy `x: (3, 2)`; return each trajectory's reward and log-probability."""
     points, rewards, log_probabilities = torch.zeros(paths, 2), 0, 0
     for _ in range(MOVES):
         mean = points @ x[:2] + x[2]
@@ -38,7 +38,7 @@ def run_policy(x, goal, paths):
 
 
 def sample_objective(x, goal):
-    """Its derivatives estimate those of the mean reward; those of the second order need the ratio, which is 1."""
+    """Return a surrogate of the mean reward. The likelihood ratio is 1, but second derivatives need it."""
     rewards, log_probabilities = run_policy(x, goal, PATHS)
     advantages = (rewards - rewards.mean()) * PATHS / (PATHS - 1)
     return ((log_probabilities - log_probabilities.detach()).exp() * advantages).mean()
@@ -55,7 +55,7 @@ def update_harpg(objective, d, x, D, t):
 
 
 async def train(peer, update):
-    """Return the mean reward of all nodes before and after."""
+    """Return the mean reward of all nodes before and after training."""
     goal, (x, d, D) = torch.tensor([2.0, -1.0]) + 0.3 * torch.randn(2), torch.zeros(3, 3, 2)
     first = run_policy(x, goal, 1000)[0].mean()
     for t in range(STEPS):
@@ -70,7 +70,7 @@ def main():
     torch.set_default_dtype(torch.float64)
     runs = (decentral.run_program(partial(train, update=rule), "ring", nodes=4) for rule in (update_igt, update_harpg))
     (first, igt), (_, harpg) = (run.results[0] for run in runs)
-    print(f"In {STEPS} steps the mean reward rises from {first:.2f} to {igt:.2f} by IGT, and to {harpg:.2f} by HARPG.")
+    print(f"In {STEPS} steps the mean reward rises from {first:.2f} to {igt:.2f} with IGT, and {harpg:.2f} with HARPG.")
 
 
 if __name__ == "__main__":

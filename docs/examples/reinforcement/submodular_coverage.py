@@ -3,11 +3,12 @@
 Paper: Prajapat, Mutny, Zeilinger and Krause 2024, Submodular Reinforcement Learning, arXiv:2307.13372.
 
 The return F is a function of the set of visited states; here it counts them. The gradient of each action's
-log-probability is weighted by F(whole path) - F(path before the action), less a baseline.
+log-probability is weighted by F(whole path) - F(path before the action), minus a baseline.
 
 Covers: the estimator, with a table of logits by time and cell; not policies that see their history.
-Our form: D-SGD on a ring; each node starts in another corner of a grid.
-Checked against: nothing yet. The weights in `main.py` of manish-pra/non-additive-RL differ, and give another gradient.
+Our form: D-SGD on a ring; each node starts in a different corner of a grid.
+Checked against: nothing yet. The weights in `main.py` of manish-pra/non-additive-RL differ, and give a different
+gradient.
 Run: torchrun --master-port 29500 --nproc-per-node 4 submodular_coverage.py
 """
 
@@ -36,7 +37,7 @@ def draw_paths(logits, start):
 
 
 def count_visited(cells):
-    """Return F of each beginning of each path."""
+    """Return F of each prefix of each path."""
     return one_hot(cells).cummax(1).values.sum(2).to(torch.get_default_dtype())
 
 

@@ -1,4 +1,4 @@
-"""Cubic Newton steps on a cheap function that resembles the loss.
+"""Cubic Newton steps on a cheap approximation of the loss.
 
 Paper: Chayti, Doikov and Jaggi 2023, Unified Convergence Theory of Cubic Newton Methods, arXiv:2302.11962.
 
@@ -23,7 +23,7 @@ SIZE, SAMPLES, RIDGE, LOCAL_STEPS, M = 10, 100, 0.01, 5, 0.1
 
 
 def draw_loss(peer):
-    """Return this node's loss of logistic regression."""
+    """Return this node's logistic regression loss."""
     truth, inputs = torch.randn(SIZE, generator=peer.generator("truth", common=True)), torch.randn(SAMPLES, SIZE)
     signed = inputs * (inputs @ truth + torch.randn(SAMPLES)).sign()[:, None]
     return lambda x: softplus(-signed @ x).mean() + RIDGE * x.dot(x) / 2
@@ -62,7 +62,7 @@ async def minimize(peer):
 def main():
     torch.set_default_dtype(torch.float64)
     norms = decentral.run_program(minimize, "ring", nodes=4).records[0]["gradient"]
-    print(f"The gradient's norm from snapshot to snapshot: {', '.join(f'{norm:.0e}' for norm in norms)}.")
+    print(f"Gradient norm at each snapshot: {', '.join(f'{norm:.0e}' for norm in norms)}.")
 
 
 if __name__ == "__main__":

@@ -12,7 +12,8 @@ Minimize |F u - y|^2 / 2 + beta sum_b |u_b| subject to G u >= 0:
 Each block of v is a hidden unit, with the output weight +1 or -1.
 
 Covers: sampled masks and the squared loss; not adversarial training.
-Our form: the rows of X, s and nu stay at their nodes. Nodes agree on sums over rows: a matrix once, a vector a step.
+Our form: the rows of X, s and nu stay at their nodes. Nodes agree on sums over rows: a matrix once, and a vector per
+step.
 Checked against: authors' code (Bai-YT/Convex-NN-Training) for the program and the network; nothing yet for ADMM.
 Run: python convex_relu.py
 """
@@ -31,7 +32,7 @@ def predict(v, inputs):
 
 
 async def fit(peer, steps=STEPS):
-    """Return, at this node's points of XOR, the outputs of the network, those of the program, and the targets."""
+    """Return, at this node's XOR points, the outputs of the network, those of the program, and the targets."""
     X = torch.cat([torch.randn(POINTS, 2), torch.ones(POINTS, 1)], 1)
     y = (X[:, 0] * X[:, 1]).sign()
     masks = X @ torch.randn(3, MASKS, generator=peer.generator("masks", common=True)) >= 0
@@ -52,7 +53,7 @@ def main():
     torch.set_default_dtype(torch.float64)
     network, program, targets = torch.cat(decentral.run_program(fit, "ring", nodes=4).results, 1)
     right, gap = (network.sign() == targets).sum(), (network - program).abs().max()
-    print(f"The network gets {right} of {len(targets)} points of XOR right, and equals the program to {gap:.3f}.")
+    print(f"The network gets {right} of {len(targets)} XOR points right, and matches the program within {gap:.3f}.")
 
 
 if __name__ == "__main__":

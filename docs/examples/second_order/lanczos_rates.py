@@ -2,13 +2,13 @@
 
 Paper: Granziol, Zohren and Roberts 2022, Learning Rates as a Function of Batch Size, arXiv:2006.09092.
 
-Lanczos iteration finds the Hessian's largest and smallest eigenvalues, L and mu, from products with vectors. Polyak's
+Lanczos iteration finds the Hessian's largest and smallest eigenvalues, L and mu, from Hessian-vector products. Polyak's
 heavy ball then takes
 
-    rate = (2 / (sqrt(L) + sqrt(mu)))^2        momentum = ((sqrt(L) - sqrt(mu)) / (sqrt(L) + sqrt(mu)))^2
+    lr = (2 / (sqrt(L) + sqrt(mu)))^2        momentum = ((sqrt(L) - sqrt(mu)) / (sqrt(L) + sqrt(mu)))^2
 
 Covers: both rules, on full batches of least squares. The scaling with the batch size is the key `batch_scaling`.
-Our form: nodes agree on each product with the Hessian, and on each gradient.
+Our form: nodes agree on each Hessian-vector product, and on each gradient.
 Checked against: nothing yet.
 Run: python lanczos_rates.py
 """
@@ -45,7 +45,7 @@ def choose_rate_and_momentum(smallest, largest):
 
 
 async def compare(peer):
-    """Return rate, momentum and the last gradient's norm: for the heavy ball, then for plain descent."""
+    """Return the learning rate, momentum and final gradient norm for the heavy ball, then for plain descent."""
     loss, results = draw_loss(), []
     extremes = await find_extremes(peer, loss, torch.zeros(SIZE))
     plain = [(share * 2 / extremes.sum(), 0.0) for share in (1, 0.97, 0.9)]
@@ -63,8 +63,9 @@ def main():
     torch.set_default_dtype(torch.float64)
     (rate, momentum, norm), *plain = decentral.run_program(compare, "ring", nodes=4).results[0]
     print(
-        f"Rate {rate:.2f} and momentum {momentum:.2f} leave a gradient of {norm:.0e} after {STEPS} steps; "
-        f"the best of three rates without momentum leaves {min(last for *_, last in plain):.0e}."
+        f"Learning rate {rate:.2f} and momentum {momentum:.2f} reach a gradient norm of {norm:.0e} "
+        f"after {STEPS} steps; the best of three learning rates without momentum "
+        f"reaches {min(last for *_, last in plain):.0e}."
     )
 
 

@@ -7,8 +7,8 @@ backtracking. Their matrix is [[diag(P 1), S], [S', diag(P'1)]], where S has onl
 of rank one along (1, -1), which does not change P. The gradient is exact.
 
 Covers: the two stages; the Newton system is solved densely.
-Our form: nodes own rows, and keep 4 entries of each in place of a global threshold, so that messages have one shape.
-They gather these and the column sums, so that all decide alike.
+Our form: each node holds some rows. It keeps 4 entries per row instead of using a global threshold, so that messages
+have a fixed shape. Nodes gather these entries and the column sums, so that all make the same decisions.
 Checked against: nothing yet; it follows a summary of the paper.
 Run: python transport_plan.py
 """
@@ -63,7 +63,7 @@ def main():
     torch.set_default_dtype(torch.float64)
     runs = (decentral.run_program(partial(solve, sinkhorn_steps=steps), "ring", nodes=4) for steps in (20, 10_000))
     newton, sinkhorn = (run.results[0][0] for run in runs)
-    print(f"Marginals to 1e-9 take 20 Sinkhorn and {newton - 20} Newton steps, or {sinkhorn} of Sinkhorn alone.")
+    print(f"Marginals within 1e-9 take 20 Sinkhorn and {newton - 20} Newton steps, or {sinkhorn} Sinkhorn steps alone.")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The examples as wholes: their form, their page, and what they print."""
+"""End-to-end tests of the examples: their headers, their page, and what they print."""
 
 import ast
 import re

@@ -73,7 +73,7 @@ def test_spice(example: Any) -> None:
 
 
 def test_sampled_backward(example: Any) -> None:
-    """Over all draws the estimate has the exact mean, and less variance than if no row is kept for sure."""
+    """Over all draws the estimate has the exact mean, and less variance than if all rows are sampled."""
     h, g = torch.randn(6, 4) * torch.logspace(1, -1, 6)[:, None], torch.randn(6, 3)
     p = h.norm(dim=1) * g.norm(dim=1)
     variances = []
@@ -165,7 +165,7 @@ def test_singular_vectors(example: Any) -> None:
 
 
 def test_lazy_newton(example: Any) -> None:
-    """The step is stationary for the cubic model, and old Hessians do."""
+    """The step is a stationary point of the cubic model, and stale Hessians suffice."""
     g, H = torch.randn(6), torch.randn(6, 20).cov()
     s = example.solve_cubic(g, *torch.linalg.eigh(H), M=3)
     assert (g + H @ s + 3 * s.norm() * s / 2).norm() < 1e-10
@@ -208,7 +208,7 @@ def test_transport_plan(example: Any) -> None:
 
 
 def test_lanczos_rates(example: Any) -> None:
-    """The extremes are those of the mean Hessian, and the heavy ball contracts by the root of its momentum."""
+    """Lanczos finds the mean Hessian's extreme eigenvalues, and the heavy ball contracts by sqrt(momentum)."""
 
     async def program(peer: decentral.ProgramPeer) -> Any:
         loss, x = example.draw_loss(), torch.zeros(20)
@@ -251,7 +251,7 @@ def test_bilevel_blocks(example: Any) -> None:
 
 
 def test_bilevel_penalty(example: Any) -> None:
-    """With exact inner solutions, half of sigma has half of the error."""
+    """With exact inner solutions, halving sigma halves the error."""
     (A, B, c), x = example.draw_problem(), torch.randn(5)
     exact = torch.autograd.functional.jacobian(lambda x: (B @ x / A - c).square().sum() / 2 + 0.05 * x.dot(x), x)
     assert_close(example.compute_exact_gradient(x, A, B, c), exact)
