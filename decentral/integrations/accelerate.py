@@ -33,21 +33,25 @@ from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
 def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
-    """Make `accelerator.prepare` use `decentral.wrap` in place of DDP; call this before it, on every rank.
+    """Make `accelerator.prepare` use `decentral.wrap` in place of DDP.
 
-    `save_model`, `get_state_dict` and `save_state` then have the merged model; on the main process alone, that
-    node's own. `save_state` and `load_state` also have each node's own state, and `log` adds `decentral.stats`. Ranks
-    agree on a loader's shuffles when they prepare it, and not at the start of each epoch.
+    Call it on every rank, before `prepare`. It changes these calls of the accelerator:
+
+    - `save_model`, `get_state_dict` and `save_state` use the averaged model. If only the main process calls them, they
+      use that node's own model.
+    - `save_state` and `load_state` also save and load each node's own state.
+    - `log` adds `decentral.stats`.
+    - Ranks agree on a loader's shuffles when they prepare it, instead of at the start of each epoch.
 
     Args:
-        accelerator: before it has prepared a model.
-        ranks_per_node: as for `decentral.init`. A node's ranks average their gradients as DDP does, or hold shards if
+        accelerator: an `Accelerator` that has not prepared a model yet.
+        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does, or hold shards if
             the accelerator has an `fsdp_plugin`.
-        arguments: of `decentral.wrap`, such as algorithm and topology.
+        arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Raises:
-        ConfigError: the accelerator does not know the job's other ranks, has settings with which its ranks depend on
-            each other, or the job has `survive`.
+        ConfigError: if the accelerator does not see the job's other ranks, its settings make the ranks depend on each
+            other, or the job uses `survive`.
 
     Example:
         >>> from accelerate import Accelerator
@@ -61,7 +65,9 @@ def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = 
             "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
         )
     if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "MEGATRON_LM"):
-        raise ConfigError(f"found an accelerator with {kind}, which divides one model over all ranks; leave that out")
+        raise ConfigError(
+            f"found an accelerator with {kind}, which shards one model over all ranks; remove that setting"
+        )
     if accelerator.num_processes == 1 and (ranks := job.get_session().world.job.size) > 1:
         raise ConfigError(
             f"found an accelerator of one process in a job of {ranks} ranks, which would all get the same "
@@ -83,7 +89,9 @@ class _Gossip:
         self._is_saving_alone = False
         wrap_method(accelerator, "prepare", self._prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
-        guard_prepared_models(accelerator, "give accelerator.prepare its optimizer too, and step the one it returns")
+        guard_prepared_models(
+            accelerator, "pass its optimizer to accelerator.prepare too, and step the optimizer that it returns"
+        )
         wrap_method(accelerator, "prepare_optimizer", self._prepare_optimizer)
         wrap_method(accelerator, "prepare_data_loader", self._prepare_loader)
         for loader in list_prepared_loaders(accelerator):
@@ -118,7 +126,9 @@ class _Gossip:
         """Wrap an optimizer together with the models that have its parameters; return the wrapped optimizer."""
         owners = find_owners(optimizer, models)
         if not owners:
-            raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
+            raise ConfigError(
+                "found an optimizer whose model is not prepared; pass both to accelerator.prepare together"
+            )
         for owner in owners:
             shard_within_node(self._accelerator, owner, optimizer)
             if self._accelerator.device_placement and not has_shards(owner):
@@ -128,8 +138,8 @@ class _Gossip:
         shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
         if shared_kinds and any(wrapped.replica.has_own_pace for wrapped in api.list_wrapped(model)):
             warnings.warn(
-                f"found rng_types with {', '.join(shared_kinds)}, for which all ranks meet at the start of each epoch, "
-                "and wait for ever if they have different numbers of epochs; leave `rng_types` out",
+                f"found rng_types with {', '.join(shared_kinds)}, which makes all ranks synchronize at the start of "
+                "each epoch, and hang if they run different numbers of epochs; omit `rng_types`",
                 Notice,
                 stacklevel=find_stack_level(),
             )

@@ -23,14 +23,14 @@ from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]
-    """Makes `fabric.setup` use `decentral.wrap` in place of DDP.
+    """A Fabric strategy that makes `fabric.setup` use `decentral.wrap` in place of DDP.
 
-    `fabric.save` writes the merged model. If the state has an optimizer, each node keeps its own state beside the
-    checkpoint, which `fabric.load` reads. Evaluate within `decentral.evaluate_averaged`.
+    `fabric.save` writes the averaged model. If the saved state includes an optimizer, each node also writes its own
+    state next to the checkpoint, and `fabric.load` reads it. Run evaluation within `decentral.evaluate_averaged`.
 
     Args:
-        ranks_per_node: as for `decentral.init`; a node's ranks average their gradients as DDP does.
-        arguments: of `decentral.wrap`, such as algorithm and topology.
+        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does.
+        arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Example:
         >>> from lightning import Fabric
@@ -41,7 +41,9 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         super().__init__()
         self._ranks_per_node = ranks_per_node
         self._arguments = arguments
-        self._prepared = PreparedModels("give fabric.setup its optimizer too, and step the one it returns")
+        self._prepared = PreparedModels(
+            "pass its optimizer to fabric.setup too, and step the optimizer that it returns"
+        )
         self._backward_sync_control = _SyncControl()
 
     def setup_environment(self) -> None:
@@ -50,13 +52,13 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         super().setup_environment()
 
     def setup_module(self, module: nn.Module) -> nn.Module:
-        """Leave the model as it is: `setup_optimizer` wraps it."""
+        """Return the model unchanged; `setup_optimizer` wraps it."""
         self._prepared.add(module)
         return module
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         if not (owners := find_owners(optimizer, self._prepared.list_models())):
-            raise ConfigError("found an optimizer whose model is not set up; give fabric.setup both together")
+            raise ConfigError("found an optimizer whose model is not set up; pass both to fabric.setup together")
         wrapped = api.wrap(join_models(owners), optimizer, **self._arguments)[1]
         allow_unscaling(wrapped, self.precision)
         return wrapped

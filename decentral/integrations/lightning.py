@@ -33,14 +33,15 @@ from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]
-    """Trains with `decentral.wrap` in place of DDP; start the script as any other, such as by torchrun.
+    """A Lightning strategy that trains with `decentral.wrap` in place of DDP.
 
-    The Trainer validates and saves the merged model, and ends with it. Each node keeps its own state beside a
-    checkpoint, and the loggers get `decentral.stats`.
+    Launch the script as usual, for example with torchrun. The Trainer validates and saves the averaged model, and holds
+    that model when training ends. Each node also writes its own state next to a checkpoint, and the loggers receive
+    `decentral.stats`.
 
     Args:
-        ranks_per_node: as for `decentral.init`; a node's ranks average their gradients as DDP does.
-        arguments: of `decentral.wrap`, such as algorithm and topology.
+        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does.
+        arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Example:
         >>> from lightning import Trainer
@@ -64,14 +65,14 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         super().setup_environment()
 
     def configure_ddp(self) -> None:
-        """Leave the model as it is: `setup_optimizers` wraps it."""
+        """Leave the model unchanged; `setup_optimizers` wraps it."""
 
     def setup_optimizers(self, trainer: Any) -> None:
         for callback in trainer.callbacks:
             if isinstance(callback, BaseFinetuning):
                 raise ConfigError(
-                    f"found {type(callback).__name__}, which unfreezes layers during the training, while nodes "
-                    "exchange a fixed set of parameters; unfreeze them between two calls of `fit`"
+                    f"found {type(callback).__name__}, which unfreezes layers during training, but nodes exchange a "
+                    "fixed set of parameters; unfreeze the layers between two calls of `fit`"
                 )
         super().setup_optimizers(trainer)
         with keep_saved_plan(self._arguments, self._saved) as arguments:
@@ -103,7 +104,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         hold_merged(self.model)
 
     def teardown(self) -> None:
-        """Keep WORLD_SIZE, which Lightning removes, if the user has set the launcher's variables."""
+        """Tear down, but keep `WORLD_SIZE`, which Lightning removes, if the user has set the launcher's variables."""
         kept = {name: os.environ[name] for name in ("RANK", "WORLD_SIZE") if name in os.environ}
         super().teardown()
         if "RANK" in kept:

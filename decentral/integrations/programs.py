@@ -23,18 +23,24 @@ def neighbors(
     seed: int = 0,
     device: torch.device | str = "cpu",
 ) -> Neighbors:
-    """Link this rank to its neighbors on a graph, to average or exchange any tensors; all ranks call this together.
+    """Connect this rank to its neighbors on a graph, to average or exchange arbitrary tensors.
+
+    This is a collective call: all ranks must make it, after `init`.
 
     Args:
-        topology: as in `wrap`; it may be directed, and change from turn to turn.
-        compression: of the messages of `mix`, `exchange` and `track`: a compressor's name, or a mapping with `name` and
-            its options. Beyond "bf16" and "fp16", differences are sent, with error feedback.
-        seed: of `generator`, and of compressors.
-        device: of the tensors; on a GPU the links are NCCL's.
+        topology: the graph, in any form that `wrap` accepts. It may be directed or time-varying.
+        compression: how `mix`, `exchange` and `track` compress their messages: the name of a compressor, or a mapping
+            with `name` and its options. Compressors other than `"bf16"` and `"fp16"` send differences, with error
+            feedback.
+        seed: the seed of `generator` and of the compressors.
+        device: the device of the tensors. On a GPU, the links use NCCL.
+
+    Returns:
+        A `Neighbors` object.
 
     Raises:
-        ConfigError: `init` was not called, or arguments are invalid or differ by rank.
-        LostNeighborError: a rank did not respond in time.
+        ConfigError: if `init` was not called, or if the arguments are invalid or differ between ranks.
+        LostNeighborError: if a rank does not respond in time.
 
     Example:
         >>> decentral.init()
@@ -56,19 +62,24 @@ def run_program(
     seed: int = 0,
     device: torch.device | str = "cpu",
 ) -> running.ProgramResult:
-    """Run `async def program(peer)` on every node, and return what all have returned and recorded.
+    """Run `async def program(peer)` on every node, and return all nodes' results and records.
 
-    In a job of several ranks each is a node, and all call this together. Otherwise the nodes are simulated in this
-    process, with the same bits. Each node has torch's global generator of the CPU for itself, seeded by `seed`.
+    In a job with several ranks, each rank is a node, and all ranks must make this call together. Otherwise the nodes
+    are simulated in this process, with bitwise identical results. Each node has its own state of torch's global CPU
+    generator, seeded by `seed`.
 
     Args:
-        program: gets a `ProgramPeer`; returns tensors, numbers, strings and None, or lists, tuples and dicts of them.
+        program: an async function that takes a `ProgramPeer`. It may return tensors, numbers, strings and None, or
+            lists, tuples and dicts of them.
         topology, compression, seed, device: see `neighbors`.
-        nodes: their number; by default that of the ranks, or of the graph's nodes.
+        nodes: the number of nodes. Default: the number of ranks, or the size of the graph.
+
+    Returns:
+        A `ProgramResult`.
 
     Raises:
-        ConfigError: arguments are invalid, or nodes make different calls.
-        LostNeighborError: a rank failed.
+        ConfigError: if the arguments are invalid, or the nodes make different calls.
+        LostNeighborError: if a rank fails.
 
     Example:
         >>> async def find_mean(peer):
@@ -80,7 +91,7 @@ def run_program(
     if not nodes:
         nodes = ranks if ranks > 1 else count_nodes(list_turns(topology)) or None
     if not isinstance(nodes, int) or nodes < 1 or ranks not in (1, nodes):
-        required = "the number of nodes to simulate" if ranks == 1 else f"{ranks}, one for each rank, or no launcher"
+        required = "the number of nodes to simulate" if ranks == 1 else f"{ranks}, one per rank, or no launcher"
         raise ConfigError(f"found nodes={nodes!r}; required: {required}")
     network = _plan_network(topology, nodes, compression, seed)
     with torch.random.fork_rng(devices=[]), torch.enable_grad():

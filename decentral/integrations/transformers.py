@@ -38,19 +38,21 @@ from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
 def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
-    """Make a Trainer train with `decentral.wrap` in place of DDP; call this before `trainer.train()`, on every rank.
+    """Make a Hugging Face `Trainer` train with `decentral.wrap` in place of DDP.
 
-    The Trainer then evaluates and saves the merged model, and ends with it. Its checkpoints also get each node's own
-    state, and its logs `decentral.stats`.
+    Call it on every rank, before `trainer.train()`. The Trainer then evaluates and saves the averaged model, and holds
+    that model when training ends. Its checkpoints also contain each node's own state, and its logs include
+    `decentral.stats`.
 
     Args:
-        trainer: before its training.
-        ranks_per_node: as for `decentral.init`. A node's ranks average their gradients as DDP does, or hold shards if
-            the Trainer's arguments have `fsdp`.
-        arguments: of `decentral.wrap`, such as algorithm and topology.
+        trainer: a `Trainer` that has not started training.
+        ranks_per_node: see `decentral.init`. The ranks of a node average their gradients as DDP does, or hold shards if
+            the Trainer's arguments set `fsdp`.
+        arguments: keyword arguments for `decentral.wrap`, such as `algorithm` and `topology`.
 
     Raises:
-        ConfigError: the Trainer's ranks depend on each other in every step, by its settings or as in trl's GRPOTrainer.
+        ConfigError: if the Trainer makes its ranks depend on each other in every step, through its settings or by
+            design, as trl's `GRPOTrainer` does.
 
     Example:
         >>> from transformers import Trainer, TrainingArguments
@@ -61,7 +63,7 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
     if job.get_session().world.job.size > 1:
         check_independent_steps(trainer)
     if trainer.is_deepspeed_enabled:
-        raise ConfigError("found a Trainer with DeepSpeed, which divides one model over all ranks; use FSDP2 instead")
+        raise ConfigError("found a Trainer with DeepSpeed, which shards one model over all ranks; use FSDP2 instead")
     if any(isinstance(callback, _Gossip) for callback in trainer.callback_handler.callbacks):
         raise ConfigError("this Trainer is wrapped already; call wrap_trainer once")
     # Otherwise the Trainer multiplies the loss by the number of ranks, by which DDP divides the gradient.
@@ -69,7 +71,7 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
     read_own_batches(trainer.accelerator)
     take_over_fsdp(trainer.accelerator)
     guard_prepared_models(
-        trainer.accelerator, "make its optimizer in the Trainer's create_optimizer, or give both to decentral.wrap"
+        trainer.accelerator, "create its optimizer in the Trainer's create_optimizer, or pass both to decentral.wrap"
     )
     trainer.is_fsdp_enabled = False
     trainer.accelerator.no_sync = lambda model: getattr(model, "no_sync", nullcontext)()

@@ -30,22 +30,26 @@ _NUMBERS: "WeakKeyDictionary[Any, Iterator[int]]" = WeakKeyDictionary()
 
 
 class TreeState:
-    """The settings and the state of `tree_hook` for one DistributedDataParallel. All ranks give the same settings.
+    """The settings and state of `tree_hook`, for one `DistributedDataParallel` model.
 
-    Gradients use only the edges of the graph. DDP's own collectives, which copy the first model and the buffers, still
-    need hosts that can be routed to. The ranks connect in the first backward pass.
+    All ranks must pass the same settings. They connect to each other during the first backward pass.
+
+    Gradients travel only along the edges of the graph. DDP's own collectives, which broadcast the initial model and the
+    buffers, do not follow the graph, so the hosts must still be able to reach each other.
 
     Args:
-        topology: a connected undirected graph, in any form that `decentral.wrap` takes. Trees are packed to fit the
-            edges' attribute `rate`, or what `"auto"` measures.
-        bits: for each element of a message: 1, 2, 4 or 8, or 16 or 32 for bfloat16 or float32. Below 4, each rank keeps
-            its error in 4 bytes for each parameter, and feeds it back.
-        ranks_per_node: how many ranks, numbered one after the other, form a node of the graph; "host" for all of a
-            host. By default as in `decentral.init`, or "host" if a NetworkX graph has a node for each host, or else 1.
-        process_group: the group of the DistributedDataParallel; by default torch's default group.
+        topology: a connected undirected graph, in any form that `decentral.wrap` accepts. The spanning trees are chosen
+            to fit the bandwidths in the edge attribute `rate`, or those that `"auto"` measures.
+        bits: bits per gradient element in a message: 1, 2, 4 or 8, or 16 for bfloat16, or 32 for float32. Below 4 bits,
+            the hook uses error feedback, which takes 4 bytes per parameter on each rank.
+        ranks_per_node: how many consecutive ranks form one node of the graph, or `"host"` for all ranks of a host.
+            Default: the value given to `decentral.init`; otherwise `"host"` if a NetworkX graph has one node per host;
+            otherwise 1.
+        process_group: the process group of the `DistributedDataParallel` model. Default: torch's default group.
 
     Raises:
-        ConfigError: an argument is invalid. Without a process group yet, the first backward pass checks the graph.
+        ConfigError: if an argument is invalid. If no process group exists yet, the graph is checked in the first
+            backward pass instead.
 
     Example:
         >>> state = decentral.TreeState("ring", bits=2)
@@ -75,23 +79,25 @@ class TreeState:
             self._nodes = self._read_nodes()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state, with which a resumed run gets the same bits. Call it between steps.
+        """Return this rank's state, with which a resumed run is bitwise identical. Call it between steps.
 
         Returns:
-            "step", the number of averages so far, and "errors", a list with a tensor for each parameter below 4 bits.
-            Errors differ between ranks, so each rank saves its own.
+            A dict with `"step"`, the number of all-reduces so far, and `"errors"`, which below 4 bits is a list with
+            one error-feedback tensor per parameter. The errors differ between ranks, so each rank saves its own.
         """
         errors = self._memory.copy_errors()
         return {"step": self._memory.step, "errors": [errors[number] for number in sorted(errors)]}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore what `state_dict` has returned on this rank, for the same model and the same arguments of DDP.
+        """Load the state that `state_dict` returned on this rank, for the same model and the same DDP arguments.
 
         Raises:
-            ConfigError: the argument is something else.
+            ConfigError: if the argument is not such a state.
         """
         if not _is_saved_state(state_dict):
-            raise ConfigError("found no state of a TreeState; required: what its state_dict() has returned")
+            raise ConfigError(
+                "found something other than the state of a TreeState; required: the result of TreeState.state_dict()"
+            )
         errors = {number: error.to(torch.float32, copy=True) for number, error in enumerate(state_dict["errors"])}
         self._memory = TreeMemory(int(state_dict["step"]), errors)
 
@@ -121,7 +127,8 @@ class TreeState:
         """Return the routes among the nodes, and the number of ranks of each."""
         if self._needs_group and self.process_group is None:
             raise ConfigError(
-                "found a copy of a TreeState for a subgroup, and groups are not copied; set its `process_group` again"
+                "found a copy of a TreeState for a subgroup, but process groups are not copied; set its "
+                "`process_group` again"
             )
         ranks = dist.get_world_size(self.process_group)
         if ranks < 0:
@@ -174,13 +181,21 @@ def _is_saved_state(content: object) -> bool:
 
 
 def tree_hook(state: TreeState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
-    """Average a bucket of gradients along the spanning trees of `state`: a communication hook of torch's DDP.
+    """A DDP communication hook that all-reduces quantized gradients along spanning trees of a graph.
 
-    Register it by `model.register_comm_hook(decentral.TreeState(graph), decentral.tree_hook)`. All ranks get the same
-    bits: the sum of all gradients, divided by the number of ranks, with an error whose mean is zero.
+    Register it with `model.register_comm_hook(decentral.TreeState(graph), decentral.tree_hook)`; the rest of the DDP
+    script stays as it is. This is an all-reduce, not gossip: all ranks get a bitwise identical result, which is the
+    mean of all ranks' gradients plus a zero-mean quantization error.
+
+    Args:
+        state: the `TreeState` with the graph and the number of bits.
+        bucket: the bucket of gradients, which DDP passes.
+
+    Returns:
+        A future that holds the averaged bucket.
 
     Raises:
-        ConfigError: in the first backward pass, if ranks have other graphs or bits.
+        ConfigError: in the first backward pass, if the graph or the number of bits differs between ranks.
 
     Example:
         >>> decentral.init()  # or torch.distributed.init_process_group

@@ -44,7 +44,7 @@ def abort_gloo_group(group: Any) -> None:
 
 def abort_cpu_backend(group: Any) -> None:
     """Close the gloo connections of one of torch.distributed's own process groups, if the group has any."""
-    get_backend = require_attribute(group, "_get_backend", "end a collective that waits for a lost rank")
+    get_backend = require_attribute(group, "_get_backend", "abort a collective that waits for a failed rank")
     with suppress(RuntimeError):  # the group has no backend for the CPU
         abort_gloo_group(get_backend(torch.device("cpu")))
 

@@ -41,7 +41,7 @@ class ConnectionWatch:
         if _find_abort(sentinel) is None:
             warnings.warn(
                 f"with torch {torch.__version__}, a neighbor that fails in the middle of a message over gloo is "
-                "noticed only after `timeout_s`, and with `survive` never; use torch 2.8 to 2.14",
+                "noticed only after `timeout_s`, and never with `survive`; use torch 2.8 to 2.14",
                 stacklevel=1,
             )
             return

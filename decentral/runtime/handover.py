@@ -127,8 +127,8 @@ class Handover:
         trees = self.document["shared"]
         if shared.keys() != trees.keys():
             raise ConfigError(
-                f"found the shared state {sorted(shared)} at a node that comes back, and {sorted(trees)} at its "
-                "neighbor; register the same on every rank, before the first step"
+                f"found the shared state {sorted(shared)} on a rejoining node, but {sorted(trees)} on its neighbor; "
+                "register the same objects on every rank, before the first step"
             )
         unpack(self.document["model"], self.tensors, _select_model(state))
         for name, holder in shared.items():

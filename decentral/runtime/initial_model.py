@@ -56,7 +56,7 @@ def broadcast_within_node(ranks: NodeRanks, module: nn.Module, ignored: Collecti
     Args:
         ignored: names of the parameters and buffers that keep their values.
     """
-    ranks.agree("the copying of the first model")
+    ranks.agree("the broadcast of the initial model")
     for tensor in _list_tensors(module, ignored):
         ranks.broadcast_(tensor)
 

@@ -69,8 +69,8 @@ def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
     loaded = unpack({"dict": list(trees.items())}, tensors, current, state.x.device)
     if unknown := sorted(loaded.keys() - current.keys()):
         raise ConfigError(
-            f"found a checkpoint with the algorithm's state {unknown}; required: some of {sorted(current)}; load it "
-            "with the code that saved it"
+            f"found a checkpoint whose algorithm state has the unknown fields {unknown}; required: some of "
+            f"{sorted(current)}; load it with the code that saved it"
         )
     for name, value in loaded.items():
         setattr(state, name, value)

@@ -19,8 +19,8 @@ def check_step(algorithm: Algorithm, state: State, x: Tensor, loss: Tensor) -> N
     if not isinstance(loss, Tensor) or loss.numel() != 1:
         returned = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else _describe_value(loss)
         raise ConfigError(
-            f"{type(algorithm).__name__}.step returned {returned}; it must return the minibatch loss, one number, as "
-            "`peer.gradient` returns it"
+            f"{type(algorithm).__name__}.step returned {returned}; it must return the minibatch loss, a scalar tensor, "
+            "as `peer.gradient` returns it"
         )
 
 

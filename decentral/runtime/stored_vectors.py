@@ -24,8 +24,8 @@ def store_copy(x: Tensor) -> Tensor:
             file.flush()
             mapped = mmap.mmap(file.fileno(), x.nbytes)
     except OSError as error:
-        problem = f"{gettempdir()} cannot take a copy of the model ({error.strerror}), so that stays in memory"
-        warnings.warn(f"{problem}; set TMPDIR to a folder with room", Notice, stacklevel=2)
+        problem = f"cannot write a copy of the model to {gettempdir()} ({error.strerror}), so the copy stays in memory"
+        warnings.warn(f"{problem}; set TMPDIR to a folder with free space", Notice, stacklevel=2)
         return x.clone()
     stored = torch.frombuffer(mapped, dtype=x.dtype)
     _MAPS[stored.data_ptr()] = mapped

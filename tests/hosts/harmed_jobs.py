@@ -16,9 +16,9 @@ Accident = Callable[[Job, int, int], None]
 
 def spoil(kind: str) -> Accident:
     def accident(job: Job, host: int, _: int) -> None:
-        returns = job.commands[host].output.count("is back")
+        returns = job.commands[host].output.count("rejoined with")
         job.harm(host, kind)
-        job.commands[host].wait_for(rf"(?s)(.*?is back){{{returns + 1}}}", PATIENCE_S)
+        job.commands[host].wait_for(rf"(?s)(.*?rejoined with){{{returns + 1}}}", PATIENCE_S)
 
     return accident
 

@@ -36,7 +36,7 @@ def lose_each_host(hosts: Hosts, method: str, rounds: int) -> tuple[dict[str, An
         write_job(hosts, ring(hosts.count), **settings)
         hosts.plug(host)
         commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % hosts.count)
-        commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
+        commands[host].wait_for(f"node {host} rejoined with the model of node", PATIENCE_S)
         train_on(hosts, everyone, 5)
     slow_s = monotonic() - start_s
     finish(hosts, commands)

@@ -151,7 +151,7 @@ def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
         taken = []
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
-            assert "all nodes start from the merged model" not in command.output
+            assert "all nodes start from the averaged model" not in command.output
             if is_own:  # a job that trained all steps anew would end as well
                 assert steps - 8 <= int(command.wait_for(r"took step (\d+)")[1]) <= steps - 6
             if is_own and host:  # the guide saves once

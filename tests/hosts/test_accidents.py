@@ -72,8 +72,11 @@ def test_a_host_that_wakes_after_the_end_does_not_pass_for_the_job(create_hosts:
     job.finish([1, 2])
     job.signal_all(0, signal.SIGCONT)  # unplugged, or it might yet read that it is left out, and only try to return
     assert job.commands[0].wait(PATIENCE_S) == 4
-    assert "the average covers 1 of 3 nodes, without nodes 1, 2; those may train on" in job.commands[0].output
-    assert "node 0 has ended with 1 of 3 nodes, so its model is not the job's" in job.commands[0].output
+    assert (
+        "the average covers 1 of 3 nodes, without nodes 1, 2; the missing nodes may still be training"
+        in job.commands[0].output
+    )
+    assert "node 0 finished with 1 of 3 nodes, so its model is not the job's" in job.commands[0].output
     assert job.list_savers() == [1]
     assert (hosts.get_disk(0) / "decentral-minority.safetensors").exists()
 
@@ -84,7 +87,7 @@ def test_no_host_reports_success_if_the_one_that_is_left_to_save_loses_power(cre
     hosts.power_off(0)
     for node in (1, 2):
         assert job.commands[node].wait(PATIENCE_S) == 4
-        assert "node 0 was lost, when it alone was left to save the model" in job.commands[node].output
+        assert "node 0 failed, and was the only node left to save the model" in job.commands[node].output
 
 
 def test_the_last_host_is_the_job_if_the_others_have_left(create_hosts: CreateHosts) -> None:
@@ -100,7 +103,7 @@ def test_a_changed_script_is_refused_at_the_start_and_all_hosts_learn_why(create
         job.start(node, **{"TANH": "1"} if node == 2 else {})
     for command in job.commands.values():
         assert command.wait(PATIENCE_S) == 2
-        assert "node 2 is refused: layer '1' is Tanh(), where node 0 has ReLU()" in command.output
+        assert "node 2 was rejected: layer '1' is Tanh(), where node 0 has ReLU()" in command.output
 
 
 def test_no_rank_of_another_job_or_script_takes_a_place_unless_it_is_allowed(create_hosts: CreateHosts) -> None:
@@ -112,7 +115,7 @@ def test_no_rank_of_another_job_or_script_takes_a_place_unless_it_is_allowed(cre
         stranger = job.start(1, host=3, **variables)
         assert stranger.wait(PATIENCE_S) == 2
         for command in job.commands.values():
-            command.wait_for(f"node 1 is refused: .*{difference}")
+            command.wait_for(f"node 1 was rejected: .*{difference}")
         assert job.read(3, "steps") == []
     job.start(1, host=3, DECENTRAL_ALLOW_CHANGES="1")
     job.train_on([3], 5)
@@ -170,7 +173,7 @@ def test_any_member_tells_the_status(create_hosts: CreateHosts) -> None:
     ]
     stranger = hosts.start(3, words, {"DECENTRAL_SECRET": "other"})
     assert (stranger.wait(), stranger.output.count("\n")) == (2, 1)
-    assert "another secret than the job" in stranger.output
+    assert "a different secret than the job" in stranger.output
     for host in (1, 2):
         hosts.kill(host)
     assert watch.wait() == 0

@@ -58,18 +58,18 @@ def test_the_job_outlives_a_spike_a_full_disk_an_interruption_and_a_changed_file
     commands = start_job(hosts := create_hosts(4))
     (hosts.get_disk(2) / "accident.spike").touch()
     for command in commands:  # node 0 is no neighbor of node 2
-        command.wait_for("node 2 is left out in round .*: its step is .* times as large")
-    commands[2].wait_for("node 2 is back")
+        command.wait_for("node 2 was evicted in round .*: its step is .* times as large")
+    commands[2].wait_for("node 2 rejoined")
     status = hosts.start(1, [*DECENTRAL, "status", "run", "--json"], VARIABLES)
     assert status.wait() == 0
     assert [node["host"] for node in json.loads(status.output)["nodes"]] == [f"host{host}" for host in range(4)]
     (hosts.get_disk(3) / "accident.disk").touch()
     assert commands[3].wait() == 4
-    commands[1].wait_for("node 3 is left out in round .*: it has a full disk")
+    commands[1].wait_for("node 3 was evicted in round .*: it has a full disk")
     changed = start_again(hosts, [*TRAIN, "-s", "optimizer.lr=2"], 3, through=1)
     assert changed.wait() == 2
     for command in (changed, *commands[:3]):
-        command.wait_for("node 3 reads another experiment than node 0: optimizer.lr is 2.0, where node 0 has 0.1")
+        command.wait_for("node 3 reads a different experiment than node 0: optimizer.lr is 2.0, where node 0 has 0.1")
     commands[0].process.send_signal(signal.SIGINT)
     assert commands[0].wait() == 130
     finish(hosts, commands[1:3])
@@ -90,4 +90,4 @@ def test_a_host_that_ends_in_a_minority_does_not_pass_for_the_job(create_hosts: 
     hosts.unplug(0)
     finish(hosts, commands[1:])
     assert commands[0].wait(PATIENCE_S) == 4
-    assert "node 0 has ended with 1 of 3 nodes, so its model is not the job's" in commands[0].output
+    assert "node 0 finished with 1 of 3 nodes, so its model is not the job's" in commands[0].output

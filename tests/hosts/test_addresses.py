@@ -96,7 +96,7 @@ def test_a_host_comes_back(create_hosts: CreateHosts, network: str, interface: s
         train_on(hosts, [1], 5)
         job = {"MASTER_ADDR": NETWORKS[network].format(through + 1), "MASTER_PORT": str(PORT), "WORLD_SIZE": "3"}
         commands[host] = hosts.start(host, TRAIN, variables | job | {"RANK": str(host), "LOCAL_RANK": "0"})
-        commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
+        commands[host].wait_for(f"node {host} rejoined with the model of node", PATIENCE_S)
     finish(hosts, commands)
     assert None not in read_rows(hosts, 0)[-1]["node_accuracy"]
 

@@ -110,7 +110,7 @@ def test_a_host_joins_an_experiment_by_the_address_of_any_member(create_hosts: C
     commands = hosts.start_ranks(TRAIN, range(2), **VARIABLES)
     train_on(hosts, range(2), 5)
     commands.append(hosts.start(2, [*DECENTRAL, "join", f"{hosts.get_address(1)}:{PORT}"], VARIABLES))
-    commands[2].wait_for("node 2 is back", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined", PATIENCE_S)
     finish(hosts, commands)
     assert None not in read_rows(hosts, 2)[-1]["node_accuracy"]
 
@@ -145,7 +145,7 @@ def test_a_host_changes_its_address_while_it_runs_and_another_before_it_is_start
     commands = hosts.start_ranks(SUPERVISE, **JOB)
     wait_until(lambda: count_living(hosts, range(3)) == {2})
     hosts.replace_address(1, "10.77.0.98")
-    wait_until(lambda: any("node 1 is left out" in command.output for command in commands))
+    wait_until(lambda: any("node 1 was evicted" in command.output for command in commands))
     take_steps(hosts, [0, 1, 2], 1)
     wait_until(lambda: count_living(hosts, range(3)) == {2})
     hosts.power_off(2)
@@ -153,7 +153,7 @@ def test_a_host_changes_its_address_while_it_runs_and_another_before_it_is_start
     hosts.plug(2)
     job = {"MASTER_ADDR": "10.77.0.98", "MASTER_PORT": str(PORT), "WORLD_SIZE": "3", "RANK": "2"}
     commands[2] = hosts.start(2, SUPERVISE, JOB | job)
-    commands[2].wait_for("node 2 is back", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined", PATIENCE_S)
     take_steps(hosts, [0, 1, 2], 1)
     wait_until(lambda: count_living(hosts, range(3)) == {2})
     finish(hosts, commands)

@@ -36,7 +36,7 @@ def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: 
     for host in (2, 3):
         (hosts.get_disk(host) / "fast").unlink()
     for host in (0, 1):
-        commands[host].wait_for(f"node {host} is back, with its own model", PATIENCE_S)
+        commands[host].wait_for(f"node {host} rejoined with its own model", PATIENCE_S)
     train_on(hosts, range(4), 10)
     finish(hosts, commands)
     assert not any("with the model of" in command.output for command in commands)
@@ -54,7 +54,7 @@ def test_a_minority_that_has_run_ahead_goes_back_and_its_evaluations_do_not_coun
     (hosts.get_disk(2) / "fast").touch()
     train_on(hosts, [2], 250)
     hosts.plug(2)
-    commands[2].wait_for("node 2 is back, with its own model", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined with its own model", PATIENCE_S)
     train_on(hosts, range(3), 10)
     finish(hosts, commands)
     rows = read_rows(hosts, 2)
@@ -71,15 +71,15 @@ def test_a_ring_heals_without_two_opposite_hosts(create_hosts: CreateHosts, meth
     train_on(hosts, range(4), 5)
     for host in (0, 2):
         hosts.power_off(host)
-    commands[1].wait_for("node 1 links with node 3, around missing nodes", PATIENCE_S)
+    commands[1].wait_for("node 1 links with node 3 to bypass missing nodes", PATIENCE_S)
     train_on(hosts, [1, 3], 10)
     hosts.plug(2)
     commands[2] = start_again(hosts, TRAIN, 2, through=3)
-    commands[2].wait_for("node 2 is back", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined", PATIENCE_S)
     train_on(hosts, [1, 2, 3], 10)
     finish(hosts, commands[1:])
     assert [each is None for each in read_rows(hosts, 1)[-1]["node_accuracy"]] == [True, False, False, False]
-    assert not any(f"node {node} is left out" in command.output for node in (1, 3) for command in commands)
+    assert not any(f"node {node} was evicted" in command.output for node in (1, 3) for command in commands)
 
 
 def test_nodes_of_a_token_method_come_back_and_resume(create_hosts: CreateHosts) -> None:
@@ -91,12 +91,12 @@ def test_nodes_of_a_token_method_come_back_and_resume(create_hosts: CreateHosts)
     train_on(hosts, range(1, 4), 5)
     hosts.plug(0)
     commands[0] = start_again(hosts, TRAIN, 0, through=2)
-    commands[0].wait_for("node 0 is back", PATIENCE_S)
+    commands[0].wait_for("node 0 rejoined", PATIENCE_S)
     train_on(hosts, range(4), 10)
     hosts.unplug(2)
     commands[2].wait_for("it has lost all its neighbors at once", PATIENCE_S)
     hosts.plug(2)
-    commands[2].wait_for("node 2 is back", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined", PATIENCE_S)
     finish(hosts, commands)
     finish(hosts, hosts.start_ranks([*TRAIN, "--continue", "-s", "rounds=320"], **VARIABLES))
     last = read_rows(hosts, 1)[-1]

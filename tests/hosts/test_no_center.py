@@ -69,7 +69,7 @@ def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts
     train_on(hosts, [1, 2], 25)
     hosts.kill(2)
     third = hosts.start(2, [*DECENTRAL, "join", "run", "--node", "2"], VARIABLES)
-    third.wait_for("node 2 is back, with the model of node 1", PATIENCE_S)
+    third.wait_for("node 2 rejoined with the model of node 1", PATIENCE_S)
     finish(hosts, [second, third])
     last = read_rows(hosts, 1)[-1]
     assert (last["round"], [each is None for each in last["node_accuracy"]]) == (ROUNDS, [True, False, False])
@@ -85,7 +85,7 @@ def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateH
     commands[1].wait_for("step 25\n", PATIENCE_S)
     hosts.plug(0)
     commands[0] = start_again(hosts, supervise, 0, through=2)
-    commands[0].wait_for("node 0 is back", PATIENCE_S)
+    commands[0].wait_for("node 0 rejoined", PATIENCE_S)
     finish(hosts, commands)
     (average,) = {(hosts.get_disk(host) / "average").read_text() for host in range(3)}
     assert json.loads(average) == pytest.approx([1.0] * 20, abs=1e-3)
@@ -113,7 +113,7 @@ def test_hosts_that_are_no_neighbors_need_not_reach_each_other(create_hosts: Cre
     rows = read_rows(hosts, 0)
     assert [row["round"] for row in rows] == [*range(0, 41, 10)]
     assert all(None not in row["node_accuracy"] for row in rows)
-    assert not any("left out" in command.output for command in commands)
+    assert not any("evicted" in command.output for command in commands)
 
 
 @pytest.mark.long

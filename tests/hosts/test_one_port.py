@@ -92,7 +92,7 @@ def test_streams_link_all_hosts_and_show_nothing_of_the_model(
     for each in commands:
         assert each.wait(PATIENCE_S) == 0, each.output
     assert "plan from probes of 3 links" in commands[0].output
-    assert "without a link" not in commands[0].output
+    assert "omits a link" not in commands[0].output
     assert read_result(hosts, MEMBERS)[0] < 2.1  # from 2.3, in 40 steps
     assert count_captured_weights(hosts, 1) == 0
 
@@ -142,7 +142,7 @@ def test_auto_plans_without_the_link_of_two_hosts_that_only_dial(create_hosts: C
     commands = hosts.start_ranks(SUPERVISE, MEMBERS, **prepare(hosts, hide_two), STEPS="50", STEP_S="0.2", RATE="0.08")
     wait_until(lambda: count_living(hosts, [0]) == {2} and count_living(hosts, [1, 2]) == {1})
     finish(hosts, commands)
-    assert all("the plan does without a link" in each.output for each in commands[1:])
+    assert all("the plan omits a link" in each.output for each in commands[1:])
     assert read_result(hosts, MEMBERS)[0] < 1.0
 
 
@@ -168,8 +168,8 @@ def test_without_a_secret_a_job_says_once_that_it_is_open_and_admits_no_newcomer
     commands = hosts.start_ranks(SUPERVISE, range(2), MAX_NODES="3", STEPS="50", STEP_S="0.5", DECENTRAL_SECRET="")
     wait_until(lambda: count_living(hosts, [0, 1]) == {1})
     join = (*SUPERVISE[:-1], "--join", f"{hosts.get_address(1)}:{PORT}", "train.py")
-    for secret, reason in (("", "found no DECENTRAL_SECRET"), ("any", "it has a secret, and the job has none")):
+    for secret, reason in (("", "found no DECENTRAL_SECRET"), ("any", "it has a secret, but the job has none")):
         refused = hosts.start(2, join, {"DECENTRAL_SECRET": secret})
         assert (refused.wait(PATIENCE_S), reason in refused.output) == (2, True), refused.output
     finish(hosts, commands)
-    assert [command.output.count("this job is open to strangers") for command in commands] == [1, 0]
+    assert [command.output.count("anyone who can reach this job's ports") for command in commands] == [1, 0]

@@ -81,7 +81,7 @@ def test_a_host_that_hangs_holds_up_nobody_and_is_started_again(create_hosts: Cr
     job = Job(create_hosts(3), EPOCHS=40, STEPS=30, TIMEOUT_S=20).start_all()
     job.harm(2, "hang")
     job.train_on(range(2), 60)
-    job.commands[2].wait_for("has made no progress for 20 s after .* and is started again")
+    job.commands[2].wait_for("has made no progress for 20 s after .*; restarting it")
     job.train_on(range(3), 40)
     ask(job, "stop", 0)
     job.finish(range(3))
@@ -95,7 +95,7 @@ def test_independent_hosts_go_on_without_the_first(create_hosts: CreateHosts, ha
     else:
         job.harm(0, harm)
     if harm == "exception":
-        job.commands[0].wait_for("node 0 is back")
+        job.commands[0].wait_for("node 0 rejoined")
     else:
         assert job.commands[0].wait() != 0
     job.train_on((1, 2), 60)
@@ -115,7 +115,7 @@ def test_a_host_that_was_cut_off_goes_back_to_the_step_of_the_job(create_hosts: 
     hosts = create_hosts(3)
     job = Job(hosts, EPOCHS=1, STEPS=10**5, STEP_S=0.2).start_all()
     hosts.unplug(2)
-    job.commands[2].wait_for("node 1 is left out")
+    job.commands[2].wait_for("node 1 was evicted")
     (hosts.get_disk(2) / "hurry").touch()
     job.train_on([2], 1000)
     (hosts.get_disk(2) / "hurry").unlink()

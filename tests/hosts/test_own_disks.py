@@ -173,7 +173,7 @@ def test_signals_make_checkpoints_and_sigterm_ends_only_the_hosts_that_get_it(ho
     commands[2].process.terminate()
     finish(commands[2:], 143)
     last = list_checkpoints(hosts, 2)[-1]
-    assert "node 2 is left out" in "".join(command.output for command in commands)
+    assert "node 2 was evicted" in "".join(command.output for command in commands)
     sleep(2)
     assert [command.process.poll() for command in commands[:2]] == [None, None]
     for each in commands[:2]:
@@ -211,7 +211,7 @@ def test_torchrun_does_not_succeed_if_no_node_has_finished(create_hosts: Callabl
     _, second = (hosts.start(host, [*torchrun, f"--node-rank={host}", *train]) for host in range(2))
     wait_until([second], lambda: read_rows(hosts, 1))
     hosts.kill(0)
-    second.wait_for("node 0 is left out")
+    second.wait_for("node 0 was evicted")
     os.kill(find_rank(hosts, 1), signal.SIGKILL)
     assert second.wait() != 0
-    assert "the others went on" not in second.output
+    assert "the others continued" not in second.output

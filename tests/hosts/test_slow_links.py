@@ -41,7 +41,7 @@ def test_the_others_go_on_if_a_host_fails_in_the_middle_of_a_message(
     hosts.kill(2)
     train_on(hosts, range(2), 3)
     commands[2] = start_again(hosts, TRAIN, 2, through=1)
-    commands[2].wait_for("node 2 is back", PATIENCE_S)
+    commands[2].wait_for("node 2 rejoined", PATIENCE_S)
     wait_for_half_a_message(hosts, 3)
     hosts.power_off(2)
     train_on(hosts, range(2), 3)

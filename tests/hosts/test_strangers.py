@@ -43,7 +43,7 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     job = {"MASTER_ADDR": hosts.get_address(0), "MASTER_PORT": str(PORT), "WORLD_SIZE": "3", "RANK": "1"}
     refused = hosts.start(3, [*TRAIN, "-s", f"transport.survive={survive}"], job | {"DECENTRAL_SECRET": "another"})
     assert refused.wait(PATIENCE_S) == 2
-    assert "node 1 is refused: it has another secret than the job" in refused.output
+    assert "node 1 was rejected: it has a different secret than the job" in refused.output
     if not survive:
         hosts.start(3, [sys.executable, "overwrite.py", hosts.get_address(0), str(PORT)]).wait_for("are overwritten")
     peaks = {pid: read_peak_bytes(pid) for host in members for pid in hosts.list_processes(host)}
@@ -56,5 +56,5 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     train_on(hosts, members, 10)
     assert max(read_peak_bytes(pid) - before for pid, before in peaks.items()) < MOST_GROWTH_BYTES
     finish(hosts, commands)
-    assert not any(words in command.output for command in commands for words in ("left out", "the stranger"))
+    assert not any(words in command.output for command in commands for words in ("evicted", "the stranger"))
     assert None not in read_rows(hosts, 0)[-1]["node_accuracy"]

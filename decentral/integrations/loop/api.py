@@ -78,35 +78,46 @@ def wrap(
     samples: int | None = None,
     weight_matching: "WeightMatching | None" = None,
 ) -> tuple[nn.Module, GossipOptimizer]:
-    """Make an ordinary training loop train by gossip; all ranks must call this function together.
+    """Wrap a model and its optimizer for decentralized training, in place of `DistributedDataParallel`.
 
-    The returned model is the given one, with its trained parameters moved into one vector and their names unchanged.
-    Each `step()` of the returned optimizer runs one round of the algorithm, whose local optimizer is the given one.
+    This is a collective call: all ranks must make it, after `init`. The training loop stays as it is. Each `step()` of
+    the returned optimizer runs one round of the algorithm, which communicates with other nodes and uses `optimizer` for
+    the local update.
 
-    A model that is wrapped already is unwrapped first, unless the new optimizer trains other parameters.
+    The model is modified in place: its trained parameters become views of one flat vector, and keep their names. A
+    model that is already wrapped is unwrapped first, unless the new optimizer trains different parameters.
 
-    The environment variables DECENTRAL_ALGORITHM, DECENTRAL_TOPOLOGY and DECENTRAL_LR replace what the script says.
+    The environment variables `DECENTRAL_ALGORITHM`, `DECENTRAL_TOPOLOGY` and `DECENTRAL_LR` override the script's
+    algorithm, topology and learning rate.
 
     Args:
-        model: complete, and on this rank's device.
-        optimizer: over parameters of the model; nodes do not exchange frozen parameters and those not in the optimizer.
-            Several in a list become one.
-        algorithm: a name such as "dsgd", `module:Class`, a class that extends Algorithm, or a mapping with one of
-            these as `name` and the algorithm's options; "ddp" or "tree-allreduce" for torch's DDP, "none" for no
-            communication.
-        topology: a name of the gallery, the path of a graph file, a networkx graph with any labels, a list of graphs
-            that apply in turn, or a mapping with one of these as `name`, `weights` and the graph's options; "auto" for
-            groups that fit the network.
-        compression: of the messages, such as "bf16", for algorithms that support it; None for no compression.
-        buffers: "local": each node keeps its running statistics; "average": `evaluate_averaged` averages them.
-        synchronize: start every node with node 0's parameters and buffers; otherwise each keeps its own.
-        seed: of the algorithm's random numbers.
-        samples: this node's number of training samples, by which fedavg weights the models; on every rank or on none.
-        weight_matching: with it dsgd, fedavg and `evaluate_averaged` put hidden units into one order before averages.
+        model: the model to train. It must have all its layers, and be on this rank's device.
+        optimizer: an optimizer over parameters of the model, or a list of optimizers, which are combined into one.
+            Nodes do not exchange parameters that are frozen or not in the optimizer.
+        algorithm: the training method: a name such as `"dsgd"` or `"streaming"`, a `"module:Class"` string, a subclass
+            of `Algorithm`, or a mapping with one of these under `name` and the method's options. `"ddp"` and
+            `"tree-allreduce"` run on torch's DDP, and `"none"` does not communicate.
+        topology: the communication graph: the name of a built-in graph, the path of a graph file, a NetworkX graph with
+            any node labels, a list of graphs that are used in turn, or a mapping with one of these under `name`,
+            `weights` and the graph's options. `"auto"` chooses groups of nodes that fit the network.
+        compression: how messages are compressed, such as `"bf16"`, if the algorithm supports it. `None` means no
+            compression.
+        buffers: how buffers such as BatchNorm's running statistics are treated. With `"local"`, each node keeps its
+            own. With `"average"`, `evaluate_averaged` averages them.
+        synchronize: if `True`, broadcast node 0's parameters and buffers to all nodes first. If `False`, each node
+            starts from its own.
+        seed: the seed of the algorithm's random number generators.
+        samples: the number of training samples on this node, by which `fedavg` weights the models. Pass it on every
+            rank or on none.
+        weight_matching: a `decentral.nn.WeightMatching`, with which `dsgd`, `fedavg` and `evaluate_averaged` align the
+            models' hidden units before they average.
+
+    Returns:
+        The same model object, and a `GossipOptimizer` to use in place of `optimizer`.
 
     Raises:
-        ConfigError: `init` was not called, or arguments are invalid or differ by rank.
-        LostNeighborError: a rank did not respond in time.
+        ConfigError: if `init` was not called, or if the arguments are invalid or differ between ranks.
+        LostNeighborError: if a rank does not respond in time.
 
     Example:
         >>> decentral.init()
@@ -136,16 +147,18 @@ def wrap(
 
 
 def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
-    """End the gossip of a model, and return it as an ordinary one; all ranks must call this function together.
+    """Stop the decentralized training of a model, and return it as an ordinary module.
 
-    The model can then be changed, such as by unfreezing layers, and be wrapped again, also with the same optimizer.
+    This is a collective call: all ranks must make it. Afterwards you can change the model, for example by unfreezing
+    layers, and wrap it again with the same optimizer or a new one.
 
     Args:
-        average: give every node the average of all nodes' models; otherwise each keeps its own.
+        model: a model that `wrap` returned.
+        average: if `True`, every node gets the average of all nodes' models. If `False`, each node keeps its own model.
 
     Raises:
-        ConfigError: the model is not wrapped.
-        LostNeighborError: a rank failed or did not call this in time.
+        ConfigError: if the model is not wrapped.
+        LostNeighborError: if a rank fails, or does not make the call in time.
 
     Example:
         >>> model = decentral.unwrap(model)
@@ -163,19 +176,24 @@ def list_wrapped(model: nn.Module) -> list[WrappedModel]:
 def evaluate_averaged(
     model: nn.Module, *, patience_s: float = 600.0, weight_matching: "WeightMatching | None" = None
 ) -> AbstractContextManager[nn.Module]:
-    """Return a context in which a wrapped model is the average of all nodes' models; all ranks enter and exit together.
+    """Return a context manager in which a wrapped model holds the average of all nodes' models.
 
-    Use it for evaluation and for the final model: training never averages over all nodes. Parameters are averaged, and
-    with `buffers="average"` in `wrap` also floating-point buffers. With `survive` it covers the nodes that train
-    together: `stats` tells their number, and a line says so if some are missing.
+    With gossip, each node trains its own replica, and the replicas differ. Use this context to evaluate and to save the
+    final model. All ranks must enter and exit it together. On exit, each node gets its own model back.
+
+    Parameters are averaged, and so are floating-point buffers if `wrap` was called with `buffers="average"`. With
+    `survive`, the average covers the nodes that are training together. `stats` reports their number, and a log line
+    names any that are missing.
 
     Args:
-        patience_s: extra time to wait at the end, compared with a step, for ranks that evaluate longer.
-        weight_matching: puts hidden units into node 0's order first; on every rank or on none. By default `wrap`'s.
+        model: a model that `wrap` returned.
+        patience_s: how many seconds to wait on exit for ranks that evaluate longer, in addition to a step's timeout.
+        weight_matching: a `decentral.nn.WeightMatching` that aligns each model's hidden units with node 0's before the
+            average. Pass it on every rank or on none. Default: the one passed to `wrap`.
 
     Raises:
-        ConfigError: the model is not wrapped.
-        LostNeighborError: a rank failed or did not enter in time.
+        ConfigError: if the model is not wrapped.
+        LostNeighborError: if a rank fails, or does not enter the context in time.
 
     Example:
         >>> with decentral.evaluate_averaged(model):
@@ -199,12 +217,16 @@ def _use_averages(
 
 
 def log_metrics(**values: Any) -> None:
-    """Tell `decentral compare` numbers such as accuracy=0.9; on one rank, or on all if each has its own.
+    """Report metrics, such as `accuracy=0.9`, to `decentral compare`.
 
-    If `decentral compare` did not start the script, this only checks that they are numbers.
+    Call it on one rank, or on every rank if each has its own values. If `decentral compare` did not start the script,
+    the call only validates its arguments.
+
+    Args:
+        values: the metrics by name. Each is a number, or a tensor or array with one element.
 
     Raises:
-        ConfigError: one is no number, or there is none.
+        ConfigError: if no metric is given, or if a value is not a number.
 
     Example:
         >>> decentral.log_metrics(loss=model(inputs).square().mean().item())
@@ -215,18 +237,18 @@ def log_metrics(**values: Any) -> None:
 
 
 def finish_steps(*models: nn.Module) -> Joined:
-    """Let ranks that have more steps to take go on: call it after the last step, on every rank, and before evaluation.
+    """Keep communicating until all ranks have finished their steps, like DDP's `join()` for uneven inputs.
 
-    Until all ranks have called it, this one mixes its models with its neighbors' and takes no steps of its own. Then
-    all have the same number of steps, and training can go on. `with decentral.finish_steps(model):` around the loop
-    does the same.
+    Call it on every rank, after the last step and before evaluation, or put `with decentral.finish_steps(model):`
+    around the loop. Until all ranks have called it, this rank keeps averaging its models with its neighbors' and takes
+    no optimizer steps. Afterwards all ranks have the same step count, and training can continue.
 
     Args:
         models: the wrapped models, in the order in which the loop steps them.
 
     Raises:
-        ConfigError: a model is not wrapped.
-        LostNeighborError: a rank failed, or did not call this in time.
+        ConfigError: if a model is not wrapped.
+        LostNeighborError: if a rank fails, or does not make the call in time.
 
     Example:
         >>> with decentral.finish_steps(model):
@@ -238,13 +260,18 @@ def finish_steps(*models: nn.Module) -> Joined:
 
 
 def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
-    """Return the largest `size` of this node and its neighbors; of all nodes if the method has no graph.
+    """Return the largest batch size that this node or one of its neighbors proposes.
 
-    Every rank calls it after the same steps, right after `optimizer.step()`.
+    If the method has no graph, the maximum is over all nodes. Every rank must call this function after the same steps,
+    right after `optimizer.step()`.
+
+    Args:
+        optimizer: the optimizer that `wrap` returned.
+        size: the batch size that this node proposes.
 
     Raises:
-        ConfigError: the optimizer is not wrapped, a round is under way, or the method's nodes cannot agree.
-        LostNeighborError: a neighbor failed, or did not call this.
+        ConfigError: if the optimizer is not wrapped, a round is in progress, or the method does not support the call.
+        LostNeighborError: if a neighbor fails, or does not make the call.
 
     Example:
         >>> decentral.agree_on_batch_size(optimizer, 64)
@@ -254,14 +281,20 @@ def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
 
 
 def state_dict(optimizer: Optimizer) -> dict[str, Any]:
-    """Return the algorithm's state that is neither in `model.state_dict()` nor in `optimizer.state_dict()`.
+    """Return this rank's algorithm state, which is in neither `model.state_dict()` nor `optimizer.state_dict()`.
 
-    To resume a run, every rank saves all three of its own. A rank may also call this function alone. With an
-    asynchronous method it then waits a few seconds for the others once, and leaves out messages that are in flight.
-    Only with `max_delay` or a hub must all ranks call it together, unless they have just completed `optimizer.steps`.
+    The state differs between ranks. To be able to resume, save all three state dicts on every rank.
+
+    A rank may call this function without the other ranks. With an asynchronous method, it then waits once for a few
+    seconds for the others, and the state omits messages that are in flight. The exceptions are methods with `max_delay`
+    or a parameter server: all ranks must make the call together, unless they have just completed `optimizer.steps`.
+
+    Args:
+        optimizer: the optimizer that `wrap` returned.
 
     Raises:
-        ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.
+        ConfigError: if the optimizer is not wrapped, or if a round is in progress. A round lasts from a forward pass in
+            training mode until `step()`.
 
     Example:
         >>> torch.save(decentral.state_dict(optimizer), f"algorithm-{decentral.rank()}.pt")
@@ -270,13 +303,18 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
-    """Load what `state_dict` returned on this rank; every rank loads its own, at the same place of the script.
+    """Load the algorithm state that `state_dict` returned on this rank.
 
-    Of a job with another number of nodes, or another plan, only the step is taken. A rank may have an older state, or
-    none: it then gets the newest one from a neighbor, in the first loop of `optimizer.steps`.
+    Every rank loads its own state, at the same point in the script. If the state comes from a job with a different
+    number of nodes or a different plan of streams, only the step count is restored. A rank with an older state, or with
+    none, fetches the newest state from a neighbor in the first loop of `optimizer.steps`.
+
+    Args:
+        optimizer: the optimizer that `wrap` returned.
+        saved: the result of `decentral.state_dict`.
 
     Raises:
-        ConfigError: the state is of another rank, method or model, or a round is under way.
+        ConfigError: if the state belongs to a different rank, method or model, or if a round is in progress.
 
     Example:
         >>> saved = decentral.state_dict(optimizer)
@@ -286,31 +324,40 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
 
 
 def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
-    """Return numbers about this node's run so far; any rank may call it at any time, and it waits for no other.
+    """Return a dict of this node's training and communication statistics.
 
-    The keys are the same for all methods:
+    The call is local and does not block, so any rank may make it at any time. All methods report these keys:
 
-    - `steps`, `bytes_sent`, `waited_s`: this node's completed steps, its bytes, and its seconds in communication.
-    - `mean_staleness`, `max_staleness`: in steps, of what an asynchronous method has used; 0 for others.
-    - `neighbors`, `living_neighbors`: how many the node has, and how many of them it has not lost.
-    - `averaged_nodes`: how many nodes the latest `evaluate_averaged` covers; 0 before the first.
-    - `neighbor_distance`: the Euclidean distance from its model to the weighted mean of its neighbors' models in its
-      last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 16,384
-      numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
-      neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
+    - `steps`: the steps that this node has completed.
+    - `bytes_sent`: the bytes that it has sent.
+    - `waited_s`: the seconds that it has spent in communication.
+    - `mean_staleness`, `max_staleness`: the staleness, in steps, of the models or gradients that an asynchronous method
+      has used; 0 for other methods.
+    - `neighbors`, `living_neighbors`: the number of its neighbors, and of those that have not been evicted.
+    - `averaged_nodes`: the number of nodes in the latest `evaluate_averaged`; 0 before the first.
+    - `neighbor_distance`: the Euclidean distance from this node's model to the weighted mean of its neighbors' models,
+      as they were sent in the last exchange. Methods with public copies measure it between those copies. For a model of
+      more than 16,384 elements, it is estimated from a sample. It is -1 before the first exchange, and if the node
+      never sees its neighbors' models: with a parameter server, token methods, `relay-sgd`, `power-gossip` and `alone`.
 
-    Token methods that end their rounds by notices add `notice_bytes`, which are not part of `bytes_sent`.
-    Free-running streams add `pass_steps`, the recent steps of a pass over the model, and a 1 for what limits it:
-    `limited_by_link`, `limited_by_latency` or `limited_by_processor`; for none if it is as short as the method allows.
-    Those that fit themselves to their links also add `streams`, the node's number of them, and of its slowest one:
-    `bits`, `offer_bits`, `fragment` (numbers in a message), `window` (messages), `pass_s` and `round_trip_s`.
-    With `schedule: auto` or `pass_steps`, streams add what is in force: `pass_steps`, `delay`, `bits` and `warmup`.
+    Some methods add keys:
+
+    - Token methods that end their rounds with control messages add `notice_bytes`, the size of those messages. It is
+      not included in `bytes_sent`.
+    - Asynchronous `streaming` adds `pass_steps`, the recent sync interval in steps, and `limited_by_link`,
+      `limited_by_latency` and `limited_by_processor`. The key that names the bottleneck (bandwidth, latency or CPU) is
+      1. None of the three is 1 if the interval is as short as the method allows.
+    - Streams that adapt to their links also add `streams`, the node's number of streams, and these values of its
+      slowest stream: `bits`, `offer_bits`, `fragment` (elements per message), `window` (messages in flight), `pass_s`
+      (seconds per sync) and `round_trip_s`.
+    - `streaming` with `schedule: auto` or `pass_steps` adds its current sync schedule: `pass_steps`, `delay`, `bits`
+      and `warmup`.
 
     Args:
-        optimizer: the optimizer that `wrap` returned, or the model.
+        optimizer: the optimizer or the model that `wrap` returned.
 
     Raises:
-        ConfigError: it is not wrapped.
+        ConfigError: if the argument is not wrapped.
 
     Example:
         >>> decentral.stats(optimizer)["steps"]

@@ -71,7 +71,7 @@ class CrashReport:
 
     def _explain_lost_collective(self, how: str) -> LostNeighborError | None:
         if (failure := self._ending.find_failure()) is not None:
-            return LostNeighborError(f"node {self._world.rank} ends, since {failure.text}")
+            return LostNeighborError(f"node {self._world.rank} is stopping because {failure.text}")
         return self._progress.explain_lost_collective(LostNeighborError(f"{self._name} lost another node: {how}"))
 
     def _end_job(self, code: int, summary: str) -> None:

@@ -42,35 +42,40 @@ def init(
     ranks_per_node: RanksPerNode = 1,
     max_nodes: int | None = None,
 ) -> None:
-    """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
+    """Connect this process to the other ranks of the job, like `torch.distributed.init_process_group`.
 
-    It also makes all ranks the default process group of torch.distributed, unless the script has one.
+    Call it once on every rank, before `wrap`. It reads the rank and the world size from the launcher, such as torchrun,
+    mpirun or srun. Without a launcher, the process runs as the only rank. It also creates torch.distributed's default
+    process group over all ranks, unless the script already has one.
 
     Args:
-        transport: a name or a mapping, as the `transport` section of an experiment.
-        timeout_s: how long a step waits for a neighbor; half an hour by default, as in torch, so that one rank may
-            evaluate or save while the others wait. A neighbor that has ended is noticed at once.
-        connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
-        ranks_per_node: how many ranks, numbered one after the other, form one node; "host" for all that the
-            launcher has started on a host. They average their gradients as DDP does, or hold the shards of FSDP2, and
-            each exchanges its share of the model. `rank` and `size` then count nodes.
-        max_nodes: with `survive` under `decentral supervise`, how many nodes the job may grow to. `size` is then this
-            number, and `decentral supervise --join` fills the places that no rank has at the start.
+        transport: the name of a transport, or a mapping with the keys of an experiment's `transport` section, such as
+            `{"survive": True}` for a fault-tolerant job.
+        timeout_s: how many seconds a step waits for a neighbor. The default is 30 minutes, as in torch, so that one
+            rank can evaluate or save while the others wait. A neighbor that has exited is detected immediately.
+        connect_timeout_s: how many seconds ranks wait for each other in `init` and `wrap`. Default: 30 minutes.
+        ranks_per_node: how many consecutive ranks form one node (model replica), or `"host"` for all ranks that the
+            launcher has started on a host. The ranks of a node average their gradients as DDP does, or hold FSDP2
+            shards, and each exchanges one shard of the model with other nodes. `rank` and `size` then count nodes.
+        max_nodes: the number of nodes to which the job may grow. It requires `survive` and `decentral supervise`.
+            `size` then returns this number, and `decentral supervise --join` fills the slots that are vacant at the
+            start.
 
     Raises:
-        ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
-        MissingEnvironmentError: the launcher's variables are incomplete, or rank 0 cannot be reached.
-        LostNeighborError: a rank did not connect in time.
+        ConfigError: if `init` was already called, the transport is unknown, or the ranks cannot be grouped into nodes
+            of `ranks_per_node`.
+        MissingEnvironmentError: if the launcher's environment variables are incomplete, or rank 0 cannot be reached.
+        LostNeighborError: if a rank does not connect in time.
 
     Example:
         >>> decentral.init(timeout_s=60)
     """
     global _world, _session, _default_group, _crash_report, _overrides, _log
     if _session is not None:
-        raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
+        raise ConfigError("decentral.init() was called before; call it once, or call decentral.shutdown() in between")
     if is_worker_importing_script():
         raise ConfigError(
-            "found decentral.init() in a worker process that imports this script, as those of a DataLoader do; put the "
+            "found decentral.init() in a worker process that imports this script, such as a DataLoader worker; put the "
             'program under `if __name__ == "__main__":`'
         )
     adopt_ranks()
@@ -119,8 +124,8 @@ def ensure_init(ranks_per_node: RanksPerNode | None = None) -> None:
     node_size = _session.world.ranks.size
     if ranks_per_node is not None and count_ranks_per_node(ranks_per_node, detect_launcher()) != node_size:
         raise ConfigError(
-            f"found ranks_per_node={ranks_per_node!r} after decentral.init, which has made nodes of {node_size}; "
-            "give it to decentral.init"
+            f"found ranks_per_node={ranks_per_node!r} after decentral.init, which has set it to {node_size}; pass the "
+            "value to decentral.init"
         )
 
 
@@ -138,7 +143,10 @@ def survives() -> bool:
 
 
 def rank() -> int:
-    """Return the node number of this process, 0..size-1.
+    """Return the index of this process's node, from 0 to `size() - 1`.
+
+    With one rank per node, the default, this is the global rank. With `ranks_per_node`, all ranks of a node get the
+    same index.
 
     Example:
         >>> decentral.rank()
@@ -148,9 +156,10 @@ def rank() -> int:
 
 
 def local_rank() -> int:
-    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank()).
+    """Return the index of this process on its host, starting at 0.
 
-    If the launcher's variables do not tell it, the result is 0, with a warning; then set LOCAL_RANK.
+    Use it to select a GPU: `torch.cuda.set_device(decentral.local_rank())`. If the launcher does not provide a local
+    rank, the function warns and returns 0; set `LOCAL_RANK` in that case.
 
     Example:
         >>> decentral.local_rank()
@@ -162,7 +171,7 @@ def local_rank() -> int:
 
 
 def size() -> int:
-    """Return the number of nodes.
+    """Return the number of nodes (model replicas). With one rank per node, this is the world size.
 
     Example:
         >>> decentral.size()
@@ -172,10 +181,11 @@ def size() -> int:
 
 
 def should_save() -> bool:
-    """Return whether this is the one rank of the job that is to save the model, and to print results.
+    """Return `True` on the one rank of the job that should save the model and print results.
 
-    That is node 0. With `survive` it is the first node of the latest average or step, so a job that has lost its first
-    host still saves. On a node that was left out of those, or that is in a minority beyond a partition, it is no rank.
+    Use it in place of `rank == 0`. Normally it selects node 0. With `survive`, it selects the first node that took part
+    in the latest average or step, so a job still saves after its first host has failed. It returns `False` on a node
+    that was evicted from that average or step, and on the minority side of a network partition.
 
     Example:
         >>> with decentral.evaluate_averaged(model):
@@ -186,17 +196,19 @@ def should_save() -> bool:
 
 
 def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
-    """Return the device mesh of this node's ranks alone, for `fully_shard`; they call this function together.
+    """Return a `DeviceMesh` of this node's ranks, to pass to `fully_shard`.
 
-    Its groups never wait for another node, so it also works with `survive`, in a script that was started again.
+    All ranks of the node must call this function together. The mesh's process groups never wait for another node, so it
+    also works with `survive`, in a restarted script.
 
     Args:
-        device_type: such as "cuda" or "cpu"; by default the host's accelerator, if it has one.
-        replicas: for HSDP, how many copies of each shard the node has. The mesh then has the dimensions "replicate"
-            and "shard"; otherwise only "shard".
+        device_type: the mesh's device type, such as `"cuda"` or `"cpu"`. Default: the host's accelerator, if it has
+            one.
+        replicas: for HSDP, the number of copies of each shard in the node. The mesh then has the dimensions
+            `"replicate"` and `"shard"`; otherwise it has only `"shard"`.
 
     Raises:
-        ConfigError: `replicas` does not divide the number of the node's ranks.
+        ConfigError: if `replicas` does not divide the number of ranks in the node.
 
     Example:
         >>> decentral.node_mesh().size()
@@ -206,7 +218,7 @@ def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMe
 
 
 def shutdown() -> None:
-    """Close all links, and keep the models as they are; called automatically when the program exits.
+    """Close all links, without changing the models. It is called automatically when the program exits.
 
     Example:
         >>> decentral.shutdown()

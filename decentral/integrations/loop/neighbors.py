@@ -38,9 +38,10 @@ def _wait_for(
 
 
 class Neighbors:
-    """This rank's links to its neighbors, from `decentral.neighbors`; the methods are those of `ProgramPeer`.
+    """This rank's links to its neighbors, as returned by `decentral.neighbors`.
 
-    They close with `close`, at the end of a `with` block, or in `decentral.shutdown`.
+    It has the methods of `ProgramPeer`, which are called without `await`. The links are closed by `close`, at the end
+    of a `with` block, or by `decentral.shutdown`.
     """
 
     def __init__(
@@ -61,25 +62,25 @@ class Neighbors:
     gather = _wait_for(ProgramPeer.gather)
 
     def start_mix(self, value: V, name: str = "") -> Work[V]:
-        """Start `mix` without waiting for any neighbor; the value may change at once."""
+        """Start `mix` without blocking. The caller may modify `value` immediately."""
         pending = self.run(self.peer.start_mix(value, name))
         return Work(lambda: self.run(pending.wait()))
 
     def start_exchange(self, value: V, name: str = "") -> Work[dict[int, V]]:
-        """Start `exchange` without waiting for any neighbor; the value may change at once."""
+        """Start `exchange` without blocking. The caller may modify `value` immediately."""
         pending = self.run(self.peer.start_exchange(value, name))
         return Work(lambda: self.run(pending.wait()))
 
     @property
     def bytes_sent(self) -> int:
-        """By this rank so far, headers included."""
+        """The bytes that this rank has sent so far, including headers."""
         return self._driver.bytes_sent[self.peer.node]
 
     def run(self, coroutine: Coroutine[Any, Any, V], generator: torch.Generator | None = None) -> V:
-        """Run a coroutine of `peer` to its end, as `Rounds`; after an error in the middle of it, the links close."""
+        """Run a coroutine of `peer` to completion. If it fails partway through, the links are closed."""
         rounds = Rounds(coroutine, generator)
         if self._is_closed and not rounds.is_over:
-            raise ConfigError("these neighbors are closed; call decentral.neighbors again, on all ranks")
+            raise ConfigError("the links to these neighbors are closed; call decentral.neighbors again, on all ranks")
         try:
             self._round = rounds.run_on_rank(self._driver, self._round)
         except BaseException as error:
@@ -90,7 +91,7 @@ class Neighbors:
         return cast(V, rounds.result)
 
     def close(self, *, graceful: bool = True) -> None:
-        """Close the links; if `graceful`, after the calls that are under way."""
+        """Close the links. If `graceful` is true, wait for pending calls first."""
         if not self._is_closed:
             self._is_closed = True
             self._driver.close(graceful=graceful)

@@ -25,9 +25,10 @@ from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
 
 class GossipOptimizer(Optimizer):
-    """The optimizer that `decentral.wrap` returns; it works with schedulers and with GradScaler.
+    """The optimizer that `decentral.wrap` returns. It works with learning-rate schedulers and with `GradScaler`.
 
-    It shares its parameter groups, its state and all further methods with `inner`, the user's optimizer.
+    It shares its parameter groups and its state with `inner`, the optimizer that you passed to `wrap`, and forwards all
+    other methods to it.
     """
 
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
@@ -51,7 +52,7 @@ class GossipOptimizer(Optimizer):
 
     @property
     def has_ended(self) -> bool:
-        """True if the optimizer can take no further step, as after `decentral.unwrap`."""
+        """True if the optimizer cannot take any more steps, for example after `decentral.unwrap`."""
         return self._replica.has_ended
 
     @property
@@ -64,12 +65,12 @@ class GossipOptimizer(Optimizer):
 
     @property
     def is_stepping_locally(self) -> bool:
-        """True while the user's optimizer takes a local step for the algorithm."""
+        """True while the algorithm runs a local step of the inner optimizer."""
         return self._local.is_stepping
 
     @property
     def local_optimizer(self) -> Optimizer | None:
-        """The user's optimizer; None if the algorithm takes the local step itself."""
+        """The inner optimizer, or None if the algorithm computes the local step itself."""
         return None if self._replica.algorithm.stepping_method.replaces_optimizer else self.inner
 
     def steps(
@@ -81,30 +82,31 @@ class GossipOptimizer(Optimizer):
         scheduler: LRScheduler | None = None,
         every: PeriodicCalls | None = None,
     ) -> Iterator[int]:
-        """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
+        """Iterate over the job's steps, in place of `range(steps)`, for a number of steps or seconds.
 
-        With most methods this is `range(steps)`. With token methods a node has an iteration for each visit. With
-        asynchronous ones the step is that of the mean node: a fast rank has more iterations, and all end together.
+        The loop yields the job's step number whenever this node should compute a gradient. With most methods, it equals
+        `range(steps)`. With token methods, a node runs one iteration per visit of a token. With asynchronous methods,
+        the job's step is the mean over the nodes: a fast rank runs more iterations, and all ranks finish together.
 
-        Each iteration calls `step()` once. One that does not, as after a bad minibatch, is a step in which this node
-        communicates, but has no gradient of its own.
+        Call `step()` once per iteration. If an iteration skips it, for example after a bad minibatch, the node still
+        communicates in that step, but contributes no gradient.
 
-        Calls follow each other: the second `steps(100)` yields 100 to 199. Steps that are done are skipped, after
-        `decentral.load_state_dict` and in a script that comes back, so that a script can always run from its top.
+        Consecutive loops continue the count: a second `steps(100)` yields 100 to 199. Completed steps are skipped after
+        `decentral.load_state_dict` and when a restarted script rejoins, so a script can always run from the top.
 
         Args:
-            steps: number of the job's steps.
-            start: number of steps that are done, for a script that has loaded a checkpoint of its own. The first loop
-                is then like `range(start, steps)`. If ranks differ in it, all go on from the newest checkpoint.
-            seconds: duration, in place of `steps`.
-            scheduler: is kept at the job's step, whether the loop steps it or not.
-            every: functions that evaluate, log or save, by their period in the job's steps. At step 0 and after each
-                further multiple of its period, all living ranks call a function once, with that step. They wait for
-                each other there, and may use `decentral.evaluate_averaged` and `decentral.state_dict`.
+            steps: the number of steps that the job takes.
+            start: the number of completed steps, for a script that has loaded its own checkpoint. The first loop is
+                then like `range(start, steps)`. If ranks pass different values, all resume from the newest checkpoint.
+            seconds: the duration of the loop, in place of `steps`.
+            scheduler: a learning-rate scheduler to keep at the job's step, whether or not the loop steps it.
+            every: callbacks that evaluate, log or save, keyed by their period in job steps. At step 0 and after each
+                multiple of its period, all live ranks call a callback once, with the step number. The ranks wait for
+                each other there, so a callback may use `decentral.evaluate_averaged` and `decentral.state_dict`.
 
         Raises:
-            ConfigError: not exactly one budget is given, `every` comes with `seconds`, or `start` would skip steps
-                after training has begun.
+            ConfigError: if not exactly one of `steps` and `seconds` is given, `every` is combined with `seconds`, or
+                `start` would skip steps after training has begun.
 
         Example:
             >>> for step in optimizer.steps(1000, scheduler=scheduler, every={100: evaluate}):
@@ -123,21 +125,23 @@ class GossipOptimizer(Optimizer):
         return iterate_with_calls(self.loop, every, steps, start, scheduler, [self, self.inner])
 
     def epoch(self, loader: Iterable[Any], epoch: int, *, scheduler: LRScheduler | None = None) -> Iterator[Any]:
-        """Yield this rank's batches of an epoch, until all nodes have used theirs; in place of a loop of `steps`.
+        """Iterate over this rank's batches of one epoch, in place of a loop of `steps`.
 
-        With a `decentral.EpochSampler`, fast nodes take more batches, and the living take those of the dead. Any other
-        loader has this node's own data, and is read once. Call `step()` after each batch, or after several.
+        The loop ends when all nodes have used their batches. With a `decentral.EpochSampler`, fast nodes take more
+        batches, and live nodes take over the batches of failed nodes. Any other loader holds this node's own data, and
+        is read once. Call `step()` after each batch, or after several.
 
-        The position in the data is part of `decentral.state_dict`, and a script that comes back finds it too. Batches
-        and epochs that are done are skipped, so that a script can always run from its top.
+        The position in the data is saved in `decentral.state_dict`, and is also restored when a restarted script
+        rejoins. Completed batches and epochs are skipped, so a script can always run from the top.
 
         Args:
-            loader: a `DataLoader`, or another iterable. `set_epoch` of it, its sampler or its data set is called.
-            epoch: the number of the epoch, from 0.
-            scheduler: is kept at the job's step. With fewer nodes, an epoch has more steps.
+            loader: a `DataLoader` or another iterable. `set_epoch` is called on the loader, its sampler or its data
+                set.
+            epoch: the index of the epoch, starting at 0.
+            scheduler: a learning-rate scheduler to keep at the job's step. With fewer nodes, an epoch has more steps.
 
         Raises:
-            ConfigError: the loader can be read only once, or the number is no whole one.
+            ConfigError: if the loader can be read only once, or `epoch` is not a non-negative integer.
 
         Example:
             >>> for epoch in range(2):
@@ -152,13 +156,13 @@ class GossipOptimizer(Optimizer):
         return self.epochs.iterate(int(epoch), scheduler, [self, self.inner])
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
-        """Return an endless iterator over this rank's batches, epoch after epoch, for a loop of `steps`.
+        """Return an endless iterator over this rank's batches, epoch after epoch, for use in a loop of `steps`.
 
-        The batches and the position are those of `epoch`. But no node waits at the end of an epoch, so with data of
-        their own, fast nodes go through more epochs than slow ones.
+        It yields the same batches as `epoch`, and saves its position in the same way. However, no node waits at the end
+        of an epoch. If each node has its own data, fast nodes therefore run more epochs than slow ones.
 
         Raises:
-            ConfigError: the loader can be read only once.
+            ConfigError: if the loader can be read only once.
 
         Example:
             >>> batches = optimizer.batches(inputs.chunk(4))
@@ -171,19 +175,20 @@ class GossipOptimizer(Optimizer):
 
     @property
     def progress(self) -> float:
-        """The part of the budget of `steps` that the job has spent, from 0 to 1; for schedules by `seconds`."""
+        """The completed fraction of the loop of `steps`, from 0 to 1, for learning-rate schedules with `seconds`."""
         return self.loop.progress
 
     def register_state(self, **holders: Stateful) -> None:
-        """Let a script that comes back take the state of these objects from a neighbor, as it takes the model.
+        """Register objects whose state a rejoining node copies from a neighbor, along with the model.
 
-        All ranks register the same, before their first step. Schedulers of a loop of `steps` need no registration.
+        All ranks must register the same objects, before their first step. The learning-rate schedulers of a loop of
+        `steps` need no registration.
 
         Args:
             holders: objects with `state_dict` and `load_state_dict`, whose states consist of tensors and numbers.
 
         Raises:
-            ConfigError: an object has no such state.
+            ConfigError: if an object has no such state.
 
         Example:
             >>> optimizer.register_state(scaler=scaler, average=moving_average)
@@ -193,7 +198,7 @@ class GossipOptimizer(Optimizer):
             self._replica.shared[f"registered.{name}"] = holder
 
     def begin_round(self) -> None:
-        """Begin the next round now; needed if the loss is computed without calling the wrapped model itself."""
+        """Begin the next round. Call this before the loss if you compute it without calling the wrapped model."""
         self._watcher.begin()
 
     def _expect_pruning(self, parameters: list[Tensor], every: int, steps: int) -> None:
@@ -204,17 +209,17 @@ class GossipOptimizer(Optimizer):
         node.peer.resets.pruning = PeriodicPruning(is_pruned, every, node.round - node.origin - steps)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Run one round with the gradients in the parameters' `grad`: gossip and the local step.
+        """Run one round, which is the communication and the local update, with the gradients in `grad`.
 
         Args:
-            closure: computes the gradients and returns the loss; required by optimizers such as LBFGS.
+            closure: a function that computes the gradients and returns the loss. Optimizers such as LBFGS require it.
 
         Returns:
             The closure's result, or None.
 
         Raises:
-            ConfigError: the model changed since it was wrapped, or a required closure is missing.
-            LostNeighborError: a neighbor failed or timed out.
+            ConfigError: if the model has changed since it was wrapped, or a required closure is missing.
+            LostNeighborError: if a neighbor fails or times out.
         """
         if is_capturing_graph():
             raise ConfigError(
@@ -228,8 +233,8 @@ class GossipOptimizer(Optimizer):
             raise ConfigError(f"{type(self.inner).__name__} evaluates the loss itself; use optimizer.step(closure)")
         if self._replica.accumulates and hasattr(self, "found_inf"):
             raise ConfigError(
-                "found a GradScaler with every of ddp, whose steps add up gradients that it would scale several times; "
-                "leave every out, and accumulate in the loop"
+                "found a GradScaler with the option `every` of ddp, which accumulates gradients that the scaler would "
+                "scale several times; omit `every`, and accumulate in the loop"
             )
         loss = None
         if closure is not None:
@@ -262,12 +267,12 @@ class GossipOptimizer(Optimizer):
         return False
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients, unless they await a later step (`every` of ddp)."""
+        """Reset the gradients, unless `ddp` with the option `every` is accumulating them for a later step."""
         if not self._watcher.keeps_gradients:
             self.inner.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the user's optimizer's state; `decentral.state_dict` returns the algorithm's."""
+        """Return the inner optimizer's state. `decentral.state_dict` returns the algorithm's state."""
         return self.inner.state_dict()
 
     def load_state_dict(self, state_dict: Any) -> None:
@@ -276,8 +281,8 @@ class GossipOptimizer(Optimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         if not self.has_ended:
             raise ConfigError(
-                "found a parameter group added after decentral.wrap, which fixes the vector that nodes exchange; call "
-                "decentral.unwrap(model) before, and wrap again afterwards"
+                "found a parameter group added after decentral.wrap, but nodes exchange a fixed set of parameters; "
+                "call decentral.unwrap(model) before the change, and wrap again afterwards"
             )
         self.inner.add_param_group(param_group)
 

@@ -430,8 +430,8 @@ class Replica:
         """Raise ConfigError if no round may begin now."""
         if self.is_suspended:
             raise ConfigError(
-                "found a training step within decentral.evaluate_averaged, at whose end the node's own model is given "
-                "back; train after the with block"
+                "found a training step within decentral.evaluate_averaged, which restores the node's own model on "
+                "exit; train after the with block"
             )
         if self._end_reason is not None:
             raise ConfigError(f"no further step can be taken: {self._end_reason}")

@@ -212,8 +212,8 @@ class Session:
         digest = _digest(graph.fingerprint, network.compression.model_dump(), network.seed)
         if self.world.broadcast_text(f"neighbors/{number}", str(digest)) != str(digest):
             raise ConfigError(
-                f"node {self.world.rank} has another topology, compression or seed than node 0; every rank must call "
-                "decentral.neighbors with the same"
+                f"node {self.world.rank} has a different topology, compression or seed than node 0; every rank must "
+                "call decentral.neighbors with the same arguments"
             )
         with prefix_errors_with_key():
             driver = build_driver(self.world.with_device(device), graph, digest, number)
@@ -274,8 +274,8 @@ class Session:
         flat.read_parameters()
         if before is not None and before != fingerprint(flat.x):
             warnings.warn(
-                f"node {self.world.rank} had trained its model before and now starts from node 0's; load checkpoints "
-                "after decentral.wrap, or give it synchronize=False",
+                f"node {self.world.rank} had already trained its model, but starts from node 0's model; load "
+                "checkpoints after decentral.wrap, or pass synchronize=False",
                 stacklevel=find_stack_level(),
             )
 
@@ -305,7 +305,7 @@ class Session:
         others = [wrapped for wrapped in self._list_wrapped() if wrapped not in earlier]
         other_parameters = (parameter for wrapped in others for parameter in wrapped.model.module.parameters())
         if any(id(parameter) in parameter_ids for parameter in other_parameters):
-            raise ConfigError("a part of this model, or one around it, is wrapped already; wrap the whole of it")
+            raise ConfigError("a submodule or a parent module of this model is wrapped already; wrap the whole model")
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         if not any(wrapped.model.count_trained(parameters) for wrapped in earlier):
             return earlier
@@ -321,7 +321,10 @@ class Session:
                 wrapped.keep_average()
         for wrapped in wraps:
             self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]
-            why = "the model was unwrapped, or wrapped with another optimizer; step what `wrap` returned last"
+            why = (
+                "the model was unwrapped, or wrapped with another optimizer; step the optimizer that `wrap` returned "
+                "last"
+            )
             self.failures.close_model(wrapped, why)
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
@@ -362,7 +365,9 @@ class Session:
     def join(self, models: Sequence[nn.Module]) -> Joined:
         """Take part in the rounds of `models` until all ranks have finished; see `decentral.finish_steps`."""
         if not models:
-            raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
+            raise ConfigError(
+                "found decentral.finish_steps() without a model; pass the models that the loop has trained"
+            )
         wraps = [wrapped for model in models for wrapped in self.find_all_wrapped(model)]
         join(wraps)
         return Joined(wraps)

@@ -161,7 +161,7 @@ class WrappedModel:
         if not is_by_all and not self._has_told_of_lone_save:
             self._has_told_of_lone_save = True
             line = f"node {self.world.rank} calls {call} without the others, so it saves its own model and optimizer; "
-            line += "call it on all ranks to save the merged model, and to resume exactly"
+            line += "call it on all ranks to save the averaged model, and to resume exactly"
             log_event(logging.WARNING, "saved_alone", line, node=self.world.rank)
         return is_by_all
 
@@ -170,7 +170,7 @@ class WrappedModel:
         self.optimizer.loop.check_outside(action)
         with (
             suppress(ExcludedNodeError),  # the node comes back before its next step
-            self.driver.report_activity(Activity.WAITING, f"{action}, which here all ranks must call together"),
+            self.driver.report_activity(Activity.WAITING, f"{action}, which all ranks must call together here"),
         ):
             self.watcher.drain()
 

@@ -14,7 +14,7 @@ from decentral.integrations.trainers.job_steps import JobSteps
 from decentral.runtime.coordination.synchronous_stop import SynchronousStop
 
 WISHES = ("should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
-_CALL = "the wishes of callbacks"
+_CALL = "the exchange of callback requests"
 
 
 class JobEvents:

@@ -109,7 +109,7 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
     if any(lacks == 1 for lacks, _ in rows):
         speaker = next((node for node, row in enumerate(rows) if row == [1, 1]), None)
         if world.rank == speaker and world.ranks.is_first:
-            line = f"all nodes start from the merged model of {checkpoint}, since node {world.rank} {reason}"
+            line = f"all nodes start from the averaged model of {checkpoint}, since node {world.rank} {reason}"
             log_event(logging.WARNING, "resumed_merged", line, node=world.rank)
         for wrapped in wrapped_models:
             wrapped.hooks.accept_partial_load()
@@ -136,14 +136,14 @@ def check_same_step(wrapped: WrappedModel, step: int) -> None:
     if min(steps) != max(steps):
         raise ConfigError(
             f"node {steps.index(min(steps))} begins at step {min(steps)}, and node {steps.index(max(steps))} at "
-            f"{max(steps)}; copy the newest checkpoint to all hosts, or train with `survive`, which does that"
+            f"{max(steps)}; copy the newest checkpoint to all hosts, or train with `survive`, which distributes it"
         )
 
 
 def _find_misfit(wrapped_models: list[WrappedModel], saved: NodeState | None) -> str:
     """Return why a node's state cannot be loaded, as the end of a sentence about the node; empty if it can."""
     if saved is None:
-        return "has no intact file of its own there"
+        return "has no intact state file there"
     if len(saved["rounds"]) != len(wrapped_models):
         return f"has saved {len(saved['rounds'])} optimizers, not {len(wrapped_models)}"
     try:

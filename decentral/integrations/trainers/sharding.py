@@ -31,7 +31,7 @@ def take_over_fsdp(accelerator: Any) -> None:
     if (plugin := _find_plugin(accelerator)) is None:
         return
     if job.get_session().world.ranks.size == 1 and job.size() > 1:
-        raise ConfigError('found FSDP with nodes of one rank; give ranks_per_node, such as "host", or leave FSDP out')
+        raise ConfigError('found FSDP with nodes of one rank; set ranks_per_node, such as "host", or disable FSDP')
     if getattr(plugin, "fsdp_version", 1) != 2 or not hasattr(accelerator, "parallelism_config"):
         raise ConfigError("found FSDP1, or accelerate before 1.10; required: FSDP of version 2, and a newer accelerate")
     for name, reason in _REFUSED_SETTINGS.items():
@@ -40,8 +40,8 @@ def take_over_fsdp(accelerator: Any) -> None:
             raise ConfigError(f"found FSDP with {name}, {reason}; set it to false")
     if accelerator.parallelism_config is not None:
         raise ConfigError(
-            "found a parallelism_config, whose mesh has all ranks of the job; leave it out, and for HSDP call "
-            "fully_shard yourself, with mesh=decentral.node_mesh(replicas=...)"
+            "found a parallelism_config, whose mesh has all ranks of the job; remove it, and for HSDP call fully_shard "
+            "yourself, with mesh=decentral.node_mesh(replicas=...)"
         )
     accelerator.state.distributed_type = PartialState().distributed_type
 

@@ -26,7 +26,7 @@ _LOADER_OPTIONS = (
 def read_own_batches(accelerator: Any) -> None:
     """Let each rank read its share of an iterable data set; by default rank 0 sends all their batches in every step."""
     if accelerator.dataloader_config.dispatch_batches:
-        raise ConfigError("found dispatch_batches=True, with which all ranks meet in every step; leave it out")
+        raise ConfigError("found dispatch_batches=True, which synchronizes all ranks in every step; omit it")
     accelerator.dataloader_config.dispatch_batches = False
 
 

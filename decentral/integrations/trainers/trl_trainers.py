@@ -29,8 +29,8 @@ def check_independent_steps(trainer: Any) -> None:
             name = type(trainer).__name__
             origin = "" if name == kind.__name__ else f", as {kind.__name__} does"
             raise ConfigError(
-                f"found {name}, which {REFUSED_TRAINERS[kind.__name__]}{origin}; gossip needs ranks that step by "
-                "themselves, as with trl's SFTTrainer or DPOTrainer, so leave `wrap_trainer` out and train by DDP"
+                f"found {name}, which {REFUSED_TRAINERS[kind.__name__]}{origin}; gossip needs ranks that step "
+                "independently, as with trl's SFTTrainer or DPOTrainer, so remove `wrap_trainer` and train with DDP"
             )
     if getattr(trainer.args, "use_vllm", False):
-        raise ConfigError("found use_vllm=True, with which trl generates for all ranks together; leave it out")
+        raise ConfigError("found use_vllm=True, with which trl generates for all ranks together; omit it")

@@ -94,7 +94,7 @@ class CheckpointCoordinator(Stop):
         with self._changed:
             if not self._changed.wait_for(lambda: not self._is_held, self._timeout_s + ANSWER_S):
                 raise LostNeighborError(
-                    f"node {self._tree.node} waited in vain for node 0 to choose a round to checkpoint"
+                    f"node {self._tree.node} timed out waiting for node 0 to choose the round of a checkpoint"
                 )
             if isinstance(self._failure, OSError):
                 raise self._failure
@@ -137,7 +137,8 @@ class CheckpointCoordinator(Stop):
             if self._complete_round >= round:
                 return
         raise self._failure or LostNeighborError(
-            f"node {self._tree.node} waited {3 * self._timeout_s:g} s in vain for the checkpoint of round {round}"
+            f"node {self._tree.node} timed out after {3 * self._timeout_s:g} s waiting for the checkpoint of round "
+            f"{round}"
         )
 
     def close(self, graceful: bool) -> None:

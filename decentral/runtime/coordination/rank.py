@@ -22,7 +22,7 @@ from decentral.runtime.transport.store.operations import add_prefix, decide, rea
 
 T = TypeVar("T")
 
-SAME_NUMBER = "take the same number on every rank, or call decentral.finish_steps(model) after the last one"
+SAME_NUMBER = "take the same number of steps on every rank, or call decentral.finish_steps(model) after the last one"
 _LEARNING_S = 15.0  # for which a node that is left out waits for the outcome of the others' meeting
 
 
@@ -128,7 +128,7 @@ class Coordination:
                     self.reports.count_waiting(-1)
 
     def _describe_wait(self, place: Place) -> str:
-        return f"node {self._node} waits in {place.call} for all others"
+        return f"node {self._node} is waiting in {place.call} for all other nodes"
 
     def require_all(self, place: Place, outcome: Outcome) -> None:
         """Raise LostNeighborError, with the reason and a remedy, unless a meeting is complete."""
@@ -139,26 +139,26 @@ class Coordination:
             reason = failure.text
         elif outcome.absence is Absence.PAST:
             raise LostNeighborError(
-                f"node {self._node} is in {place.call} after {self.reporter.report.steps} steps, and another node "
-                f"takes more; {SAME_NUMBER}; and every rank must enter it"
+                f"node {self._node} is in {place.call} after {self.reporter.report.steps} steps, but another node "
+                f"takes more steps; {SAME_NUMBER}; every rank must also make this call"
             )
         elif outcome.absence is Absence.SILENT:
             reason = f"{absent} has made no progress for {place.patience_s:g} s (timeout_s); every rank must call it"
         elif outcome.absence is Absence.ENDED and (report := self.reports.read(outcome.absent)) is not None:
-            reason = f"{absent} has ended after {report.steps} steps"
+            reason = f"{absent} finished after {report.steps} steps"
         else:
-            reason = f"{absent} is lost"
+            reason = f"{absent} has failed"
         raise LostNeighborError(f"{self._describe_wait(place)}, but {reason}")
 
     def explain_loss(self, error: LostNeighborError, neighbors: Collection[int] = ()) -> LostNeighborError:
         """Return an error that says why one of `neighbors` was lost, or `error` itself if no rank has told why."""
         if (failure := self.ending.find_failure()) is not None:
-            return LostNeighborError(f"node {self._node} ends, since {failure.text}")
+            return LostNeighborError(f"node {self._node} is stopping because {failure.text}")
         with suppress(StoreError):  # the store may have ended with its process
             for neighbor, report in zip(neighbors, self.reports.read_many(neighbors), strict=True):
                 if report is not None and report.has_finished:
                     return LostNeighborError(
-                        f"node {neighbor} has ended after {report.steps} steps, and node {self._node} takes more; "
+                        f"node {neighbor} finished after {report.steps} steps, but node {self._node} takes more steps; "
                         f"{SAME_NUMBER}"
                     )
         return error

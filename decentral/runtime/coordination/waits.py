@@ -64,7 +64,7 @@ def meet_outside_run(meeting: Meeting, announcements: Announcements) -> dict[int
     except StoreError as error:
         raise LostNeighborError(f"node {node} waited for the others in {call}, but node 0 is gone") from error
     if not outcome.is_complete:
-        raise LostNeighborError(f"node {node} waited for node {outcome.absent} in {call} until the timeout")
+        raise LostNeighborError(f"node {node} timed out waiting for node {outcome.absent} in {call}")
     return outcome.values
 
 

@@ -99,8 +99,8 @@ class DDPNode(Node):
         for parameter, kept in zip(self._parameters, self.state.gradients, strict=False):
             if parameter.grad is not kept:
                 raise ConfigError(
-                    f"gradients were removed within the {self.every} minibatches whose sum makes a step (every of "
-                    "ddp); clear them by zero_grad() of the optimizer that decentral.wrap returned"
+                    f"gradients were cleared while `ddp` with `every` was accumulating {self.every} minibatches; clear "
+                    "them only with zero_grad() of the optimizer that decentral.wrap returned"
                 )
 
     @property

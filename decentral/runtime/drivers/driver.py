@@ -315,11 +315,14 @@ def resolve_members(effect: AllReduce, node: int, nodes: int) -> tuple[int, ...]
     valid_members = sorted({*effect.among} & {*range(nodes)})
     if node not in effect.among or [*effect.among] != valid_members:
         raise ValueError(
-            f"node {node} asked for the mean among {effect.among}; required: ascending nodes below {nodes}, with itself"
+            f"node {node} requested an all-reduce among {effect.among}; required: node numbers below {nodes} in "
+            "ascending order, including its own"
         )
     return effect.among
 
 
 def mixed_communication_error(node: int, ways: str = "sends messages and exchanges") -> RuntimeError:
     """Return the error for a node that mixes several kinds of communication in one run."""
-    return RuntimeError(f"node {node} {ways} in one run, which a link cannot tell apart; use one kind of communication")
+    return RuntimeError(
+        f"node {node} {ways} in one run, but a link cannot tell these apart; use one kind of communication"
+    )

@@ -163,7 +163,7 @@ class DryRun:
             case Now():
                 return 0.0
             case _:
-                raise TypeError(f"a dry run does not answer {type(effect).__name__}")
+                raise TypeError(f"a dry run does not support the effect {type(effect).__name__}")
 
     def _receive(self, effect: Receive) -> Message | None:
         """Return the echo of a sent message. Without one, make a message up if the step would wait for ever."""

@@ -228,7 +228,7 @@ class LockstepDriver(Simulator):
             case Now():
                 return 0.0
             case _:
-                raise TypeError(f"the lockstep driver does not answer {type(effect).__name__}")
+                raise TypeError(f"the lockstep driver does not support the effect {type(effect).__name__}")
 
     def _send(self, node: int, effect: Send) -> None:
         if self._has_posted:
@@ -294,7 +294,8 @@ class LockstepDriver(Simulator):
         for sender, receiver, (round, sequence) in self._in_flight.keys() - expected:
             raise RuntimeError(
                 f"node {sender} sent node {receiver} a message that it does not receive (exchange {sequence} of round "
-                f"{round}); a row lists whom its node sends to in `to`, and whom the node receives from in `sources`"
+                f"{round}); a row of the mixing matrix must list its node's receivers in `to`, and its senders in "
+                "`sources`"
             )
 
     def _list_missing_senders(self, node: int, posted: _PostedExchange) -> list[int]:
@@ -377,7 +378,7 @@ class LockstepDriver(Simulator):
             return f"node {node} waits for node {self._list_missing_senders(node, self._posted[ticket])[0]}"
 
         nodes = sorted(waiting)[:MAX_NAMED_NODES]
-        return "no node can go on: " + ", ".join(describe(node, waiting[node]) for node in nodes)
+        return "no node can continue: " + ", ".join(describe(node, waiting[node]) for node in nodes)
 
     def close(self) -> None:
         self._in_flight.clear()

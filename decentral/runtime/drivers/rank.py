@@ -252,7 +252,7 @@ class RankDriver(Driver):
             case Now():
                 return self.now_s()
             case _:
-                raise TypeError(f"the rank driver does not answer {type(effect).__name__}")
+                raise TypeError(f"the rank driver does not support the effect {type(effect).__name__}")
 
     def now_s(self) -> float:
         """Return the seconds since an asynchronous run began."""
@@ -272,9 +272,9 @@ class RankDriver(Driver):
         has_exchanged = self._exchanges.is_used
         responds_too_late = kind is Respond and (has_pushed or has_sent or has_exchanged)
         if responds_too_late or (self._responses.is_used and (is_push or is_message or is_exchange)):
-            raise mixed_communication_error(self._node, "responds, and pushes, sends messages or exchanges,")
+            raise mixed_communication_error(self._node, "combines a responder with pushes, messages or exchanges")
         if (is_push and (has_sent or has_exchanged)) or (has_pushed and (is_message or is_exchange)):
-            raise mixed_communication_error(self._node, "pushes, and sends messages or exchanges,")
+            raise mixed_communication_error(self._node, "combines pushes with messages or exchanges")
         if (is_message and has_exchanged) or (is_exchange and has_sent):
             raise mixed_communication_error(self._node)
 

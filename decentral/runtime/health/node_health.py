@@ -80,7 +80,7 @@ class NodeHealth:
             self._undecided_jumps.popleft()
             if not is_corroborated and corroboration.is_first:
                 line = (
-                    f"node {self.reporter.node} has had a spike, which may have spoiled all models: {what}, and most "
-                    "others show nothing like it; with `survive` such a step is refused"
+                    f"node {self.reporter.node} had a spike, which may have corrupted all models: {what}, and most "
+                    "other nodes show nothing like it; with `survive`, such a step is rejected"
                 )
                 self.announcements.post(line, NodeEvent(line, "spike", {"node": self.reporter.node}))

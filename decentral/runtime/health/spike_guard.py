@@ -271,7 +271,7 @@ class SpikeGuard(NoGuard):
         self._spikes = self._spikes + 1 if is_in_a_row else 1
         self._count_at_spike = count
         assert self._withdraw is not None
-        self._withdraw(f"{what}, and most others show nothing like it")
+        self._withdraw(f"{what}, and most other nodes show nothing like it")
         if self._spikes > self._health.max_refusals:
             raise DivergedError(
                 f"node {self._health.reporter.node} has had {self._spikes} spikes in a row; check its data, its "

@@ -150,7 +150,10 @@ def _warn_if_open(world: World) -> None:
     if not world.speaks_for_job or is_loopback_only:
         return
     if read_secret() is None and is_first_to_ask(world.store, "is open"):
-        line = f"this job is open to strangers who reach its ports; set the same random {SECRET_VARIABLE} on all hosts"
+        line = (
+            f"anyone who can reach this job's ports can connect to it; set the same random {SECRET_VARIABLE} on all "
+            "hosts"
+        )
         log_event(logging.WARNING, "no_secret", line)
 
 

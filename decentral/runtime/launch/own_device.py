@@ -8,7 +8,7 @@ from decentral.errors import find_stack_level
 from decentral.runtime.launch.launchers.detection import detect_launcher, is_rank
 from decentral.runtime.transport.gpu.devices import count_devices, resolve_device, select_device
 
-LOCAL_RANK_REMEDY = "set LOCAL_RANK in each rank to its number on its host, from 0"
+LOCAL_RANK_REMEDY = "set LOCAL_RANK in each process to its index on its host, starting at 0"
 
 
 def find_local_rank() -> int | None:
@@ -21,8 +21,8 @@ def warn_of_unknown_local_rank() -> None:
     """Warn if the local rank is unknown. Call this before 0 is used in its place."""
     if find_local_rank() is None:
         warnings.warn(
-            "found no local rank in the launcher's variables, so it counts as 0, and all ranks of this host would take "
-            f"the same GPU; {LOCAL_RANK_REMEDY}",
+            "found no local rank in the launcher's variables, so it defaults to 0, and all ranks of this host would "
+            f"use the same GPU; {LOCAL_RANK_REMEDY}",
             stacklevel=find_stack_level(),
         )
 
@@ -53,4 +53,6 @@ def describe_shared_gpu(device: str, local_size: int | None) -> str | None:
     kind, _, number = device.partition(":")
     if not number or (local_size or 1) == 1 or count_devices(kind) == 1:
         return None
-    return f"device: {device} puts all {local_size} ranks of this host on one GPU; device: {kind} gives each its own"
+    return (
+        f"device: {device} puts all {local_size} ranks of this host on one GPU; device: {kind} gives each rank its own"
+    )

@@ -87,7 +87,8 @@ def warn_of_file_limit(ranks: int, tcp_links: int) -> None:
     needed = _FILES_OF_A_RANK + ranks + _FILES_OF_A_LINK * tcp_links
     if 0 <= allowed < needed:
         warnings.warn(
-            f"this process may open {allowed} files, and {ranks} ranks need about {needed}; raise it (ulimit -Hn)",
+            f"this process may open {allowed} files, but {ranks} ranks need about {needed}; raise the limit (ulimit "
+            "-Hn)",
             stacklevel=2,
         )
 

@@ -324,7 +324,7 @@ class World:
             return str(self.store.get(key).decode())
         except StoreError as error:
             raise LostNeighborError(
-                f"node {self.rank} waited for node 0's {key!r} until the timeout, or until that node ended"
+                f"node {self.rank} did not get node 0's {key!r}: the wait timed out, or node 0 exited"
             ) from error
 
     def broadcast_first_text(self, key: str, value: str) -> str:

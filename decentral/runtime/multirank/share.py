@@ -56,7 +56,8 @@ class Share:
         self._numbers = sum(prod(block.shape) for block in layout)
         if self._numbers < ranks.size:
             raise ConfigError(
-                f"found {self._numbers} trained numbers for {ranks.size} ranks of a node; required: one for each rank"
+                f"found {self._numbers} trained elements for {ranks.size} ranks of a node; required: at least one "
+                "element per rank"
             )
         self.part = find_share(self._numbers, ranks.index, ranks.size)
         self.pieces = [self._find_piece(block) for block in layout]
@@ -206,13 +207,13 @@ def check_method_takes_shares(method: Algorithm) -> None:
     name = type(method).__name__
     if method.needs_whole_model:
         raise ConfigError(
-            f"{name} with these options needs whole parameters, and each rank of a node exchanges a part; use another "
-            "method or variant, or leave ranks_per_node out",
+            f"{name} with these options needs whole parameters, but each rank of a node exchanges only a shard; use "
+            "another method or variant, or omit ranks_per_node",
             ("algorithm",),
         )
     if method.works_on_request:
         raise ConfigError(
             f"with {name} a rank computes when a token or a job reaches it, but the ranks of a node must compute "
-            "together; use a gossip method, or leave ranks_per_node out",
+            "together; use a gossip method, or omit ranks_per_node",
             ("algorithm",),
         )

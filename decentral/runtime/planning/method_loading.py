@@ -21,7 +21,7 @@ from decentral.topology.topology import Topology
 UNEVEN_RATIO = 1.1
 """Ratio of the largest to the smallest number of samples of a node above which equal weighting is reported."""
 EQUAL_WEIGHTING_NOTICE = (
-    "nodes hold different numbers of training samples and have equal weights, so a sample of a small node weighs more; "
+    "nodes hold different numbers of training samples but have equal weights, so a sample of a small node weighs more; "
     "only fedavg, mime, mime-lite and curriculum weight nodes by their samples"
 )
 UNBIASED_METHODS = "async-sgd with assign: random or shuffled and a constant rule, or fedfix, has no such bias"
@@ -56,11 +56,11 @@ def build_user_algorithm(
         found = kind if isinstance(kind, type) else f"a {type(kind).__name__}"
         raise ConfigError(f"{name} is {found}; it must be a class that extends decentral.Algorithm", at)
     if kind.uses_torch_ddp:
-        raise ConfigError(f"found the class {name}; torch's DDP is chosen by its name alone: give 'ddp'", at)
+        raise ConfigError(f"found the class {name}; torch's DDP can only be chosen by name: pass 'ddp'", at)
     check_declarations(kind)
     for option, remedy in find_undeclared_options(kind).items():
         if option in options or not hasattr(kind, option):
-            raise ConfigError(f"{option} is no option of {kind.__name__} yet; {remedy}", at)
+            raise ConfigError(f"{option} is not an option of {kind.__name__} yet; {remedy}", at)
     checked = validate_options(partial(kind, local=local), options, at)
     algorithm: Algorithm = call_user_function(kind, options={"local": local, **checked}, at=at)
     return algorithm
@@ -98,17 +98,22 @@ def check_survival(algorithm: Algorithm, transport: config.Transport, nodes: int
     if not transport.survive:
         return
     at = (*transport.path, "survive")
-    remedy = "leave survive out, or use a method such as dsgd, choco or gradient-tracking"
+    remedy = "remove `survive`, or use a method such as dsgd, choco or gradient-tracking"
     check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), algorithm.to_part(name))
     check_surviving_transport(transport)
     if transport.heal:
-        heal = Part("heal", needs=Guarantee.NEW_NEIGHBORS, remedy="leave heal out", at=(*transport.path, "heal"))
+        heal = Part("heal", needs=Guarantee.NEW_NEIGHBORS, remedy="remove `heal`", at=(*transport.path, "heal"))
         check_parts(heal, algorithm.to_part(name))
         if transport.partition == "stop":
-            raise ConfigError("heal with partition: stop, which ends the run before it heals; leave one out", heal.at)
+            raise ConfigError(
+                "`heal` conflicts with partition: stop, which stops the run before it can heal; remove one of the two",
+                heal.at,
+            )
     for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
         if is_set and not algorithm.can_rejoin:
-            raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
+            raise ConfigError(
+                f"{key} is set, but a node of {name} cannot rejoin; remove the setting", (*transport.path, key)
+            )
 
 
 def can_return(experiment: config.Experiment) -> bool:
@@ -125,7 +130,7 @@ def check_surviving_topology(algorithm: Algorithm, graph: Topology | None, at: K
         return
     if (kind := graph.schedule.kind) != "symmetric":
         raise ConfigError(
-            f"the mixing matrix of {graph.name} is {kind}, so without a node the mean of the others would drift; "
+            f"the mixing matrix of {graph.name} is {kind}, so after a node fails the mean of the others would drift; "
             "transport.survive needs links in both directions, such as schedule: matchings, or sgp",
             at,
         )
@@ -136,7 +141,7 @@ def check_healing_topology(graph: Topology | None, at: KeyPath) -> None:
     if graph is not None and (graph.schedule.period != 1 or graph.schedule.kind != "symmetric"):
         raise ConfigError(
             f"{graph.name} changes from round to round, or has one-way links; transport.heal needs a fixed, "
-            "undirected graph: leave heal out",
+            "undirected graph: remove `heal`",
             at,
         )
 
@@ -153,11 +158,11 @@ def warn_of_bias(algorithm: Algorithm, experiment: config.Experiment, is_split: 
         return
     sections = experiment.partition, experiment.shift
     causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
-    causes += ["split by nature"] if is_split else []
+    causes += ["naturally partitioned"] if is_split else []
     if causes:
         warnings.warn(
-            f"{name} with {why}: nodes hold different data ({', '.join(causes)}), and the model will be biased to that "
-            f"of fast nodes; {UNBIASED_METHODS}",
+            f"{name} with {why}: the data is non-IID ({', '.join(causes)}), so the model will be biased toward the "
+            f"data of fast nodes; {UNBIASED_METHODS}",
             stacklevel=find_stack_level(),
         )
 
@@ -176,7 +181,9 @@ def count_vertices(algorithm: Algorithm, nodes: int, at: KeyPath) -> int:
     """
     size = algorithm.group_size
     if nodes % size:
-        raise ConfigError(f"nodes: {nodes} do not fall into groups of {size}; group must divide nodes", (*at, "group"))
+        raise ConfigError(
+            f"nodes: {nodes} cannot be split into groups of {size}; group must divide nodes", (*at, "group")
+        )
     return nodes // size
 
 

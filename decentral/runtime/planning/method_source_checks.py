@@ -66,7 +66,8 @@ def _check_functions(method: type[Algorithm]) -> None:
     parameters = read_signature(method.__init__).parameters.values()
     if not any(parameter.name == "local" or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         raise ConfigError(
-            f"{name} has an __init__ without `local`; leave it out, and declare options as fields: `beta: float = 0.9`"
+            f"{name} has an __init__ without `local`; remove the __init__, and declare options as fields: `beta: float "
+            "= 0.9`"
         )
     for function, own in inspect.getmembers(method, inspect.isfunction):
         expected = vars(Algorithm).get(function)

@@ -67,8 +67,9 @@ def try_method(
         )
     for purpose in sorted(trial.repeated_purposes):
         warnings.warn(
-            f"{name} calls peer.generator({purpose!r}) in several rounds, and gets the same numbers in each; add the "
-            f'round to the name, as peer.generator(f"{purpose} {{peer.round}}"), or keep the generator in the State',
+            f"{name} calls peer.generator({purpose!r}) in several rounds, and gets the same random numbers in each; "
+            f'add the round to the name, as in peer.generator(f"{purpose} {{peer.round}}"), or keep the generator in '
+            "the State",
             stacklevel=find_stack_level(),
         )
     _warn_of_unused_optimizer(algorithm, used, is_optimizer_given)

@@ -190,7 +190,7 @@ def _check_state(name: str, state: object) -> None:
         raise ConfigError(f"{name}.init returned {found}; it must return a State, or a dataclass that extends it")
     kind = type(state)
     if list_annotated_names(kind) and "__dataclass_fields__" not in vars(kind):
-        raise ConfigError(f"{kind.__name__}, which {name}.init returns, is no dataclass; write @dataclass above it")
+        raise ConfigError(f"{kind.__name__}, which {name}.init returns, is not a dataclass; write @dataclass above it")
 
 
 class _TrialRun(AsynchronousRun):

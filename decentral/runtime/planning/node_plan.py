@@ -130,12 +130,15 @@ class NodePlan:
             ConfigError: the transport is NCCL and cannot carry the messages.
         """
         if self.is_asynchronous and transport.name == "nccl":
-            problem = "NCCL's links need both ends at once, and its nodes do not wait; use transport: gloo, or auto"
+            problem = (
+                "its nodes do not wait for each other, but NCCL needs both ends of a link at once; use transport: "
+                "gloo, or auto"
+            )
             raise ConfigError(f"{self.keys.name} is asynchronous: {problem}", (*transport.path, "name"))
         if self.algorithm.sends_messages and transport.name == "nccl":
             raise ConfigError(
-                f"{self.keys.name} waits for a message of any neighbor, and NCCL receives only from a named one; use "
-                "transport: auto, or route: seeded in `algorithm:`",
+                f"{self.keys.name} waits for a message from any neighbor, but NCCL receives only from a specified "
+                "rank; use transport: auto, or route: seeded in `algorithm:`",
                 (*transport.path, "name"),
             )
 
@@ -253,4 +256,4 @@ def _describe_additions(algorithm: Algorithm, keys: MethodKeys) -> str:
     """Return a notice if the method has options that its paper lacks; empty otherwise."""
     method = algorithm.stepping_method
     added = " and ".join(method.list_additions(method))
-    return f"no paper has {keys.name} with {added}, so no proof covers it" if added else ""
+    return f"no paper describes {keys.name} with {added}, so no proof covers it" if added else ""

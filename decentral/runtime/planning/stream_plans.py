@@ -54,8 +54,8 @@ def _advise_ranks_per_node(world: World) -> None:
     count = (launched and launched.local_size) or 1
     if count > 1 and world.ranks.size == 1 and world.compute_device.type != "cpu":
         line = (
-            f"each of this host's {count} GPUs is a node, and streams the whole model; with "
-            'ranks_per_node="host" they are one node, average their gradients, and stream a share each'
+            f'each of this host\'s {count} GPUs is a node, and streams the whole model; with ranks_per_node="host" '
+            "they form one node, average their gradients, and stream one shard each"
         )
         log_event(logging.WARNING, "ranks_per_node", line)
 

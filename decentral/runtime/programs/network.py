@@ -81,8 +81,8 @@ class Network:
             shares = matrix @ shares
             weights = matrix @ weights
         raise ConfigError(
-            f"gossip on {self.topology.name} does not agree to {tolerance:g} within {MAX_TURNS} steps; give a "
-            "larger tolerance or a denser graph, or use `gather`"
+            f"gossip on {self.topology.name} does not converge to a tolerance of {tolerance:g} within {MAX_TURNS} "
+            "steps; use a larger tolerance, a denser graph, or `gather`"
         )
 
     @cached_property

@@ -52,17 +52,17 @@ class _ExchangeState(NamedTuple):
 
 
 class ProgramPeer:
-    """A node of `decentral.run_program`. All nodes must await the same methods in the same order.
+    """One node's handle in `decentral.run_program`. All nodes must await the same methods in the same order.
 
-    A value is a tensor, or lists, tuples and dicts of tensors, with the same shapes and dtypes at all nodes. Results
-    are new tensors without gradients.
+    A `value` is a tensor, or nested lists, tuples and dicts of tensors, with the same shapes and dtypes on all nodes.
+    Results are new tensors that do not require gradients.
 
-    A `name` tells quantities apart. The k-th call with a name takes turn k of a graph that changes, and error feedback
-    and tracking remember each name's last values.
+    A `name` identifies a quantity across calls. On a time-varying graph, the k-th call with a name uses turn k of the
+    graph schedule. Error feedback and `track` keep their state per name.
 
     Attributes:
-        node: this node's number, 0..nodes-1.
-        nodes: number of nodes.
+        node: this node's index, from 0 to `nodes - 1`.
+        nodes: the number of nodes.
     """
 
     def __init__(self, network: Network, node: int) -> None:
@@ -79,15 +79,15 @@ class ProgramPeer:
         self.records: dict[str, list[Tensor]] = defaultdict(list)
 
     def weights(self, turn: int = 0) -> dict[int, float]:
-        """Return this node's mixing weights in a turn, by the node that it receives from; its own is among them."""
+        """Return this node's mixing weights in a turn, keyed by sending node and including its own weight."""
         return dict(self._peer.row(turn).weights)
 
     def generator(self, purpose: str = "", *, common: bool = False) -> torch.Generator:
-        """Create a random generator from the seed and a purpose; with `common`, all nodes get the same numbers."""
+        """Create a random generator from the seed and `purpose`. With `common`, it is identical on all nodes."""
         return torch.Generator().manual_seed(derive_seed(self._network.seed, -1 if common else self.node, purpose))
 
     def record(self, **values: Tensor | float) -> None:
-        """Append numbers or tensors to this node's records of these names; a name keeps its shape."""
+        """Append numbers or tensors to this node's records, by name. All values of a name must have the same shape."""
         for name, value in values.items():
             tensor = value if isinstance(value, Tensor) else torch.tensor(value, dtype=torch.float64, device="cpu")
             if (earlier := self.records[name]) and earlier[0].shape != tensor.shape:
@@ -96,15 +96,15 @@ class ProgramPeer:
             earlier.append(tensor.detach().to("cpu", copy=True))
 
     async def mix(self, value: V, name: str = "") -> V:
-        """Take one gossip step: return `sum_j w_ij value_j` over this node and those that it receives from."""
+        """Run one gossip step: return `sum_j w_ij value_j` over this node and the nodes that it receives from."""
         return await (await self.start_mix(value, name)).wait()
 
     async def exchange(self, value: V, name: str = "") -> dict[int, V]:
-        """Send a value to the neighbors; return theirs by node, or with compression what this node knows of them."""
+        """Send a value to the neighbors, and return their values by node. With compression, these are estimates."""
         return await (await self.start_exchange(value, name)).wait()
 
     async def start_mix(self, value: V, name: str = "") -> Pending[V]:
-        """Start `mix` without waiting for any neighbor; the value may change at once."""
+        """Start `mix` without blocking. The caller may modify `value` immediately."""
         return await self._start_mix("mix", Parts(value), name)
 
     async def _start_mix(self, verb: str, parts: Parts[V], name: str) -> Pending[V]:
@@ -131,7 +131,7 @@ class ProgramPeer:
         return pending
 
     async def start_exchange(self, value: V, name: str = "") -> Pending[dict[int, V]]:
-        """Start `exchange` without waiting for any neighbor; the value may change at once."""
+        """Start `exchange` without blocking. The caller may modify `value` immediately."""
         parts = Parts(value)
         compression = self._network.compression.name
         x = None if compression == "none" else parts.flatten(torch.float32)
@@ -170,9 +170,10 @@ class ProgramPeer:
         return {sender: (copies.theirs[sender],) for sender in received}
 
     async def track(self, value: V, name: str = "") -> V:
-        """Follow the mean of a value that changes, by one gossip step a call: `d <- mix(d + value - last value)`.
+        """Track the mean of a changing value, with one gossip step per call: `d <- mix(d + value - last value)`.
 
-        The results of all nodes have the mean of their values; on a column-stochastic graph they only tend to it.
+        The mean of all nodes' results equals the mean of their values. On a column-stochastic graph, the results only
+        converge to that mean.
         """
         parts = Parts(value)
         x = parts.flatten(torch.float32)
@@ -190,10 +191,10 @@ class ProgramPeer:
         return parts.unflatten(tracked / weight if needs_push_sum else tracked)
 
     async def agree(self, value: V, tolerance: float | None = None) -> V:
-        """Return the mean over all nodes, by repeated gossip without compression; its last bits differ by node.
+        """Return the mean over all nodes, by repeated uncompressed gossip. Its last bits differ between nodes.
 
         Args:
-            tolerance: of the error, relative to the largest number; by default 1e-12 for float64, and else 1e-6.
+            tolerance: the allowed error, relative to the largest element. Default: 1e-12 for float64, otherwise 1e-6.
         """
         parts = Parts(value)
         x = parts.flatten(torch.float32)
@@ -206,7 +207,7 @@ class ProgramPeer:
         return parts.unflatten(x[:-1] / x[-1])
 
     async def gather(self, value: V) -> list[V]:
-        """Return the values of all nodes, to the bit. Neighbors relay a table of them, without compression."""
+        """Return the exact values of all nodes, like an all-gather. Neighbors relay them without compression."""
         parts = Parts(value)
         tables = [tensor.expand(self.nodes, *tensor.shape).contiguous().clone() for tensor in parts.tensors.values()]
         # Each table has a row for each node; `is_known` says which rows hold that node's value already.
@@ -220,7 +221,7 @@ class ProgramPeer:
         return [parts.rebuild(table[node] for table in tables) for node in range(self.nodes)]
 
     async def finish(self) -> None:
-        """Wait for all calls that are under way."""
+        """Wait for all pending calls."""
         for pending in self._pending:
             await pending.wait()
 

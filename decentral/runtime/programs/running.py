@@ -29,12 +29,12 @@ GLOBAL = "global generator"
 
 @dataclass(frozen=True)
 class ProgramResult:
-    """What `decentral.run_program` returns; lists are by node, and tensors on the CPU.
+    """The result of `decentral.run_program`. Lists are indexed by node, and tensors are on the CPU.
 
     Attributes:
-        results: what the program has returned.
-        records: by name, what it has given to `peer.record`, stacked along a new first dimension.
-        bytes_sent: headers included.
+        results: the value that the program returned on each node.
+        records: the values passed to `peer.record`, by name, stacked along a new first dimension.
+        bytes_sent: the bytes that each node sent, including headers.
     """
 
     results: list[Any]
@@ -42,7 +42,7 @@ class ProgramResult:
     bytes_sent: list[int]
 
     def stack(self, name: str) -> Tensor:
-        """Return a record of all nodes, `(nodes, calls, ...)`."""
+        """Return the record `name` of all nodes as one tensor of shape `(nodes, calls, ...)`."""
         return torch.stack([records[name] for records in self.records])
 
 
@@ -155,8 +155,9 @@ def simulate_program(program: Program, network: Network) -> ProgramResult:
                 break
             if any(are_over):
                 raise ConfigError(
-                    f"the program of node {are_over.index(True)} has ended, and that of node {are_over.index(False)} "
-                    "still communicates; all nodes must make the same calls: decide by what `gather` returns"
+                    f"the program of node {are_over.index(True)} has returned, but that of node "
+                    f"{are_over.index(False)} still communicates; all nodes must make the same calls: base the "
+                    "decision to stop on what `gather` returns"
                 )
             driver.advance({node: run.step() for node, run in enumerate(runs)}, round)
     reports = [write_report(runs[peer.node].result, peer, driver.bytes_sent[peer.node]) for peer in peers]

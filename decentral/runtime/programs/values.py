@@ -64,7 +64,9 @@ class Parts(Generic[V]):
         for place, tensor in self.tensors.items():
             if not tensor.is_floating_point():
                 found = f"a tensor of {tensor.dtype}" + (f" at {place}" if place else "")
-                raise ConfigError(f"found {found}; means and compression need floats: convert it, or leave it out")
+                raise ConfigError(
+                    f"found {found}; averaging and compression need floating-point tensors: convert it, or omit it"
+                )
         dtypes = [tensor.dtype for tensor in self.tensors.values()]
         dtype = reduce(torch.promote_types, dtypes, least or dtypes[0])
         return torch.cat([tensor.reshape(-1).to(self.device, dtype) for tensor in self.tensors.values()])
@@ -82,7 +84,7 @@ class Parts(Generic[V]):
             dtype = str(tensor.dtype).removeprefix("torch.")
             kinds.append(f"{place} {dtype} {tuple(tensor.shape)}".strip())
         numbers = sum(tensor.numel() for tensor in self.tensors.values())
-        return kinds[0] if len(kinds) == 1 else f"{len(kinds)} tensors with {numbers} numbers: {', '.join(kinds)}"
+        return kinds[0] if len(kinds) == 1 else f"{len(kinds)} tensors with {numbers} elements: {', '.join(kinds)}"
 
 
 @lru_cache(maxsize=1 << 10)

@@ -175,7 +175,9 @@ class AsynchronousSimulator(EventSimulator):
             case Now():
                 return at_s
             case _:
-                raise TypeError(f"the simulator does not answer {type(effect).__name__} in an asynchronous run")
+                raise TypeError(
+                    f"the simulator does not support the effect {type(effect).__name__} in an asynchronous run"
+                )
 
     def _join_all_reduce(self, node: int, effect: AllReduce, at_s: float) -> None:
         """Let a node wait in an all-reduce; if it is the last member to join, resume all members with the mean."""
@@ -277,7 +279,7 @@ class AsynchronousSimulator(EventSimulator):
         """Raise DeadlockError if a node has steps left, unless the run ends at a time (`is_timed`) and not by steps."""
         unfinished = [node for node in self.hosted_nodes if node not in self._serving]
         if unfinished and not self._run.is_timed:
-            raise DeadlockError(f"no node can go on: {describe_waiting(unfinished, self._waiting, self.down_nodes)}")
+            raise DeadlockError(f"no node can continue: {describe_waiting(unfinished, self._waiting, self.down_nodes)}")
 
     def close(self) -> None:
         super().close()

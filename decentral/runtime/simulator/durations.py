@@ -149,7 +149,7 @@ class VirtualTime:
         """
         until_s = self.gradient_end_s(node, at_s, effect)
         if until_s == inf:
-            raise DeadlockError(f"node {node} stands still for ever in a gradient that it began at {at_s:g} s")
+            raise DeadlockError(f"node {node} stalls forever in a gradient computation that it began at {at_s:g} s")
         return until_s
 
     def free_s(self, sender: int, receiver: int) -> float:

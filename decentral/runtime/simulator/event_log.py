@@ -135,7 +135,7 @@ class RecordedRun:
                     run = cls(source, event["nodes"], {}, {})
                 run._add_event(event, outage_boundaries)
             except (ValueError, KeyError, TypeError) as error:
-                raise ConfigError(f"{source}:{number}: no line of an event log of a simulated run") from error
+                raise ConfigError(f"{source}:{number}: not a line of a simulated run's event log") from error
         if run is None:
             raise ConfigError(f"{source} is empty; required: the events.jsonl of a run")
         for (node, rejoin), boundaries in outage_boundaries.items():
@@ -186,7 +186,8 @@ class RecordedRun:
 
     def _other_run_error(self, how: str) -> ConfigError:
         return ConfigError(
-            f"{self.source} is of another run: {how}; replay it with the experiment, the method and the seed of its run"
+            f"{self.source} belongs to another run: {how}; replay it with the experiment, the method and the seed of "
+            "that run"
         )
 
 

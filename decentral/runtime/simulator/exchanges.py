@@ -150,5 +150,5 @@ class ExchangeSimulator(LockstepDriver):
         arrivals_s = [self._arrivals_s.pop((sender, node, exchange_id)) for sender in messages.sources]
         if inf in arrivals_s:
             sender = messages.sources[arrivals_s.index(inf)]
-            raise DeadlockError(f"node {node} waits for ever for node {sender}: one of the two is down")
+            raise DeadlockError(f"node {node} waits forever for node {sender}: one of the two is down")
         self._time.now_s[node] = max([self._time.now_s[node], *arrivals_s])

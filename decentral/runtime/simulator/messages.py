@@ -68,7 +68,9 @@ class MessageSimulator(EventSimulator):
         while self._steps:
             event = self._queue.pop()
             if event is None:
-                raise DeadlockError(f"round {round}: no node can go on without a message: {self._describe_waiting()}")
+                raise DeadlockError(
+                    f"round {round}: no node can continue without a message: {self._describe_waiting()}"
+                )
             event.action(event.at_s)
         self._messages.end_round()
 
@@ -84,7 +86,9 @@ class MessageSimulator(EventSimulator):
             case Receive(wait=True):
                 self._receive(node, effect, at_s)
             case _:
-                raise TypeError(f"the simulator does not answer {type(effect).__name__} beside messages")
+                raise TypeError(
+                    f"the simulator does not support the effect {type(effect).__name__} together with messages"
+                )
         return PENDING
 
     def _receive(self, node: int, effect: Receive, at_s: float) -> None:

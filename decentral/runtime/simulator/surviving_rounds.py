@@ -138,7 +138,7 @@ class SurvivingRoundSimulator(EventSimulator):
                 step.close()
         if not self._losses:
             raise LostNeighborError(
-                f"all nodes are down in round {round}, so none has a model to go on with; let one stay up in "
+                f"all nodes are down in round {round}, so none has a model to continue with; keep one node up in "
                 "clock.crashes"
             )
         return self._losses
@@ -234,7 +234,7 @@ class SurvivingRoundSimulator(EventSimulator):
                 self._post(node, effect, effect.messages, at_s)
                 received = self._collect(node, effect)
             case _:
-                raise TypeError(f"{type(self).__name__} does not answer this {type(effect).__name__}")
+                raise TypeError(f"{type(self).__name__} does not support this {type(effect).__name__}")
         if received is None:
             return PENDING
         if isinstance(effect, Mix):
@@ -299,4 +299,4 @@ class SurvivingRoundSimulator(EventSimulator):
                 membership.begin_wait(neighbor, exchange_id, self._timeout_s)
 
     def _deadlock_error(self, nodes: Sequence[int]) -> DeadlockError:
-        return DeadlockError(f"no node can go on: {describe_waiting(nodes, self._waiting, ())}")
+        return DeadlockError(f"no node can continue: {describe_waiting(nodes, self._waiting, ())}")

@@ -68,8 +68,8 @@ class StarvationWatchdog:
         outages = self._outages_since_step[node]
         if outages > self._starving:
             raise DeadlockError(
-                f"node {node} is starving: by {at_s:g} s it has gone down {outages} times without a step in "
-                "between; let it stay up for longer than it takes to come back and make a step"
+                f"node {node} is starving: by {at_s:g} s it has gone down {outages} times without a step in between; "
+                "let it stay up long enough to rejoin and take a step"
             )
 
 
@@ -78,7 +78,7 @@ def describe_waiting(nodes: Collection[int], waiting: Mapping[int, Waiting], dow
     descriptions = []
     for node in [*nodes][:MAX_NAMED_NODES]:
         if node in down or node not in waiting:
-            descriptions.append(f"node {node} is down for ever")
+            descriptions.append(f"node {node} is down forever")
         else:
             descriptions.append(f"node {node} {_describe_wait(waiting[node])}")
     return ", ".join(descriptions)
@@ -87,7 +87,7 @@ def describe_waiting(nodes: Collection[int], waiting: Mapping[int, Waiting], dow
 def _describe_wait(wait: Waiting) -> str:
     match wait.effect:
         case Computation():
-            return f"stands still for ever in a gradient that it began at {wait.since_s:g} s"
+            return f"stalls forever in a gradient computation that it began at {wait.since_s:g} s"
         case Poll():
             awaited = "push"
         case Receive():

@@ -88,7 +88,7 @@ class _Packer:
             items = [self.pack(item, f"{name}.{index}") for index, item in enumerate(value)]
             return {type(value).__name__: items}
         if isinstance(value, Ticket) and value.received is None:
-            raise ConfigError(f"a checkpoint cannot hold {name}: its exchange is under way, or has been collected")
+            raise ConfigError(f"a checkpoint cannot hold {name}: its exchange is in progress, or has been collected")
         if is_named_tuple(type(value)):
             items = [self.pack(item, f"{name}.{index}") for index, item in enumerate(value)]  # type: ignore[arg-type, var-annotated]
             return {"named": [*name_class(type(value)), items]}
@@ -96,7 +96,7 @@ class _Packer:
             field_names = {field.name for field in fields(value)}
             attributes = getattr(value, "__dict__", {})  # a dataclass with slots has none
             if extra := sorted(attributes.keys() - field_names):
-                raise ConfigError(f"a checkpoint cannot hold {name}.{extra[0]}: it is no field of the dataclass")
+                raise ConfigError(f"a checkpoint cannot hold {name}.{extra[0]}: it is not a field of the dataclass")
             parts = {
                 field: self.pack(getattr(value, field), f"{name}.{field}") for field in list_assigned_fields(value)
             }
@@ -111,13 +111,13 @@ class _Packer:
             try:
                 pack(state, f"{name}.optimizer", self._device)
             except ConfigError as error:  # no error, since release 0.1 ran such optimizers, and stored only two keys
-                warnings.warn(f"{error}; it leaves out {extra_keys}, so a resumed run may differ", stacklevel=1)
+                warnings.warn(f"{error}; the checkpoint omits {extra_keys}, so a resumed run may differ", stacklevel=1)
                 state = {key: part for key, part in state.items() if key not in extra_keys}
         return {"optimizer": [self.pack(bound.x, f"{name}.x"), self.pack(state, f"{name}.optimizer")]}
 
     def _pack_key(self, key: object, name: str) -> Any:
         if type(key) not in (*PLAIN_TYPES, float, tuple):
-            raise ConfigError(f"a checkpoint cannot hold {name}: its key {key!r} is no number, string or tuple")
+            raise ConfigError(f"a checkpoint cannot hold {name}: its key {key!r} is not a number, string or tuple")
         return self.pack(key, name)
 
     def _check_unique(self, value: object, name: str) -> None:
@@ -148,7 +148,9 @@ class _Packer:
             or offset < 0
             or end > owner_tensor.numel()
         ):
-            raise ConfigError(f"a checkpoint cannot hold {name}: it shares memory with {owner}; keep a clone in one")
+            raise ConfigError(
+                f"a checkpoint cannot hold {name}: it shares memory with {owner}; store a clone in one of them"
+            )
         return {"view": [owner, offset, list(tensor.shape), list(tensor.stride())]}
 
     def _store(self, tensor: Tensor, name: str) -> str:

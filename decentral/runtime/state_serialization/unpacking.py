@@ -93,7 +93,7 @@ class _Unpacker:
                 return tuple(self._unpack_items(content, fresh, name))
             case "float":
                 return float(content)
-        raise ValueError(f"no kind {kind!r}")
+        raise ValueError(f"unknown kind {kind!r}")
 
     def _unpack_tensor(self, stored: str, fresh: object, device: torch.device) -> Tensor:
         tensor = self._tensors[stored]
@@ -114,7 +114,7 @@ class _Unpacker:
 
     def _unpack_optimizer(self, content: Any, fresh: object, name: str) -> FlatOptimizer:
         if not isinstance(fresh, FlatOptimizer):
-            raise ConfigError(f"{name} cannot be restored: init makes no local optimizer there")
+            raise ConfigError(f"{name} cannot be restored: init does not create a local optimizer there")
         x, state = content
         self.unpack(x, fresh.x, f"{name}.x")
         # load_state_dict moves the state to the parameters' device, but leaves step counters on the CPU.
@@ -139,7 +139,7 @@ class _Unpacker:
         module, qualified, items = content
         kind = find_class(module, qualified, fresh)
         if not is_named_tuple(kind):
-            raise ValueError(f"{qualified} is no named tuple")
+            raise ValueError(f"{qualified} is not a named tuple")
         return kind(*self._unpack_items(items, fresh, name))
 
     def _unpack_dataclass(self, content: Any, fresh: object, name: str) -> Any:
@@ -149,7 +149,7 @@ class _Unpacker:
         kind = type(fresh) if has_parts else find_class(module, qualified, fresh)
         parts = move_fields_to_parts(parts, fresh)
         if not is_dataclass(kind):
-            raise ValueError(f"{qualified} is no dataclass")
+            raise ValueError(f"{qualified} is not a dataclass")
         if isinstance(fresh, kind):  # also of a subclass, to which a later release has added fields
             restored = fresh if fresh is self._root else copy(fresh)
         else:

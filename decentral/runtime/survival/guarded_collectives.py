@@ -91,7 +91,7 @@ class CollectiveGuard:
     def check(self, call: str, members: Sequence[int]) -> None:
         """Raise BrokenCollectiveError unless this rank and all `members` have been in the job since its start."""
         if self._world.returns:
-            raise BrokenCollectiveError.of_call(call, f"{self._name(self._world.rank)} was started again")
+            raise BrokenCollectiveError.of_call(call, f"{self._name(self._world.rank)} was restarted")
         if (reason := self._find_loss(members)) is not None:
             raise BrokenCollectiveError.of_call(call, reason)
 
@@ -101,7 +101,7 @@ class CollectiveGuard:
             lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
         except StoreError:
             return "the job's store is gone"
-        return None if lost is None else f"{self._name(lost)} has failed or was left out"
+        return None if lost is None else f"{self._name(lost)} has failed or was evicted"
 
     def watch(self, call: str, members: Sequence[int], function: Callable[[], Result]) -> Result:
         """Run a function that waits for `members` in another thread, and abandon the thread if a member is lost.
@@ -135,7 +135,7 @@ class CollectiveGuard:
                 beat = 0 if report is None else report.number
                 beats[rank] = (beat, silent_checks + 1) if beat == last_beat else (beat, 0)
                 if beat and silent_checks * BEAT_S >= max(patience_s, NAMING_S):
-                    return f"{self._name(rank)} has ended or does not respond"
+                    return f"{self._name(rank)} has exited or does not respond"
         return None
 
     def _explain(self, error: RuntimeError, call: str, members: Sequence[int]) -> Exception:
@@ -147,7 +147,7 @@ class CollectiveGuard:
             return BrokenCollectiveError.of_call(call, reason)
         reports = zip(members, self._reporter.reports.read_many(members), strict=True)
         ended = [rank for rank, report in reports if report is not None and report.activity == Activity.ENDED]
-        reason = f"{self._name(ended[0])} has ended" if ended else f"a node is lost ({how})"
+        reason = f"{self._name(ended[0])} has exited" if ended else f"a node has failed ({how})"
         return BrokenCollectiveError.of_call(call, reason)
 
     def _finish(

@@ -111,7 +111,9 @@ class SurvivingHealth(NodeHealth):
         total = len(nodes) + len(missing)
         line = f"the average covers {len(nodes)} of {total} nodes, without {name_nodes(missing)}"
         if not self._quorum.is_reached(nodes, self._find_cohort()):
-            line += "; those may train on beyond a partition, so it is not the job's model"
+            line += (
+                "; the missing nodes may still be training beyond a network partition, so this is not the job's model"
+            )
         self.announcements.tell(line, NodeEvent(line, "partial_average", {"covered": len(nodes), "nodes": total}))
 
     def _tell_lines(self) -> None:

@@ -57,9 +57,9 @@ def report_minority(world: World, health: SurvivingHealth) -> None:
     """If a node ends its training without the quorum, warn the user, and keep the node from counting as finished."""
     if health.finish_as_job():
         return
-    reason = f"has ended {health.describe_minority()}"
+    reason = f"finished {health.describe_minority()}"
     if world.ranks.is_first:
-        line = f"node {world.rank} {reason}, so its model is not the job's; look on the other hosts"
+        line = f"node {world.rank} {reason}, so its model is not the job's model; look for that on the other hosts"
         log_event(logging.WARNING, "minority", line, node=world.rank)
     with suppress(StoreError):
         world.open_ending().report_exit(world.job.rank, Fate.MINORITY, reason)

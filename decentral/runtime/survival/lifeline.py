@@ -157,7 +157,11 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
         with suppress(StoreError):  # the store may be gone
             Liveness(job_store).declare_dead(rank)
         if SOCKET_VARIABLE not in os.environ:  # a supervisor logs the loss itself
-            log_event(logging.WARNING, "node_lost_rank", f"node {node} has lost a rank, so its rank {index} ends too")
+            log_event(
+                logging.WARNING,
+                "node_lost_rank",
+                f"another rank of node {node} has failed, so its rank {index} stops too",
+            )
         with suppress(OSError, ValueError):
             sys.stdout.flush()
         os._exit(ENDED_WITH_NODE)

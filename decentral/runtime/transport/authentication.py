@@ -37,8 +37,8 @@ def warn_of_short_secret() -> None:
     secret = read_secret()
     if secret is not None and len(secret) < LEAST_SECRET_BYTES:
         line = (
-            f"{SECRET_VARIABLE} has fewer than {LEAST_SECRET_BYTES} characters, so whoever reaches this job's ports "
-            "may guess it; use a long random one, such as that of `openssl rand -hex 32`"
+            f"{SECRET_VARIABLE} has fewer than {LEAST_SECRET_BYTES} characters, so anyone who can reach this job's "
+            "ports may guess it; use a long random secret, such as the output of `openssl rand -hex 32`"
         )
         log_event(logging.WARNING, "short_secret", line)
 
@@ -87,7 +87,9 @@ def authenticate_group(group: Any, store: Store) -> Any:
     received = torch.empty_like(proofs)
     group.alltoall_base(received, proofs, [], [], AllToAllOptions()).wait()
     if not hmac.compare_digest(received.numpy().tobytes(), required):
-        raise ConfigError(f"a process without the job's {SECRET_VARIABLE} has connected in place of a rank; find it")
+        raise ConfigError(
+            f"a process without the job's {SECRET_VARIABLE} has connected in place of a rank; find that process"
+        )
     return group
 
 

@@ -194,7 +194,7 @@ class Connector:
                 reason = f"node {first} computes on the CPU"
             else:
                 second = memories.index(memory, first + 1)
-                reason = f"nodes {first} and {second} share the GPU {memory}, which NCCL refuses"
+                reason = f"nodes {first} and {second} share the GPU {memory}, which NCCL does not support"
             raise MissingEnvironmentError(f"transport: nccl, but {reason}; use auto, which links them through the host")
         return sorted({*range(self.nodes)} - {*others})
 

@@ -117,15 +117,15 @@ def read_header(header: bytes) -> Header:
         FrameError: not a frame, or torn.
     """
     if len(header) < HEADER_BYTES:
-        raise FrameError(f"no frame: it has only {len(header)} bytes")
+        raise FrameError(f"not a frame: it has only {len(header)} bytes")
     magic, version, checksum = _HEAD.unpack_from(header)
     fields = header[_HEAD.size : _HEAD.size + _FIELDS.size]
     if magic != MAGIC:
-        raise FrameError(f"no frame: it begins with {magic!r}, expected {MAGIC!r}")
+        raise FrameError(f"not a frame: it begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
         raise FrameError(f"frame version {version}, expected {VERSION}; install the same decentral on every node")
     if crc32(fields) != checksum:
-        raise FrameError("a torn header: its checksum does not match")
+        raise FrameError("a corrupt header: its checksum does not match")
     return Header(*_FIELDS.unpack(fields))
 
 

@@ -7,7 +7,7 @@ from decentral.errors import LostNeighborError
 from decentral.patches.error_texts import ConnectionFailure, find_connection_failure
 
 NO_ANSWER = "no answer"
-ALTERED = "a message was altered on its way"
+ALTERED = "a message was altered in transit"
 CLOSED = "connection closed"
 _FAILURE_WORDS = {
     ConnectionFailure.TIMEOUT: NO_ANSWER,
@@ -31,9 +31,9 @@ class BrokenCollectiveError(LostNeighborError):
     def of_call(cls, call: str, reason: str) -> "BrokenCollectiveError":
         """Return the error for the function of torch.distributed with the name `call`."""
         return cls(
-            f"`torch.distributed.{call}` needs all ranks as they were started, but {reason}; leave the call out under "
-            "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes, and "
-            "`decentral.node_mesh` has the ranks of one node"
+            f"`torch.distributed.{call}` needs all the ranks that started the job, but {reason}; remove the call under "
+            "`survive`: `decentral.evaluate_averaged` averages the models of the live nodes, and `decentral.node_mesh` "
+            "has the ranks of one node"
         )
 
 

@@ -87,7 +87,7 @@ class Neighbors:
         """
         neighbor = min(faults)
         raise LostNeighborError(
-            f"node {self.run.node} refused a message of node {neighbor} in round {self.round}: {faults[neighbor]}; "
+            f"node {self.run.node} rejected a message from node {neighbor} in round {self.round}: {faults[neighbor]}; "
             "start every node with the same experiment"
         )
 

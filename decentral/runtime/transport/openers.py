@@ -31,7 +31,9 @@ def open_tcp_links(connector: Connector, neighbors: Sequence[int], deadline: flo
 def open_mpi_links(connector: Connector, neighbors: Sequence[int], deadline: float) -> dict[int, Link]:  # noqa: ARG001
     """Link neighbors by MPI, which has connected all ranks already; raises MissingEnvironmentError without MPI."""
     if connector.make_mpi_link is None:
-        raise MissingEnvironmentError("transport: mpi needs ranks started by mpirun; start them so, or use auto")
+        raise MissingEnvironmentError(
+            "transport: mpi needs ranks started by mpirun; start them with mpirun, or use auto"
+        )
     return {neighbor: connector.make_mpi_link(neighbor) for neighbor in neighbors}
 
 

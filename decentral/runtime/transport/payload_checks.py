@@ -50,12 +50,12 @@ def check_values(payload: Payload, own: Payload, max_magnitude: float | None) ->
             continue
         largest = _find_largest_magnitude(tensor)
         if not isfinite(largest):
-            raise FrameError("it has numbers that are not finite")
+            raise FrameError("it has values that are not finite")
         if max_magnitude is None or largest <= max_magnitude:
             continue
         usual = _find_largest_magnitude(reference)
         if largest > max_magnitude * usual:
-            raise FrameError(f"it has a number of size {largest:.3g}, where the node's own largest is {usual:.3g}")
+            raise FrameError(f"it has a value of magnitude {largest:.3g}, while the node's own largest is {usual:.3g}")
 
 
 def _find_largest_magnitude(tensor: Tensor) -> float:

@@ -359,7 +359,7 @@ class StateFetch:
         self._told_at = monotonic()
         arrived = sum(piece.nbytes for piece in self._arrived)
         missing = sum(piece.nbytes for piece in self._missing)
-        line = f"node {self._node} is coming back: it has {decimal(arrived)} of {decimal(arrived + missing)}"
+        line = f"node {self._node} is rejoining: it has received {decimal(arrived)} of {decimal(arrived + missing)}"
         self._notify(NodeEvent(line))
 
 

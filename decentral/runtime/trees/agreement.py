@@ -23,7 +23,7 @@ def check_same_settings(group: Any, device: torch.device, settings: str) -> None
         if text != texts[0]:
             raise ConfigError(
                 f"found a TreeState of {text} on rank {rank}, and of {texts[0]} on rank 0; required: the same on all "
-                "ranks; give all the same graph and bits, and a random graph a seed"
+                "ranks; pass the same graph and bits on every rank, and give a random graph a seed"
             )
 
 

@@ -70,8 +70,8 @@ def _connect_lanes(job: World, epoch: int, neighbors: list[int]) -> ThreadLanes:
             wires.append(links.by_neighbor)
         if not all(link.supports_pushes for link in wires[0].values()):
             raise MissingEnvironmentError(
-                "found an MPI that takes no calls from several threads; tree-allreduce needs MPI_THREAD_MULTIPLE: use "
-                "another build of MPI, or transport: gloo"
+                "found an MPI that does not support calls from several threads; tree-allreduce needs "
+                "MPI_THREAD_MULTIPLE: use another build of MPI, or transport: gloo"
             )
         links_of_all = opened.pop_all()
     return ThreadLanes(job.rank, wires, lambda _: links_of_all.close(), job.transport.timeout_s)

@@ -3,11 +3,11 @@
 import pytest
 
 IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
-    "ignore:no paper has",  # tests/cli/test_check.py
+    "ignore:no paper describes",  # tests/cli/test_check.py
     "ignore:.* steps .* without momentum",  # model/test_pieces.py
     "ignore:.* steps .* with less momentum",  # optimizers/test_recipes.py
     "ignore:.* shrinks the learning rate of",  # tests/experiment/setup/test_starving_decay.py
-    "ignore:.* nodes hold different data",  # tests/experiment/test_hub_runs.py
+    "ignore:.* the data is non-IID",  # tests/experiment/test_hub_runs.py
     "ignore:.* D2 needs all above",  # tests/runtime/planning/test_method_loading.py
     "ignore:an all-reduce links",  # arguments/test_auto_topology.py
     "ignore:.* steps in place of",  # optimizers/test_optimizer_settings.py

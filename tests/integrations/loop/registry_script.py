@@ -13,7 +13,7 @@ from tests.algorithms.laws.methods import IN_REAL_SECONDS, build_settings
 
 SAVED_AT, ROUNDS = 5, 12
 WIRE = "shared-memory"  # whose all-reduce adds in the order of the simulator
-NEEDS_SAMPLES, NEEDS_SERVER = "needs more of the samples", "needs a server"
+NEEDS_SAMPLES, NEEDS_SERVER = "needs access to the samples", "needs a server"
 REFUSALS = {
     **dict.fromkeys(("lead-lsvrg", "mime", "mime-lite", "fedga", "gradalign"), NEEDS_SAMPLES),  # full gradients
     **dict.fromkeys(("trust-distillation", "feddf"), NEEDS_SAMPLES),  # predictions for samples that all share

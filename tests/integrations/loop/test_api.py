@@ -51,7 +51,7 @@ def test_a_report_takes_numbers_by_name_also_beside_the_package_of_its_name() ->
         decentral.report(accuracy=0.9, loss=torch.tensor(0.1), errors=np.float32(3))
         with pytest.raises(ConfigError, match=r"found accuracy='high' in decentral.log_metrics; required: a number"):
             decentral.report(accuracy="high")
-        with pytest.raises(ConfigError, match="without numbers"):
+        with pytest.raises(ConfigError, match="without metrics"):
             decentral.report()
         import_module("decentral.experiment.report.page")
 

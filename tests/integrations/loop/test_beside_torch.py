@@ -122,7 +122,7 @@ def test_the_job_ends_with_the_error_of_the_rank_that_failed(tmp_path: Path) -> 
     done = run(TORCHRUN, tmp_path, "fail")
     assert done.returncode == 1
     assert "[rank 1] ValueError: a bad sample\n" in done.stderr
-    assert "decentral: node 0 ends, since node 1 failed: ValueError: a bad sample\n" in done.stderr
+    assert "decentral: node 0 is stopping because node 1 failed: ValueError: a bad sample\n" in done.stderr
     cause = done.stderr.partition("Root Cause")[2]
     assert "rank      : 1 " in cause
     assert "ValueError: a bad sample" in cause

@@ -112,7 +112,7 @@ def test_collectives_of_an_optimizer_and_within_steps_are_named(algorithm: str, 
     (tmp_path / "train.py").write_text(COMMUNICATING)
     code, log = run(tmp_path, *TORCHRUN, "train.py", algorithm)
     assert code
-    assert log.count("Averaging communicates by torch.distributed in its step") == 1
+    assert log.count("Averaging calls torch.distributed in its step") == 1
     call = "`torch.distributed.all_reduce` (train.py, line 26) within `optimizer.steps`"
     assert f"node 0 waits in {call}" in log
     assert f"ConfigError: found node 0 waiting in {call}" in log

@@ -132,7 +132,7 @@ def test_a_second_stage_starts_from_the_average_and_trains_more(way: str) -> Non
             old.add_param_group({"params": model[0].requires_grad_().parameters()})
         new = session.wrap(model, old if way == "unwrap" else AdamW(model.requires_grad_().parameters()))[1]
         start = flatten(model)
-        with pytest.raises(ConfigError, match=r"the model was unwrapped.*step what `wrap` returned last"):
+        with pytest.raises(ConfigError, match=r"the model was unwrapped.*step the optimizer that `wrap` returned last"):
             old.step()
         return own, start, train(model, new, seed=session.world.rank)
 

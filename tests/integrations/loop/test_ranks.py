@@ -59,7 +59,7 @@ def wrapped_on_ranks(
     return on_ranks(nodes, work, wire=wire)
 
 
-@pytest.mark.filterwarnings("ignore:.*stay each node's own")
+@pytest.mark.filterwarnings("ignore:.*each node keeps its own buffers")
 def test_all_start_from_node_0_unless_told_otherwise() -> None:
     def start(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> Tensor:
         return torch.cat([tensor.float().reshape(-1) for tensor in model.state_dict().values()])
@@ -74,7 +74,7 @@ def test_all_start_from_node_0_unless_told_otherwise() -> None:
     "algorithm", [COMPRESSED["beer"], COMPRESSED["choco"], COMPRESSED["dcd"]], ids=lambda method: str(method["name"])
 )
 def test_a_method_that_knows_the_first_models_needs_them_alike(algorithm: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"found synchronize=False; .* first models"):
+    with pytest.raises(ConfigError, match=r"found synchronize=False; .* initial models"):
         wrapped_on_ranks(lambda *_: None, nodes=2, algorithm=algorithm, synchronize=False)
 
 
@@ -83,7 +83,7 @@ def test_choco_from_zeros_may_start_from_models_of_their_own() -> None:
     assert wrapped_on_ranks(lambda *_: 1, nodes=2, algorithm=algorithm, synchronize=False) == [1, 1]
 
 
-@pytest.mark.filterwarnings("ignore:.*stay each node's own")
+@pytest.mark.filterwarnings("ignore:.*each node keeps its own buffers")
 @pytest.mark.parametrize("buffers", ["local", "average"])
 def test_the_average_is_lent_for_the_length_of_the_block(buffers: Any) -> None:
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> Any:
@@ -228,9 +228,9 @@ def test_a_lost_neighbor_ends_the_step_of_those_that_wait_for_it() -> None:
     told = wrapped_on_ranks(loop, wire="gloo")
     assert told[2] == "gone"
     assert told[1].startswith(
-        "node 2 has ended after 3 steps, and node 1 takes more; take the same number on every rank"
+        "node 2 finished after 3 steps, but node 1 takes more steps; take the same number of steps on every rank"
     )
-    assert told[3].startswith("node 2 has ended after 3 steps, and node 3 takes more")
+    assert told[3].startswith("node 2 finished after 3 steps, but node 3 takes more")
     assert told[0].startswith(("node 0 lost node 1", "node 0 lost node 3"))
 
 
@@ -265,7 +265,7 @@ def test_ranks_that_wrap_differently_are_told() -> None:
 
     with ThreadPoolExecutor(len(differences)) as pool:  # at once, since each waits for the timeout
         for told in pool.map(lambda difference: wrapped(*difference), differences):
-            assert told[3].startswith("node 3 wraps another model, algorithm or topology than node 0")
+            assert told[3].startswith("node 3 wraps a different model, algorithm or topology than node 0")
             assert told[:3] == ["", "", ""]
 
 

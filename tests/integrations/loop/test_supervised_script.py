@@ -108,7 +108,7 @@ def test_a_killed_script_returns(decentral: Command, tmp_path: Path) -> None:
     """With a process group of its own from before `decentral.init`, which nobody answers the second time."""
     done = decentral("supervise", "--nproc", "2", "train.py", "dsgd", str(STEPS), "0", "wait", "own group")
     assert done.code == 0, done.err
-    assert done.line.startswith("node 0 was ended by SIGKILL after")
+    assert done.line.startswith("node 0 was terminated by SIGKILL after")
     check_return(tmp_path, 0, 2)
 
 
@@ -152,7 +152,7 @@ def test_a_killed_script_returns_under_srun(slurm: SlurmLab, tmp_path: Path) -> 
 def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorithm: str, event: str) -> None:
     code, log = run(tmp_path, *LAUNCHERS[launcher], "--restarts", 0, "train.py", algorithm, STEPS, 0, event)
     assert code == 0, log
-    assert log.count("the others went on") == 1, log
+    assert log.count("the others continued") == 1, log
     check_results(tmp_path, [1, 2])
     check_none_is_left(tmp_path, 3)
 
@@ -162,9 +162,14 @@ def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorit
     ("launcher", "events", "expected_code", "text"),
     [
         ("two ranks", ["raise"], 1, "ValueError: the script's own"),
-        ("mpirun", ["fragile"], 4, 'they go on if the script calls decentral.init({"survive": True})'),
-        ("alone", ["all_reduce"], 4, "`torch.distributed.all_reduce` needs all ranks as they were started, but node 1"),
-        ("alone", ["all_reduce", "freeze"], 4, "`torch.distributed.all_reduce` needs all ranks"),
+        ("mpirun", ["fragile"], 4, 'they continue if the script calls decentral.init({"survive": True})'),
+        (
+            "alone",
+            ["all_reduce"],
+            4,
+            "`torch.distributed.all_reduce` needs all the ranks that started the job, but node 1",
+        ),
+        ("alone", ["all_reduce", "freeze"], 4, "`torch.distributed.all_reduce` needs all the ranks"),
     ],
 )
 def test_a_job_that_cannot_go_on_says_why_once(
@@ -207,7 +212,7 @@ def kill_and_await_return(folder: Path, victim: int) -> float:
     def is_back() -> bool:
         return killed not in {pid for pid, _, _ in read_steps(folder, victim)[-20:]}
 
-    wait_until(is_back, PATIENCE_S, f"rank {victim} is back")
+    wait_until(is_back, PATIENCE_S, f"rank {victim} rejoined")
     assert read_steps(folder, victim)[-1][1] > last_step
     steps = [read_steps(folder, rank)[count - 1 :] for rank, count in counts.items()]
     return max(later[2] - earlier[2] for own_steps in steps for earlier, later in pairwise(own_steps))

@@ -32,7 +32,7 @@ def test_what_needs_every_rank_is_refused() -> None:
         with pytest.raises(ConfigError, match="needs every node"):
             session.wrap(models[0], optimizers[0], algorithm="allreduce")
         session.wrap(models[0], optimizers[0])
-        with pytest.raises(ConfigError, match="a job trains one model"):
+        with pytest.raises(ConfigError, match="a fault-tolerant job trains one model"):
             session.wrap(models[1], optimizers[1])
         with pytest.raises(ConfigError, match="cannot be combined with `survive`"):
             session.join(models[:1])

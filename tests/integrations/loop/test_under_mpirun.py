@@ -26,7 +26,7 @@ for step in range(10):
         exec(leave)
     optimizer.step()
 """
-ENDED = "node 1 has ended after 5 steps, and node 0 takes more"
+ENDED = "node 1 finished after 5 steps, but node 0 takes more"
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def train_with_a_restart(
         return in_sessions(second_job, NODES, wire=WIRE)
 
 
-@pytest.mark.filterwarnings("ignore:.*so it is skipped")
+@pytest.mark.filterwarnings("ignore:.*so the loop is skipped")
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])
 def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> None:
     settings = choose_settings(name)
@@ -86,7 +86,7 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
     assert 0.1 < ours.norm() / theirs.norm() < 5
 
 
-@pytest.mark.filterwarnings("ignore:.*so it is skipped")
+@pytest.mark.filterwarnings("ignore:.*so the loop is skipped")
 @pytest.mark.parametrize("first", range(2))
 def test_ranks_that_saved_different_steps_skip_the_same_loops(first: int) -> None:
     settings = choose_settings("streaming")

@@ -99,7 +99,7 @@ def refuses_an_optimizer_that_is_not_set_up() -> None:
     model = fabric.setup(nn.Linear(8, 2))
     with pytest.warns(UserWarning, match="the prepared Linear gets gradients"):
         fabric.backward(model(INPUTS).sum())
-    with pytest.raises(decentral.ConfigError, match=r"give fabric\.setup its optimizer too"):
+    with pytest.raises(decentral.ConfigError, match=r"pass its optimizer to fabric\.setup too"):
         torch.optim.SGD(model.parameters()).step()
     with pytest.raises(decentral.ConfigError, match="whose model is not set up"):
         fabric.setup_optimizers(torch.optim.SGD(nn.Linear(1, 1).parameters()))

@@ -142,7 +142,7 @@ def trainer_takes_a_model_that_the_script_has_divided() -> None:
 
 
 def names_mistakes() -> None:
-    with pytest.raises(ConfigError, match=r"found ranks_per_node=4 after decentral\.init, which has made nodes of 2"):
+    with pytest.raises(ConfigError, match=r"found ranks_per_node=4 after decentral\.init, which has set it to 2"):
         build({"ranks_per_node": 4})
     mistakes = {"version": (1, "FSDP1"), "cpu_offload": (True, "FSDP with cpu_offload")}
     for name, (value, found) in mistakes.items() if FSDP in INSIDES else ():

@@ -26,7 +26,9 @@ def test_the_trainer_of_transformers_on_nodes_of_one_rank_and_of_two(tmp_path: P
 def test_the_trainers_of_transformers_and_trl_in_more_cases(tmp_path: Path) -> None:
     pytest.importorskip("trl")
     told = start("transformers_cases", tmp_path)
-    assert told.count("all nodes start from the merged model of out/checkpoint-4, since node 0 found a checkpoint") == 1
+    assert (
+        told.count("all nodes start from the averaged model of out/checkpoint-4, since node 0 found a checkpoint") == 1
+    )
 
 
 @pytest.mark.long
@@ -49,7 +51,7 @@ def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
 def test_all_trainers_on_nodes_of_two_ranks(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     told = start("node_cases", tmp_path)
-    notice = "all nodes start from the merged model of out/checkpoint-4, since node 1 has no intact"
+    notice = "all nodes start from the averaged model of out/checkpoint-4, since node 1 has no intact"
     assert told.count(notice) == (2 if trainer_takes_fsdp2() else 1)  # with copies, and with shards
 
 

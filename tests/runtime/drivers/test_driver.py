@@ -135,7 +135,7 @@ def test_effects_of_nodes_that_do_not_wait_are_refused_in_lockstep(effect: Effec
             closed.append(True)
         return LOSS
 
-    with pytest.raises(TypeError, match=rf"the lockstep driver does not answer {type(effect).__name__}"):
+    with pytest.raises(TypeError, match=rf"the lockstep driver does not support the effect {type(effect).__name__}"):
         lockstep().advance({0: step()}, 0)
     assert closed, "the step is ended, not left suspended"
 

@@ -157,5 +157,5 @@ def test_an_effect_that_it_cannot_count_is_refused() -> None:
         await Receive(())
         return torch.empty(())
 
-    with pytest.raises(TypeError, match="a dry run does not answer Receive"):
+    with pytest.raises(TypeError, match="a dry run does not support the effect Receive"):
         DryRun(NODES).advance(step())

@@ -169,7 +169,7 @@ def test_a_group_of_which_one_is_missing_is_a_deadlock() -> None:
         await AllReduce(torch.zeros(1), (0, 1) if node == 0 else (1, 2))
         return LOSS
 
-    assert deadlock(3, step).startswith("round 0: no node can go on: node 0 waits in AllReduce")
+    assert deadlock(3, step).startswith("round 0: no node can continue: node 0 waits in AllReduce")
 
 
 @pytest.mark.parametrize("among", [(1, 2), (2, 0), (0, 0), (0, 3), ()], ids=str)
@@ -177,7 +177,7 @@ def test_a_mean_among_others_or_out_of_order_is_refused(among: tuple[int, ...]) 
     async def step(node: int) -> Tensor:
         return await AllReduce(torch.zeros(1), among)
 
-    with pytest.raises(ValueError, match=r"node 0 asked for the mean among .*; required: ascending nodes below 3"):
+    with pytest.raises(ValueError, match=r"node 0 requested an all-reduce among .*; required: node numbers below 3"):
         run(driver(3), step)
 
 
@@ -194,7 +194,7 @@ def test_asking_for_what_no_one_sends_is_a_deadlock_with_names() -> None:
         return LOSS
 
     message = deadlock(3, step, round=7)
-    assert message == "round 7: no node can go on: node 0 waits for node 1, node 2 waits for node 1"
+    assert message == "round 7: no node can continue: node 0 waits for node 1, node 2 waits for node 1"
 
 
 def test_one_exchange_too_many_is_a_deadlock() -> None:
@@ -203,7 +203,7 @@ def test_one_exchange_too_many_is_a_deadlock() -> None:
             await Exchange(both_ways(number(0), (1 - node,)))
         return LOSS
 
-    assert deadlock(2, step) == "round 0: no node can go on: node 1 waits for node 0"
+    assert deadlock(2, step) == "round 0: no node can continue: node 1 waits for node 0"
 
 
 def test_an_all_reduce_that_one_node_leaves_out_is_a_deadlock() -> None:
@@ -212,7 +212,7 @@ def test_an_all_reduce_that_one_node_leaves_out_is_a_deadlock() -> None:
             await AllReduce(torch.zeros(1))
         return LOSS
 
-    assert deadlock(3, step) == "round 0: no node can go on: node 0 waits in AllReduce, node 1 waits in AllReduce"
+    assert deadlock(3, step) == "round 0: no node can continue: node 0 waits in AllReduce, node 1 waits in AllReduce"
 
 
 def test_exchanges_of_different_places_do_not_match() -> None:
@@ -226,7 +226,7 @@ def test_exchanges_of_different_places_do_not_match() -> None:
         await Exchange(both_ways(number(0), (1 - node,)))
         return LOSS
 
-    assert deadlock(2, step) == "round 0: no node can go on: node 0 waits for node 1, node 1 waits for node 0"
+    assert deadlock(2, step) == "round 0: no node can continue: node 0 waits for node 1, node 1 waits for node 0"
 
 
 def test_all_reduce_against_exchange_is_a_deadlock() -> None:

@@ -265,7 +265,7 @@ def test_a_frame_of_the_right_length_and_the_wrong_stamp_is_refused(difference: 
         return lost(lambda: exchange(driver, payload, (other,), round))
 
     said = on_ranks(2, work)[0]
-    assert said.startswith(f"node 0 refused a message of node 1 in round 5: {named}")
+    assert said.startswith(f"node 0 rejected a message from node 1 in round 5: {named}")
     assert said.endswith("; start every node with the same experiment")
 
 

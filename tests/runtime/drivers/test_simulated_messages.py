@@ -104,7 +104,7 @@ def test_a_deadlock_names_who_waits_for_a_letter() -> None:
         if node:
             await Receive(KINDS)
 
-    with pytest.raises(DeadlockError, match="round 0: no node can go on: node 1 waits for a message, node 2"):
+    with pytest.raises(DeadlockError, match="round 0: no node can continue: node 1 waits for a message, node 2"):
         played(lockstep(3), wait)
 
 

@@ -134,7 +134,7 @@ def test_a_bad_step_reaches_no_other_node(name: str, harm: str, event_log: Event
     assert max(outcome.largest_weight for node, outcome in enumerate(outcomes) if node != VICTIM) < 5
     assert outcomes[VICTIM].loss < 12  # as at the start at worst
     (line,) = list_lines(event_log, "node_left_out")
-    assert line.startswith(f"node {VICTIM} is left out")
+    assert line.startswith(f"node {VICTIM} was evicted")
     assert "times as large as any recent one" in line
 
 
@@ -146,7 +146,7 @@ def test_the_order_of_mixing_hides_no_bad_step(
 ) -> None:
     monkeypatch.setitem(SETTINGS, "dsgd", {"algorithm": {"name": "dsgd", "order": order}})
     assert train_with_a_bad_step("dsgd", harm)[VICTIM].loss < 0.2
-    assert "most others show nothing like it" in list_lines(event_log, "node_left_out")[0]
+    assert "most other nodes show nothing like it" in list_lines(event_log, "node_left_out")[0]
 
 
 @pytest.mark.parametrize("name", ["dsgd", "streaming"])

@@ -21,7 +21,7 @@ def test_a_rank_may_open_as_many_files_as_the_hard_limit_allows() -> None:
 
 def test_too_few_files_for_the_ranks_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 1024))
-    with pytest.warns(UserWarning, match=r"may open 1024 files, and 2000 ranks need about 2040; raise it"):
+    with pytest.warns(UserWarning, match=r"may open 1024 files, but 2000 ranks need about 2040; raise the limit"):
         warn_of_file_limit(2000, tcp_links=2)
     with warnings.catch_warnings():
         warnings.simplefilter("error")

@@ -52,7 +52,9 @@ def test_ranks_meet_and_agree_on_what_the_first_says(meeting: str) -> None:
 def test_a_rank_with_another_experiment_is_refused_and_named(meeting: str) -> None:
     """Two ranks with other batch sizes would train to the end, and the curves would look plausible."""
     found = outcomes(3, lambda rank: 8 if rank == 2 else 7)
-    assert found == ["node 2 reads another experiment than node 0; give every rank the same file and -s options"] * 3
+    assert (
+        found == ["node 2 reads a different experiment than node 0; give every rank the same file and -s options"] * 3
+    )
 
 
 def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> None:
@@ -68,12 +70,12 @@ def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> Non
 def test_a_rank_that_nobody_meets_gives_up(meeting: str, rank: int) -> None:
     with pytest.raises(MissingEnvironmentError) as caught:
         join(rank, 2, timeout_s=0.2 if rank else 1.0)  # rank 0 has to start the store in that time
-    assert f"rank {rank} cannot meet the others at 127.0.0.1:{meeting}" in str(caught.value)
+    assert f"rank {rank} cannot reach the rendezvous at 127.0.0.1:{meeting}" in str(caught.value)
     assert "check MASTER_ADDR, MASTER_PORT" in str(caught.value)
 
 
 def test_ranks_without_a_meeting_point_are_told_what_to_set() -> None:
-    with pytest.raises(MissingEnvironmentError, match="Open MPI sets no address where the ranks meet; set MASTER_ADDR"):
+    with pytest.raises(MissingEnvironmentError, match="Open MPI sets no rendezvous address; set MASTER_ADDR"):
         assert LaunchedRank("Open MPI", 0, 2, None, True, mpi=True).rendezvous_url
 
 
@@ -106,7 +108,7 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
     object.__setattr__(first, "store", None)  # the server ends with its last reference
     second.report(0, LostNeighborError("node 1 lost node 0"))
     assert second.open_ending(0).find_failure() in (None, (4, "node 1 lost node 0", 1))
-    with pytest.raises(LostNeighborError, match="node 1 waited for node 0's 'folder' until the timeout"):
+    with pytest.raises(LostNeighborError, match="node 1 did not get node 0's 'folder': the wait timed out"):
         second.broadcast_text("folder", "")
 
 
@@ -117,5 +119,5 @@ def test_a_port_of_another_program_is_named_on_every_rank(meeting: str, monkeypa
     with socket.create_server(("127.0.0.1", int(meeting))):
         with pytest.raises(MissingEnvironmentError, match=f"another program on this host uses port {meeting}; set MAS"):
             join(0, 2, timeout_s=1.0)
-        with pytest.raises(MissingEnvironmentError, match="where another program than rank 0 answers; set MAS"):
+        with pytest.raises(MissingEnvironmentError, match="but a program other than rank 0 answers there; set MAS"):
             join(1, 2, timeout_s=1.0)

@@ -101,7 +101,7 @@ def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int,
             assert code == 0, told
         assert job.wait(PATIENCE_S) == 0, (tmp_path / "log").read_text()
     log = (tmp_path / "log").read_text() + ("" if restarts else told)
-    assert log.count(f"node {victim // 2} is back") == 1, log
+    assert log.count(f"node {victim // 2} rejoined") == 1, log
     assert "Traceback" not in log
     check_end(tmp_path)
 

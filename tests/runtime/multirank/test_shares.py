@@ -84,4 +84,4 @@ def test_auto_names_the_setting_if_each_gpu_of_a_host_is_a_node(
         monkeypatch.setenv(name, str(value))
     request = gallery.read_request(Topology(name="auto"), 2, Path())
     on_ranks(2, lambda world: agree_on_plan(replace(world, compute_device=torch.device(device)), "plan", request))
-    assert event_log.text.count('with ranks_per_node="host" they are one node') == lines
+    assert event_log.text.count('with ranks_per_node="host" they form one node') == lines

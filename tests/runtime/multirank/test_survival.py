@@ -73,8 +73,8 @@ def test_a_node_that_loses_a_rank_returns_as_a_whole(victim: int, settings: dict
     check_results(tmp_path, range(4))
     assert [read_steps(tmp_path, rank)[-1].process in first for rank in range(4)] == [r // 2 != node for r in range(4)]
     log = (tmp_path / "log").read_text()
-    assert f"rank {victim % 2} of node {node} was ended by SIGKILL" in log
-    assert log.count("is started again") == 1
+    assert f"rank {victim % 2} of node {node} was terminated by SIGKILL" in log
+    assert log.count("; restarting it") == 1
 
 
 @long
@@ -90,7 +90,7 @@ def test_a_node_with_a_frozen_rank_is_left_out_and_comes_back(algorithm: str, tm
             wait_for_steps(job, tmp_path, rank, lambda step: step.living)
     check_results(tmp_path, range(4))
     assert {step.process for step in read_steps(tmp_path, 3)} == {process}
-    assert "node 1 is back, with the model of node 0" in (tmp_path / "log").read_text()
+    assert "node 1 rejoined with the model of node 0" in (tmp_path / "log").read_text()
 
 
 @long
@@ -98,4 +98,4 @@ def test_the_others_end_without_a_node_that_is_not_started_again(tmp_path: Path)
     with run_job(tmp_path, (*SUPERVISE, "--nproc", 4, "--restarts", 0), replicas=1):
         os.kill(read_steps(tmp_path, 1)[-1].process, signal.SIGKILL)
     check_results(tmp_path, [2, 3])
-    assert (tmp_path / "log").read_text().count("the others went on") == 1
+    assert (tmp_path / "log").read_text().count("the others continued") == 1

@@ -123,7 +123,8 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": "dsgd", "topology": "one_peer_exponential", "transport": {"survive": True}},
-            "is doubly-stochastic, so without a node the mean of the others would drift; transport.survive needs links",
+            "is doubly-stochastic, so after a node fails the mean of the others would drift; "
+            "transport.survive needs links",
             ("topology",),
         ),
         (
@@ -133,7 +134,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {**WALK, "transport": {"name": "mpi", "survive": True}},
-            "survive over mpi, which ends with the first failure; use auto, tcp or shared-memory",
+            "`survive` does not support mpi, which stops at the first failure; use auto, tcp or shared-memory",
             ("transport", "survive"),
         ),
     ],

@@ -88,7 +88,7 @@ def test_a_right_method_passes(run: Callable[..., None], text: str) -> None:
         ("state: State, peer: Peer", "peer: Peer, state: State", "Own defines step(self, peer, state); required: "
          "`async def step(self, state, peer)`"),
         (", peer: Peer", "", "Own defines step(self, state); required: `async def step(self, state, peer)`"),
-        ("beta: float = 0.9", "def __init__(self): pass", "Own has an __init__ without `local`; leave it out"),
+        ("beta: float = 0.9", "def __init__(self): pass", "Own has an __init__ without `local`; remove the __init__"),
     ],
 )  # fmt: skip
 def test_a_slip_is_one_line(run: Callable[..., None], right: str, slip: str, said: str) -> None:
@@ -102,7 +102,7 @@ def test_a_slip_is_one_line(run: Callable[..., None], right: str, slip: str, sai
 @pytest.mark.parametrize(
     ("right", "slip", "said"),
     [
-        ("@dataclass\n", "", "Mine, which Own.init returns, is no dataclass; write @dataclass above it"),
+        ("@dataclass\n", "", "Mine, which Own.init returns, is not a dataclass; write @dataclass above it"),
         ("return Mine", "Mine", "Own.init returned None; it must return a State"),
         ("def init", "async def init", "Own.init is `async def`; it must be a plain `def`"),
         ("x, peer)", "x)", "Own defines init(self, x); required: `def init(self, x, peer)`"),
@@ -129,7 +129,7 @@ def test_an_option_that_is_none_says_how_to_declare_it(
     sys.modules.pop("own_slip")
     with pytest.raises(ConfigError) as caught:
         run(RIGHT.replace(right, slip), beta=0.5)
-    assert str(caught.value) == f"beta is no option of Own yet; {said}"
+    assert str(caught.value) == f"beta is not an option of Own yet; {said}"
 
 
 @pytest.mark.parametrize(

@@ -198,7 +198,7 @@ def test_right_methods_pass_without_a_word(method: type[Algorithm]) -> None:
         (MomentumInAGlobal, r"MomentumInAGlobal keeps something outside of its State"),
         (NoiseOfTorch, r"NoiseOfTorch draws from a global random generator.*peer\.generator"),
         (ChanceOfNumPy, r"ChanceOfNumPy draws from a global random generator"),
-        (SameNoiseEachRound, r"peer\.generator\('noise'\) in several rounds.*the same numbers"),
+        (SameNoiseEachRound, r"peer\.generator\('noise'\) in several rounds.*the same random numbers"),
         (KeepsAFunction, r"KeepsAFunction: a checkpoint cannot hold state\.scale, of type function"),
         (Misspells, r"Misspells defines own_step.*did you mean 'owns_step'"),
     ],

@@ -88,7 +88,7 @@ def test_a_class_is_refused_like_its_name() -> None:
 
 def test_the_class_of_ddp_is_refused() -> None:
     """As the user's own class it would get an ordinary node, which sends nothing."""
-    with pytest.raises(ConfigError, match="by its name alone"):
+    with pytest.raises(ConfigError, match="can only be chosen by name"):
         plan_for_loop({"algorithm": class_of("ddp"), "topology": "ring", "optimizer": {"lr": 0.1}})
 
 

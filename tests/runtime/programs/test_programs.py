@@ -154,8 +154,10 @@ MISTAKES = {
     "calls mix of .*, and node 1 exchange of": lambda p: (p.exchange if p.node else p.mix)(torch.zeros(1)),
     r"found a float at \[1\]; required: a dense tensor": lambda p: p.mix([torch.zeros(1), 2.0]),
     "found a list; required: a dense tensor": lambda p: p.mix([]),
-    r"torch.int64 at \['n'\]; means and compression need floats": lambda p: p.mix({"n": torch.tensor(1)}),
-    "the program of node 0 has ended, and that of node 1 still": end_early,
+    r"torch.int64 at \['n'\]; averaging and compression need floating-point tensors": lambda p: p.mix(
+        {"n": torch.tensor(1)}
+    ),
+    "the program of node 0 has returned, but that of node 1 still": end_early,
     "define it with `async def`": lambda p: 3,
     r"shape \(2,\) after \(\) in the record 'x'": record_two_shapes,
     "found a ReLU in the result": return_module,

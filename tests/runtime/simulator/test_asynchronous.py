@@ -293,7 +293,7 @@ def receiving() -> Callable[[int, int], Coroutine[Any, Any, Tensor] | None]:
 
 
 def test_a_node_that_can_never_go_on_is_named() -> None:
-    with pytest.raises(DeadlockError, match=r"^no node can go on: node 0 waits for a message since 1 s$"):
+    with pytest.raises(DeadlockError, match=r"^no node can continue: node 0 waits for a message since 1 s$"):
         played(receiving(), VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink()))
 
 
@@ -301,7 +301,7 @@ def test_a_node_that_starves_is_named() -> None:
     with pytest.raises(DeadlockError, match=r"node 0 is starving: by 22 s it made no step while the others made \d+"):
         played(receiving(), VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink()), starving=20)
     still = {0: [Slowdowns(Intervals((0.5,)), inf)]}
-    with pytest.raises(DeadlockError, match="stands still for ever in a gradient that it began at 0 s"):
+    with pytest.raises(DeadlockError, match="stalls forever in a gradient computation that it began at 0 s"):
         played(receiving(), VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink(), slowdowns=still), starving=20)
 
 
@@ -328,7 +328,7 @@ def computing(steps: int) -> Callable[[int, int], Coroutine[Any, Any, Tensor] | 
 
 def test_nodes_that_are_down_for_ever_are_named_where_they_have_steps_to_make() -> None:
     away = {0: [Outages(Intervals((0.5,)))]}
-    with pytest.raises(DeadlockError, match="node 0 is down for ever"):
+    with pytest.raises(DeadlockError, match="node 0 is down forever"):
         played(receiving(), VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink(), outages=away))
 
 
@@ -373,9 +373,9 @@ def test_a_damaged_log_is_refused_with_its_line() -> None:
     begun = '{"event":"run","nodes":2}'
     for lines, told in [
         ([], "log is empty"),
-        ([begun, "{"], "log:2: no line of an event log"),
-        ([begun, '{"event":"gradient","node":0}'], "log:2: no line"),
-        (["[1]"], "log:1: no line"),
+        ([begun, "{"], "log:2: not a line of a simulated run's event log"),
+        ([begun, '{"event":"gradient","node":0}'], "log:2: not a line"),
+        (["[1]"], "log:1: not a line"),
     ]:
         with pytest.raises(ConfigError, match=told):
             RecordedRun.parse("log", lines)

@@ -129,7 +129,9 @@ def test_a_deadlock_names_who_waits_and_since_when() -> None:
             await Receive(KINDS)
         return LOSS
 
-    with pytest.raises(DeadlockError, match=r"round 4: no node can go on without a message: node 0 waits since 0.5 s$"):
+    with pytest.raises(
+        DeadlockError, match=r"round 4: no node can continue without a message: node 0 waits since 0.5 s$"
+    ):
         advance(driver, step, 4)
 
 
@@ -201,7 +203,7 @@ def test_an_exchange_whose_messages_are_lost_takes_longer_and_brings_the_same() 
 def test_who_stands_still_for_ever_is_named_where_all_wait_for_it() -> None:
     slowed = {3: [Slowdowns(Intervals((2.5,)), inf)]}
     time = VirtualTime([1.0] * 8, lambda i, j: SimulatedLink(), slowdowns=slowed)
-    with pytest.raises(DeadlockError, match="node 3 stands still for ever in a gradient that it began at 2 s"):
+    with pytest.raises(DeadlockError, match="node 3 stalls forever in a gradient computation that it began at 2 s"):
         run(ALGORITHMS["dsgd"](local=sgd(0.05)), "ring-8", 5, time)
 
 

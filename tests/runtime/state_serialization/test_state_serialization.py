@@ -214,12 +214,12 @@ BUFFER = torch.zeros(6)
         (_with(lambda: 3), "state.extra, of type function"),
         (_with({frozenset([1]): 3}), r"state.extra: its key frozenset"),
         (_with([TWICE, TWICE]), "state.extra.1: it is the same object as state.extra.0"),
-        (_with([Ticket()]), "state.extra.0: its exchange is under way"),
+        (_with([Ticket()]), "state.extra.0: its exchange is in progress"),
         (_with(torch.zeros(2).to_sparse()), "state.extra, a tensor of"),
         (_with(torch.zeros(2, device="meta")), "state.extra, a tensor of"),
         (_with(torch.zeros(2, dtype=torch.complex64)), "state.extra, a tensor of"),
         (_with([BUFFER[:2], BUFFER[1:3]]), "state.extra.1: it shares memory with state.extra.0"),
-        (_unslotted, "state.hidden: it is no field"),
+        (_unslotted, "state.hidden: it is not a field"),
     ],
 )
 def test_what_cannot_be_kept_is_refused_by_name(build: Callable[[], Any], told: str) -> None:
@@ -239,7 +239,7 @@ class Forgetful(torch.optim.SGD):
     ("tree", "told"),
     [
         ({"object": ["os", "system", {}]}, "no class system in os"),
-        ({"object": ["subprocess", "Popen", {}]}, "Popen is no dataclass"),
+        ({"object": ["subprocess", "Popen", {}]}, "Popen is not a dataclass"),
         ({"object": ["module.that.is.not.loaded", "X", {}]}, "no class X"),
         ({"exec": "1"}, "no kind 'exec'"),
         ({"tensor": "nowhere"}, "nowhere"),

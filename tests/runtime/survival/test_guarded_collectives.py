@@ -60,7 +60,7 @@ def test_a_rank_that_was_started_again_has_its_number_and_waits_for_nobody(world
             assert (dist.get_rank(), dist.get_world_size()) == (0, 2)
             assert [*DistributedSampler(range(4), shuffle=False)] == [0, 2]  # type: ignore[arg-type]
             for name, call in CALLS.items():
-                with pytest.raises(BrokenCollectiveError, match=f"distributed.{name}` .* node 0 was started again"):
+                with pytest.raises(BrokenCollectiveError, match=f"distributed.{name}` .* node 0 was restarted"):
                     call()
             dist.destroy_process_group()
     assert vars(dist.ProcessGroup)["allreduce"] is all_reduce
@@ -82,5 +82,5 @@ def test_calls_work_until_a_rank_is_dead(world: World, peer: Any) -> None:
 @pytest.mark.long_except("barrier", "all_reduce", "recv")
 def test_a_call_does_not_wait_for_a_frozen_rank(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_collectives, "NAMING_S", 0.05)
-    with pytest.raises(BrokenCollectiveError, match=f"distributed.{name}` .* node 1 has ended or does not respond"):
+    with pytest.raises(BrokenCollectiveError, match=f"distributed.{name}` .* node 1 has exited or does not respond"):
         CALLS[name]()

@@ -92,7 +92,7 @@ def test_every_mutated_byte_is_refused(stamp: Header, place: int, flip: int) -> 
     header[place] ^= flip
     with pytest.raises(FrameError) as caught:
         check_header(bytes(header), stamp)
-    part = "no frame" if place < 4 else "frame version" if place < 6 else "torn header"
+    part = "not a frame" if place < 4 else "frame version" if place < 6 else "corrupt header"
     assert part in str(caught.value)
 
 

@@ -118,7 +118,7 @@ def test_pieces_come_from_all_neighbors_and_what_belongs_together_from_one_step(
     assert len(torch.cat([tensors[name].view(-1) for name in FACTORS]).unique()) == 1
     assert max(each.most_copied_bytes for each in neighbors) <= 8 * PIECE_BYTES
     assert fetch.name_sources(0).startswith("node 0 and pieces from ")
-    assert lines[-1] == "node 9 is coming back: it has 134.7 kB of 134.7 kB"
+    assert lines[-1] == "node 9 is rejoining: it has received 134.7 kB of 134.7 kB"
 
 
 def test_frozen_weights_are_sent_only_where_they_differ() -> None:

@@ -29,18 +29,20 @@ def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
         for kind in type(part).__mro__:
             if kind.__name__ in ("FSDPModule", "DTensor"):
                 raise ConfigError(
-                    f"found {kind.__name__}, which divides the model over ranks; tell decentral.init how many ranks "
-                    "share a model, such as ranks_per_node=8, and give fully_shard mesh=decentral.node_mesh()"
+                    f"found {kind.__name__}, which shards the model over ranks; tell decentral.init how many ranks "
+                    "share a model, such as ranks_per_node=8, and pass mesh=decentral.node_mesh() to fully_shard"
                 )
         # A second loop, since the class that `fully_shard` makes is of these modules too, and needs the advice above.
         for kind in type(part).__mro__:
             if kind.__module__.startswith(DATA_PARALLEL_MODULES):
                 raise ConfigError(
-                    f"found {kind.__name__}, which averages or divides the model over ranks by itself; "
-                    f"give decentral.wrap the plain model, and an optimizer from torch.optim{_describe_accelerate()}"
+                    f"found {kind.__name__}, which averages or shards the model over ranks by itself; give "
+                    f"decentral.wrap the plain model, and an optimizer from torch.optim{_describe_accelerate()}"
                 )
     if type(optimizer).__module__.startswith("accelerate."):
-        raise ConfigError(f"found an optimizer of accelerate; give decentral.wrap torch's own{_describe_accelerate()}")
+        raise ConfigError(
+            f"found an optimizer of accelerate; give decentral.wrap the plain torch optimizer{_describe_accelerate()}"
+        )
 
 
 def check_not_within_ddp(model: FlatModel) -> None:
@@ -57,8 +59,8 @@ def check_not_private(parameters: Sequence[nn.Parameter], method: str) -> None:
     """Raise ConfigError if Opacus trains the parameters. Call this function for a `method` that sends gradients."""
     if any(hasattr(parameter, "summed_grad") for parameter in parameters):
         raise ConfigError(
-            f"found an optimizer of Opacus with {method}, which would send gradients before they are clipped and have "
-            "noise; use a method that sends only models, such as dsgd or streaming"
+            f"found an Opacus optimizer with {method}, which would send gradients before they are clipped and noised; "
+            "use a method that sends only models, such as dsgd or streaming"
         )
 
 
@@ -67,6 +69,6 @@ def _describe_accelerate() -> str:
     if sys.modules.get("accelerate") is None:
         return ""
     return (
-        ". With accelerate, call decentral.integrations.accelerate.wrap_accelerator(accelerator) before its `prepare`, "
-        "which then wraps them"
+        ". With accelerate, call decentral.integrations.accelerate.wrap_accelerator(accelerator) before `prepare`, "
+        "which then wraps the model and the optimizer"
     )

@@ -12,7 +12,7 @@ def refuse_samples(method: Algorithm, awaited: str = "") -> NoReturn:
     if awaited:
         subject += f" awaits {awaited}, so it"
     raise ConfigError(
-        f"{subject} needs more of the samples than gradients of minibatches, which is all that a training loop "
-        "gives; run it from an experiment file, or use another method",
+        f"{subject} needs access to the samples, but a training loop provides only minibatch gradients; run it from "
+        "an experiment file, or use another method",
         ("algorithm",),
     )

@@ -120,7 +120,8 @@ class Overrides:
         script_rate = float(group.get("initial_lr", group.get("lr")) or 0.0)
         if script_rate <= 0:
             raise ConfigError(
-                f"found {RATE}={self.rate:g} for an optimizer with rate {script_rate:g}; give a factor, as x0.3"
+                f"found {RATE}={self.rate:g} for an optimizer with learning rate {script_rate:g}; give a factor, such "
+                "as x0.3"
             )
         return self.rate / script_rate
 
@@ -185,7 +186,7 @@ def parse_rate(text: str) -> tuple[float | None, float]:
     except ValueError:
         number = 0.0
     if not 0 < number < inf:
-        raise ConfigError(f"found {one_line(text)}; required: a learning rate, as 0.1, or a factor, as x0.3")
+        raise ConfigError(f"found {one_line(text)}; required: a learning rate, such as 0.1, or a factor, such as x0.3")
     return (None, number) if factor else (number, 1.0)
 
 

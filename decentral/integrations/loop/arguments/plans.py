@@ -95,7 +95,7 @@ class GossipPlan(Plan):
     def match_weights(self, matching: "WeightMatching") -> None:
         super().match_weights(matching)
         method = self.node_plan.algorithm
-        remedy = "give weight_matching to decentral.evaluate_averaged alone"
+        remedy = "pass weight_matching only to decentral.evaluate_averaged"
         from decentral.algorithms.gossip.matched_averaging import add_matching
 
         matched = add_matching(method, matching, type(method).__name__, remedy)
@@ -223,21 +223,21 @@ class Planner:
         """Raise ConfigError if the method does not suit a user's loop, `synchronize`, or a restarted rank."""
         if method.liars:
             raise ConfigError(
-                "found an attack, whose liars a training loop would count in its averaged model; leave it out, or "
-                "run it from an experiment file",
+                "found an attack, but a training loop would include the Byzantine nodes in its averaged model; remove "
+                "the attack, or run it from an experiment file",
                 ("algorithm", "attack"),
             )
         if method.needs_samples:
             refuse_samples(method)
         if self._world.returns and not method.can_rejoin:
             raise ConfigError(
-                f"node {self._world.rank} was started again, but nodes of {type(method).__name__} cannot rejoin; the "
-                "others go on without it"
+                f"node {self._world.rank} was restarted, but nodes of {type(method).__name__} cannot rejoin; the "
+                "others continue without it"
             )
         if method.needs_common_init and not synchronize and self._world.size > 1:
             raise ConfigError(
-                f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "
-                "synchronize at True, or take choco with start: zero",
+                f"found synchronize=False; {type(method).__name__} assumes that all initial models are equal: keep "
+                "synchronize=True, or use choco with start: zero",
                 ("algorithm",),
             )
 
@@ -245,10 +245,10 @@ class Planner:
         """Raise ConfigError if DDP is combined with `synchronize=False`, or `ddp` with a model that FSDP divides."""
         if method.options is not None and not synchronize:
             raise ConfigError(
-                f"found synchronize=False; under {method.name} all nodes have one model: leave synchronize at True"
+                f"found synchronize=False; under {method.name} all nodes have one model: keep synchronize=True"
             )
         if method.name == "ddp" and flat.is_sharded:
             raise ConfigError(
-                "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
-                "which averages their gradients, and do not wrap the model; or use tree-allreduce"
+                "found algorithm 'ddp' for a model that FSDP shards over ranks; use tree-allreduce, or do not wrap the "
+                "model and build its mesh from all ranks (HSDP), which averages their gradients"
             )

@@ -60,7 +60,7 @@ def check_own_device(world: World, run_number: int, device: torch.device) -> Non
         if find_local_rank() is None:
             remedy = f"{LOCAL_RANK_REMEDY}, and {remedy}"
         raise ConfigError(
-            f"{rank_name} has its model on {device}, like another node, and this host has {device_count} devices; "
+            f"{rank_name} has its model on {device}, like another node, although this host has {device_count} devices; "
             f"{remedy}"
         )
 
@@ -80,7 +80,7 @@ def compare_within_node(world: World, model: nn.Module, description: str, ignore
     if len({*digests}) > 1:
         raise ConfigError(
             f"the ranks of node {world.rank} wrap different models, algorithms or topologies (here {description}); "
-            "every rank must call decentral.wrap with the same"
+            "every rank must call decentral.wrap with the same arguments"
         )
 
 
@@ -115,11 +115,11 @@ def compare_arguments(
         difference = next((text for name, text in differences.items() if name in model_and_method), description)
         refuse(
             world,
-            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({difference}); "
-            "every rank must call decentral.wrap with the same",
+            f"node {world.rank} wraps a different model, algorithm or topology than node 0 ({difference}); every rank "
+            "must call decentral.wrap with the same arguments",
         )
     if difference := _find_difference(arguments, first_setup["arguments"]):
-        refuse(world, f"node {world.rank} calls decentral.wrap with {difference}; every rank must give the same")
+        refuse(world, f"node {world.rank} calls decentral.wrap with {difference}; every rank must pass the same value")
     compare_scripts(world, script, first_setup)
     if difference := _find_difference(optimizer_settings, first_setup["optimizer"]):
         line = f"node {world.rank} has an optimizer with {difference}; methods expect the same settings on every node"

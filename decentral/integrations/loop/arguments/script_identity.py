@@ -92,8 +92,8 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
         listed += f"; and {len(differences) - _NAMED_DIFFERENCES} more"
     may_be_another_job = world.returns and read_secret() is None
     if world.transport.survive and (in_code or may_be_another_job) and not allows_changes():
-        remedy = f"run the job's script there, or allow the change by {ALLOW_VARIABLE}=1"
-        refuse(world, f"node {world.rank} is refused: {listed}; {remedy}")
+        remedy = f"run the job's script there, or set {ALLOW_VARIABLE}=1 to allow the change"
+        refuse(world, f"node {world.rank} was rejected: {listed}; {remedy}")
     # At the start, one line stands for all nodes that differ in the same entries.
     key = token_hex(8) if world.returns else " ".join(differences)
     announcements = world.open_announcements()

@@ -77,7 +77,8 @@ class Feed:
         """Take batches from this loader from now on; raise ConfigError if it is none."""
         if not isinstance(loader, Iterable) or isinstance(loader, Iterator):
             raise ConfigError(
-                f"found a {type(loader).__name__} as the loader; required: one for many epochs, such as a DataLoader"
+                f"found a {type(loader).__name__} as the loader; required: an iterable that can be read in every "
+                "epoch, such as a DataLoader"
             )
         if loader is self._loader:
             return

@@ -13,23 +13,25 @@ from decentral.integrations.loop import job
 
 
 class EpochSampler(Sampler[list[int]]):
-    """A batch sampler with which an epoch gives each sample to one rank, however fast the nodes are and how many.
+    """A batch sampler that gives each sample to one rank per epoch, whatever the number and speed of the nodes.
 
-    All nodes make the same shuffle. Each works through its own part of it, and then helps slow and absent nodes with
-    theirs. After a node's death, the few batches that it had in hand are missing, or are used twice if it returns.
+    All nodes compute the same shuffle. Each node works through its own part, and then takes over batches from slow and
+    absent nodes. If a node fails, the few batches that it had claimed are skipped, or are used twice if it rejoins.
 
-    Give it to a `DataLoader` as `batch_sampler`, and iterate by `optimizer.epoch` or `optimizer.batches`. Its length is
-    the number of steps in an epoch of the nodes that have started the job.
+    Pass the sampler to a `DataLoader` as `batch_sampler`, and iterate with `optimizer.epoch` or `optimizer.batches`.
+    Its length is the number of steps per epoch with the nodes that started the job.
 
     Args:
-        data: the data set, the same on all ranks; or a sampler whose order is the same on all ranks in each epoch.
-        batch_size: samples in a batch of one rank, the same on all ranks.
-        shuffle: whether to shuffle a data set anew in each epoch.
-        seed: of the shuffles, the same on all ranks.
-        drop_last: whether to leave out the last batch if it is short.
+        data: the data set, which must be the same on all ranks; or a sampler that yields the same order on all ranks in
+            each epoch.
+        batch_size: the number of samples per batch of one rank. It must be the same on all ranks.
+        shuffle: if `True`, reshuffle the data set in every epoch.
+        seed: the seed of the shuffles. It must be the same on all ranks.
+        drop_last: if `True`, drop the last batch if it is incomplete.
 
     Raises:
-        ConfigError: `decentral.init` was not called, the data have no index or no batch, or the size is not positive.
+        ConfigError: if `decentral.init` was not called, `data` cannot be indexed or yields no batch, or `batch_size` is
+            not positive.
 
     Example:
         >>> loader = torch.utils.data.DataLoader(inputs, batch_sampler=decentral.EpochSampler(inputs, 4))
@@ -43,8 +45,8 @@ class EpochSampler(Sampler[list[int]]):
     ) -> None:
         if isinstance(data, IterableDataset) or not isinstance(data, Sized):
             raise ConfigError(
-                f"found a {type(data).__name__} for EpochSampler; required: data with a length and an index; give "
-                "other data to a DataLoader without a sampler, each node its own"
+                f"found a {type(data).__name__} for EpochSampler; required: a map-style data set with a length; for "
+                "other data, give each node its own DataLoader without a sampler"
             )
         if not _is_positive(batch_size):
             raise ConfigError(f"found batch_size={batch_size!r}; required: a positive number of samples")
@@ -60,7 +62,9 @@ class EpochSampler(Sampler[list[int]]):
         self.batch_count = self._divide(len(data), self._node_size)
         """The number of batches in an epoch, of all nodes together. The ranks of a node divide each of them."""
         if not self.batch_count:
-            raise ConfigError(f"found {len(data)} samples for a node's batch of {self._node_size}; required: one batch")
+            raise ConfigError(
+                f"found {len(data)} samples for a node's batch of {self._node_size}; required: at least one batch"
+            )
         self.claim: Callable[[], int | None] | None = None
         """Returns the number of this node's next batch, or None at the end of the epoch; set by the loop."""
         self._epoch = 0
@@ -69,7 +73,7 @@ class EpochSampler(Sampler[list[int]]):
         return count // size if self._drop_last else -(-count // size)
 
     def set_epoch(self, epoch: int) -> None:
-        """Choose the shuffle; `optimizer.epoch` and `optimizer.batches` call this."""
+        """Set the epoch, which selects the shuffle. `optimizer.epoch` and `optimizer.batches` call this for you."""
         self._epoch = epoch
 
     def __len__(self) -> int:

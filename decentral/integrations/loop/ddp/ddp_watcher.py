@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from decentral.integrations.loop.ddp.shard_gradients import ShardGradients
 
 LONE_SKIP = (
-    "only some ranks of ddp have skipped an iteration, and step with the others' gradient; their models stay equal "
-    "only if the part of it that they skip changes neither gradients nor learning rates"
+    "only some ranks of ddp skipped an iteration, and they step with the other ranks' gradient; the models stay equal "
+    "only if the skipped code changes neither gradients nor learning rates"
 )
 
 
@@ -173,8 +173,8 @@ class DDPWatcher(Watcher):
         if self.replica.driver.coordination.meet_if_all_come(place) is None:
             self.end("a step was skipped on some ranks only")
             raise ConfigError(
-                f"found an iteration of node {self._node.peer.node} without optimizer.step() after its backward "
-                "pass, whose gradient the other ranks of ddp have stepped with; skip before backward(), or on all ranks"
+                f"found an iteration of node {self._node.peer.node} without optimizer.step() after its backward pass, "
+                "but the other ranks of ddp stepped with that gradient; skip before backward(), or on all ranks"
             )
 
     def _check_skipped_passes(self) -> None:

@@ -14,7 +14,7 @@ def to_numbers(values: Mapping[str, Any]) -> dict[str, float]:
     """
     if not values:
         raise ConfigError(
-            "found decentral.log_metrics() without numbers; give them by name, as log_metrics(accuracy=0.9)"
+            "found decentral.log_metrics() without metrics; pass them by name, as in log_metrics(accuracy=0.9)"
         )
     return {name: _to_number(name, value) for name, value in values.items()}
 

@@ -176,7 +176,7 @@ class StepLog:
         if steps >= self._limit or (steps >= self._next_look and self._is_over(steps)):
             self.close()
             if self._rank == 0:
-                sys.stderr.write(f"decentral: ended by `decentral compare` after {steps} steps\n")
+                sys.stderr.write(f"decentral: stopped by `decentral compare` after {steps} steps\n")
             raise SystemExit(0)
 
     def _is_over(self, steps: int) -> bool:

@@ -250,8 +250,8 @@ class FlatModel:
         for parameter in self._list_left_out():
             if parameter.requires_grad:
                 raise ConfigError(
-                    f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
-                    "call decentral.unwrap(model) before, and wrap again afterwards"
+                    f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; call "
+                    "decentral.unwrap(model) before the change, and wrap again afterwards"
                 )
         for owner, name, parameter in self._owned_parameters:
             if owner._parameters.get(name) is not parameter:
@@ -271,8 +271,8 @@ class FlatModel:
         """
         if (moved := self._views.adopt_moved()) is not None:
             raise ConfigError(
-                f"parameter {moved} has another dtype, device or shape since decentral.wrap, by model.to() or .half(); "
-                "convert and move the model before it is wrapped, and the optimizer made"
+                f"parameter {moved} has changed its dtype, device or shape since decentral.wrap, as by model.to() or "
+                ".half(); convert and move the model before you create the optimizer and wrap it"
             )
 
     def _follow_strides(self) -> None:
@@ -290,8 +290,8 @@ class FlatModel:
         for parameter, block in zip(self.parameters, self.layout, strict=True):
             if id(parameter) not in present:
                 raise ConfigError(
-                    f"parameter {block.name} has left the model since decentral.wrap, with its layer; "
-                    "wrap the complete model, and make the optimizer from its parameters"
+                    f"parameter {block.name} was removed from the model with its layer after decentral.wrap; wrap the "
+                    "complete model, and create the optimizer from its parameters"
                 )
         self._children = _list_children(self.module)
 
@@ -315,7 +315,7 @@ def _select_trained(module: nn.Module, optimizer: Optimizer, local_ids: set[int]
     if local_ids and not optimized:
         raise ConfigError(
             f"all {len(local_ids)} parameters of the optimizer are outside the model or ignored by DDP, so ranks would "
-            "average nothing; make the optimizer from the parameters of the model that is wrapped, or do not wrap it"
+            "average nothing; create the optimizer from the parameters of the wrapped model, or do not wrap it"
         )
     for name, parameter in named.items():
         if is_lazy(parameter):
@@ -336,13 +336,13 @@ def _check_dtype_and_device(trained: dict[str, nn.Parameter]) -> None:
         raise ConfigError(f"found trained parameters of dtypes {found} under FSDP; convert the model to one dtype")
     for name, parameter in trained.items():
         if not parameter.is_floating_point():
-            raise ConfigError(f"parameter {name} is {parameter.dtype}; real floating-point numbers are required")
+            raise ConfigError(f"parameter {name} is {parameter.dtype}; a real floating-point dtype is required")
     devices = Counter(str(parameter.device) for parameter in trained.values())
     if len(devices) > 1:
         found = ", ".join(f"{device} ({count})" for device, count in devices.items())
         raise ConfigError(f"found trained parameters on {found}; one device is required: move the whole model to it")
     if first.is_meta:
         raise ConfigError(
-            "found parameters on the meta device, which stores no numbers; give the model memory by "
+            "found parameters on the meta device, which stores no data; materialize the model with "
             'model.to_empty(device="cpu") and initialize it before decentral.wrap'
         )

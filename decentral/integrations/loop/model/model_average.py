@@ -214,7 +214,10 @@ class ModelAverage:
         """Say once on a host with a slow line that an average has left its model out."""
         if self.world.rank in self._listeners and self.world.ranks.is_first and not self._has_told_of_line:
             self._has_told_of_line = True
-            line = f"node {self.world.rank} gets the others' average without adding its model, since its link is slow"
+            line = (
+                f"node {self.world.rank} gets the other nodes' average without contributing its model, since its link "
+                "is slow"
+            )
             self.world.notify(NodeEvent(line))
 
     def _read_own_model(self) -> _Average:

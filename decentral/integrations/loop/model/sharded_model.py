@@ -22,14 +22,14 @@ def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
         mesh = getattr(parameter, "device_mesh", None)
         if mesh is None:
             raise ConfigError(
-                f"found parameter {name}, which is not divided over ranks, beside some that are; call fully_shard on "
-                "the whole model before decentral.wrap"
+                f"found parameter {name}, which is not sharded, although other parameters are; call fully_shard on the "
+                "whole model before decentral.wrap"
             )
         ranks = set(mesh.mesh.flatten().tolist())
         if not ranks <= allowed:
             raise ConfigError(
-                f"parameter {name} is divided over ranks {min(ranks)} to {max(ranks)}; required: over ranks of one "
-                f"node, here {min(allowed)} to {max(allowed)}; give fully_shard mesh=decentral.node_mesh()"
+                f"parameter {name} is sharded over ranks {min(ranks)} to {max(ranks)}; required: over ranks of one "
+                f"node, here {min(allowed)} to {max(allowed)}; pass mesh=decentral.node_mesh() to fully_shard"
             )
 
 
@@ -59,8 +59,8 @@ def refuse_copies(parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_
         if copies > 1:
             raise ConfigError(
                 f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {reason}; "
-                "divide all parameters alike, with fully_shard over all ranks of a node, or use a method in rounds "
-                "without `survive`, such as streaming with a `schedule`",
+                "shard all parameters with fully_shard over all ranks of a node, or use a synchronous method without "
+                "`survive`, such as streaming with a `schedule`",
                 ("algorithm",),
             )
 

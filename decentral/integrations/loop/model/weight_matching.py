@@ -33,9 +33,13 @@ def fit_matching(matching: object, flat: FlatModel) -> "WeightMatching | None":
             "decentral.nn, with a small batch of inputs"
         )
     if flat.copies.size > 1:
-        raise ConfigError("found ranks_per_node, whose ranks each have a share; weight matching needs whole models")
+        raise ConfigError(
+            "found ranks_per_node, with which each rank exchanges a shard; weight matching needs whole models"
+        )
     if flat.is_sharded:
-        raise ConfigError("found a model that FSDP divides; weight matching needs whole parameters: leave it out")
+        raise ConfigError(
+            "found a model that FSDP shards; weight matching needs whole parameters: omit weight_matching"
+        )
     return matching.for_layout(flat.layout)
 
 
@@ -49,8 +53,8 @@ def check_same_matching(matching: "WeightMatching | None", driver: RankDriver) -
     others = [node for node in rest if digests[node] != digests[first]]
     if others:
         raise ConfigError(
-            f"found another weight_matching at rank {others[0]} than at rank {first}; give decentral.evaluate_averaged "
-            "the same on every rank"
+            f"found a different weight_matching on rank {others[0]} than on rank {first}; pass the same one to "
+            "decentral.evaluate_averaged on every rank"
         )
 
 

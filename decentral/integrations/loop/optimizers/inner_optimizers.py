@@ -53,14 +53,17 @@ class JointOptimizer(OptimizerList):
         for optimizer in optimizers:
             if len(list_nested_optimizers(optimizer)) > 1 or type(optimizer).state_dict is not Optimizer.state_dict:
                 raise ConfigError(
-                    f"found {type(optimizer).__name__} in a list of optimizers, which could not save its state; "
-                    "give decentral.wrap one optimizer after the other, with the same model"
+                    f"found {type(optimizer).__name__} in a list of optimizers, where its state could not be saved; "
+                    "call decentral.wrap once per optimizer, with the same model"
                 )
         self.optimizers = [*optimizers]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
         shared_count = len(parameters) - len({*parameters})
         if shared_count:
-            raise ConfigError(f"found {shared_count} parameters in more than one of the optimizers; give each to one")
+            raise ConfigError(
+                f"found {shared_count} parameters in more than one of the optimizers; give each parameter to one "
+                "optimizer"
+            )
         # This sets up the hooks. `Optimizer.__init__` would also assign `param_groups` and `state`, properties here.
         super().__setstate__({"defaults": {}})
 

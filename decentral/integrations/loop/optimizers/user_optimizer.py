@@ -125,14 +125,17 @@ class UserOptimizer:
         """Raise ConfigError if the groups have several learning rates."""
         if len(rates := self.list_rates()) > 1:
             found = ", ".join(f"{rate:g}" for rate in rates)
-            raise ConfigError(f"the optimizer's groups have learning rates {found}; {algorithm} needs one for all")
+            raise ConfigError(
+                f"the optimizer's groups have learning rates {found}; {algorithm} needs one learning rate for all "
+                "groups"
+            )
 
     def check_no_closure(self, algorithm: str) -> None:
         """Raise ConfigError if the optimizer computes the gradient itself, by a closure."""
         if self.needs_closure:
             raise ConfigError(
-                f"{type(self._optimizer).__name__} evaluates this node's loss itself, but {algorithm} steps with "
-                "another gradient than this node's own; use an optimizer that steps without a closure"
+                f"{type(self._optimizer).__name__} evaluates this node's loss itself, but {algorithm} steps with a "
+                "gradient other than this node's own; use an optimizer that steps without a closure"
             )
 
     def begin_round(self, round: int) -> None:
@@ -229,8 +232,9 @@ class UserOptimizer:
         if self.warns_of_collectives and count_collectives() > collectives:
             self.warns_of_collectives = False
             warnings.warn(
-                f"{type(self._optimizer).__name__} communicates by torch.distributed in its step, so all ranks still "
-                "wait for each other and send as much as before; give decentral.wrap its form for a single process",
+                f"{type(self._optimizer).__name__} calls torch.distributed in its step, so all ranks still wait for "
+                "each other and send as much as before; give decentral.wrap the single-process version of this "
+                "optimizer",
                 stacklevel=find_stack_level(),
             )
 

@@ -135,7 +135,7 @@ def _save_in_other_process(world: World, original: Any, *arguments: Any, **keywo
     if world.size > 1 and not all(model.watcher.replica.has_one_model for model in CHECKPOINTED):
         raise ConfigError(
             "found async_save with AsyncCheckpointerType.PROCESS, whose process would mix the models of different "
-            "nodes; leave `async_checkpointer_type` out: dcp.async_save(state, checkpoint_id=path)"
+            "nodes; omit `async_checkpointer_type`: dcp.async_save(state, checkpoint_id=path)"
         )
     return original(*arguments, **keywords)
 

@@ -66,4 +66,4 @@ def load_algorithm_state(model: Checkpointed, _: Optimizer, state: dict[str, Any
         try:
             model.load_state_dict(saved)
         except ConfigError as error:
-            warnings.warn(f"the algorithm starts anew from the loaded weights: {error}", stacklevel=find_stack_level())
+            warnings.warn(f"the algorithm restarts from the loaded weights: {error}", stacklevel=find_stack_level())

@@ -85,7 +85,10 @@ class NewestState:
         newest = max(steps.values(), default=0)
         if min(steps.values(), default=0) == newest:
             if not has_whole_checkpoint:
-                raise ConfigError(f"the ranks of node {self.world.rank} have loaded different steps; load one on all")
+                raise ConfigError(
+                    f"the ranks of node {self.world.rank} have loaded different steps; load the same checkpoint on all "
+                    "of them"
+                )
             return step
         self._spread(steps, find_schedulers(optimizers) if scheduler is None else [scheduler])
         return newest

@@ -141,7 +141,7 @@ class StateSaver:
         self.replica.round = int(saved["round"])
         self.replica.restart()
         if self.world.speaks_for_job:
-            line = f"the checkpoint is of a job with {change}, so nodes resume with models and optimizers alone"
+            line = f"the checkpoint is from a job with {change}, so nodes resume only their models and optimizers"
             warnings.warn(line, Notice, stacklevel=find_stack_level())
 
     def _widen(self, tensor: Tensor, field: object) -> Tensor:
@@ -167,7 +167,7 @@ class StateSaver:
         """Raise ConfigError unless `saved` is a state from `decentral.state_dict`, in a known version."""
         if not is_saved_state(saved):
             content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
-            raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")
+            raise ConfigError(f"found {content} as the algorithm's state; pass what decentral.state_dict returned")
         if saved["version"] not in (1, VERSION):
             raise ConfigError(
                 f"found a checkpoint with version {saved['version']!r}; required: at most {VERSION}; update decentral"
@@ -181,26 +181,26 @@ class StateSaver:
         for key, required in place.items():
             if saved.get(key, required) != required:
                 raise ConfigError(
-                    f"found a checkpoint with {key} {saved[key]!r}; required: {required}; load on each rank what it "
-                    "has saved, or load the model alone"
+                    f"found a checkpoint with {key} {saved[key]!r}; required: {required}; load on each rank what that "
+                    "rank saved, or load only the model"
                 )
         if difference := find_difference(saved["method"], self.plan.description, self.plan.options):
             if difference.key == "topology" and "plan" in saved:
                 raise ConfigError(
-                    'found a checkpoint of another plan of streams; wrap with topology="auto", or load the model and '
-                    "the optimizer alone"
+                    'found a checkpoint with a different plan of streams; wrap with topology="auto", or load only the '
+                    "model and the optimizer"
                 )
             raise ConfigError(
                 f"found a checkpoint whose `{difference.key}` is {difference.saved}; required: {difference.required}; "
-                "give decentral.wrap the arguments that it had then, or load the model and the optimizer alone"
+                "call decentral.wrap with the arguments of the saved run, or load only the model and the optimizer"
             )
         self._check_layout(saved)
 
     def _check_layout(self, saved: Mapping[str, Any]) -> None:
         if saved.get("layout") not in (None, self._compute_layout_checksum()):
             raise ConfigError(
-                "found a checkpoint of a model whose trained parameters have other shapes; wrap the same model, or "
-                "load the model alone"
+                "found a checkpoint of a model whose trained parameters have different shapes; wrap the same model, or "
+                "load only the model"
             )
 
     def _end_begun_round(self, action: str) -> None:
@@ -212,6 +212,6 @@ class StateSaver:
         if not self.replica.withdraw():
             raise ConfigError(
                 f"the algorithm's state cannot be {action} within a round, in which {self.plan.description} has "
-                "already exchanged models; do it right after the model's own optimizer.step(), or run passes that do "
-                "not train with model.eval() or torch.no_grad()"
+                "already exchanged models; do it right after the model's own optimizer.step(), and run forward passes "
+                "that do not train under model.eval() or torch.no_grad()"
             )

@@ -42,8 +42,8 @@ def join(models: Sequence[WrappedModel]) -> None:
         return
     if models[0].world.transport.survive:
         raise ConfigError(
-            "decentral.finish_steps needs every rank, so it cannot be combined with `survive`; let all ranks end "
-            "together by `for step in optimizer.steps(n)`"
+            "decentral.finish_steps needs every rank, so it cannot be combined with `survive`; let all ranks finish "
+            "together with `for step in optimizer.steps(n)`"
         )
     for model in models:
         model.watcher.abandon_round()

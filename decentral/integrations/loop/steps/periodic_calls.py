@@ -23,8 +23,8 @@ def check_calls(calls: object) -> None:
         isinstance(period, Integral) and int(period) > 0 and callable(call) for period, call in calls.items()
     ):
         raise ConfigError(
-            f"found every={calls!r}; required: positive numbers of steps with a function of the step for each, such as "
-            "every={100: evaluate}"
+            f"found every={calls!r}; required: a mapping from positive numbers of steps to functions that take the "
+            "step, such as every={100: evaluate}"
         )
 
 

@@ -48,14 +48,15 @@ class SkippedPasses:
             if is_stepped_too and not other.replica.is_asynchronous and self._world.size > 1:
                 raise ConfigError(
                     "found an iteration of `optimizer.steps` without optimizer.step() in a loop that steps a second "
-                    "wrapped optimizer, for whose step other ranks would wait; draw another minibatch in the iteration"
+                    "wrapped optimizer, so other ranks would wait for that optimizer's step; draw another minibatch in "
+                    "the iteration"
                 )
         is_expected = self.is_expected
         self.is_expected = False
         if not (self._has_warned or is_expected):
             self._has_warned = True
             warnings.warn(
-                f"node {self._world.rank} has ended an iteration of `optimizer.steps` without optimizer.step(), so it "
+                f"node {self._world.rank} finished an iteration of `optimizer.steps` without optimizer.step(), so it "
                 "takes part in that step without a gradient; to accumulate gradients, loop within one iteration",
                 Notice,
                 stacklevel=find_stack_level(),

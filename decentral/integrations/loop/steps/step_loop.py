@@ -132,8 +132,8 @@ class StepLoop:
         """Take the model for a checkpoint of `step`, which the script has loaded by its own means."""
         if self._calls or self._replica.step_count:
             raise ConfigError(
-                f"found start={step} after training has begun, at step {self.job_step}; give `start` to the first loop "
-                "of `optimizer.steps`, which later ones follow"
+                f"found start={step} after training has begun, at step {self.job_step}; pass `start` only to the first "
+                "loop of `optimizer.steps`, since later loops continue from it"
             )
         self._move_to(step)
         self.newest_state.see_load(step, {})
@@ -165,9 +165,9 @@ class StepLoop:
         """Raise ConfigError if `action`, a call of all ranks, is made in a loop whose passes differ by rank."""
         if self._watcher.is_in_loop and self._replica.has_own_pace:
             raise ConfigError(
-                f"found {action} within `optimizer.steps`, whose iterations differ by rank with this method; "
-                "call it between two loops, or in a function of `every`; after a `break`, delete a variable that holds "
-                "the loop, such as a progress bar"
+                f"found {action} within `optimizer.steps`, whose iterations differ by rank with this method; call it "
+                "between two loops, or in a callback of `every`; after a `break`, delete any variable that holds the "
+                "loop, such as a progress bar"
             )
 
     def finish_left_loop(self, *, moves_schedulers: bool = True) -> None:
@@ -206,7 +206,7 @@ class StepLoop:
                 "a positive number of seconds"
             )
         if start is not None and not (isinstance(start, Integral) and int(start) >= 0):
-            raise ConfigError(f"found start={start!r}; required: the number of steps that are done, 0 or more")
+            raise ConfigError(f"found start={start!r}; required: the number of completed steps, 0 or more")
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             raise ConfigError(f"found a {type(scheduler).__name__} as `scheduler`; required: a torch LRScheduler")
 
@@ -237,7 +237,10 @@ class StepLoop:
     def _finish_last_loop(self) -> None:
         self._replica.check_can_begin()
         if self._watcher.is_in_loop:
-            raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
+            raise ConfigError(
+                "found a loop of `optimizer.steps` within another one; finish the first loop before you start the "
+                "second"
+            )
         self.finish_left_loop()
 
     def agree_on_span(self, steps: int) -> range:
@@ -330,7 +333,7 @@ class StepLoop:
         if is_new_job and not self._has_warned and has_stepped(optimizer):
             self._warn(
                 "`optimizer.steps` begins at step 0, although the optimizer has the state of earlier steps; to resume, "
-                "write optimizer.steps(n, start=saved_step); to begin anew, start=0"
+                "write optimizer.steps(n, start=saved_step); to start over, pass start=0"
             )
 
     def _open(
@@ -354,8 +357,9 @@ class StepLoop:
         span = self._get_span()
         if step >= span.stop and not self._has_warned:
             self._warn(
-                f"optimizer.steps({len(span)}) stands for steps {span.start} to {span.stop - 1}, and the loaded "
-                f"state has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
+                f"optimizer.steps({len(span)}) covers steps {span.start} to {span.stop - 1}, but the loaded state has "
+                f"completed {step} steps, so the loop is skipped; a resumed script must begin with its first epoch "
+                "again"
             )
 
     def _before_passes(self) -> None:
@@ -367,8 +371,8 @@ class StepLoop:
         self._has_found_schedulers = True
         if self._schedulers.has_unnamed and self._replica.works_on_request and not self._has_warned:
             self._warn(
-                "with this method a node may have no iteration in a step, so its scheduler may lag; if that is stepped "
-                "in each iteration, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
+                "with this method a node may have no iteration in a step, so its learning-rate scheduler may lag; if "
+                "you step the scheduler in each iteration, pass it to the loop: optimizer.steps(n, scheduler=scheduler)"
             )
 
     def _warn(self, text: str) -> None:

@@ -42,7 +42,7 @@ def _advise_supervisor() -> None:
     if (launched := detect_launcher()) is not None and launched.launcher != BY_HAND.launcher:
         start = {"torchrun": "torchrun ... -m", "srun": "srun ..."}.get(launched.launcher, "mpirun ...")
         line = (
-            f"under {launched.launcher} alone, a rank that dies may end the job in spite of `survive`, and "
-            f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`"
+            f"under {launched.launcher} alone, a rank that dies may terminate the job despite `survive`, and is not "
+            f"restarted; start the script with `{start} decentral supervise {sys.argv[0]}`"
         )
         log_event(logging.WARNING, "unsupervised", line)

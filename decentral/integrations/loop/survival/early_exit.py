@@ -14,7 +14,7 @@ from decentral.runtime.survival.driver import SurvivingDriver
 from decentral.runtime.transport.store.errors import StoreError
 
 _CALL = "decentral.shutdown"
-_REASON = "has ended its script before the others"
+_REASON = "finished its script before the others"
 
 
 def leave_if_early(wrapped: WrappedModel, driver: SurvivingDriver) -> None:

@@ -106,7 +106,7 @@ class LastModel:
         if self.health is None or self.weights is None or not world.ranks.is_first:
             return
         if not self.health.stands_for_job:  # all other hosts may have lost power
-            _write(world, self.weights, MINORITY_FILE, "its model, in case that no other host is left,")
+            _write(world, self.weights, MINORITY_FILE, "its model, in case no other host is left,")
             return
         if self._saved_steps == self.health.reporter.report.steps:
             return
@@ -133,7 +133,7 @@ def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
         return fate is Fate.FINISHED or (world.is_left_out(0) and fate is not Fate.RESTARTED)
 
     if not is_decided():
-        line = f"node {world.rank} waits for node 0, which is coming back, to give it the last model"
+        line = f"node {world.rank} is waiting for node 0 to rejoin and fetch the final model"
         log_event(logging.WARNING, "long_wait", line, node=world.rank)
         with offer_state(world.port, Handover({}, weights)) as offer:
             ending.offer_last_model(offer)
@@ -154,5 +154,5 @@ def take_last_model(world: World, model: FlatModel) -> bool:
     except (BrokenLinkError, OSError):
         return False
     model.module.load_state_dict(last.tensors, strict=False)
-    world.notify(describe_return(0, "the job's last model"))
+    world.notify(describe_return(0, "the job's final model"))
     return True

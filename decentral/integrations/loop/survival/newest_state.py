@@ -56,23 +56,23 @@ class SurvivingNewestState(NewestState):
             cast("SurvivingNode", self.replica.node).take_lead(self._loaded_step)
         self.watcher.loads.forget()
         if self.world.ranks.is_first:
-            line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job goes on"
+            line = f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, from which the job resumes"
             self.world.open_announcements().post_event(NodeEvent(line, "older_checkpoint", {"node": self.world.rank}))
 
     def _refuse_to_lose_state(self) -> None:
         if self.is_newer_than_job():
             raise ConfigError(
                 f"node {self.world.rank} has a checkpoint of step {self._loaded_step}, which is newer than the job; "
-                "only a loop of `optimizer.steps` without tokens can pass it on, so start the job anew with this host"
+                "only a loop of `optimizer.steps` without tokens can distribute it, so restart the job with this host"
             )
 
     def _start_with(self, steps: Mapping[int, int]) -> bool:
         if self.driver.leave_together() or (steps and self.world.rank not in steps):
             self._may_be_newer = True
-            self.driver.leave("it has come too late for the start")
+            self.driver.leave("it arrived too late for the start")
             return False
         if steps:  # a node that hangs before its first step would not notice that the others wait for it
-            self.driver.membership.give_up_others(steps, "it has not come to the start")
+            self.driver.membership.give_up_others(steps, "it was absent at the start")
         self.driver.membership.update_standing(resumed_step=max(steps.values(), default=0))
         return True
 

@@ -35,12 +35,12 @@ class Survival(FailFast):
     def check_wrap(self) -> None:
         if self._last_model.health is not None:
             raise ConfigError(
-                "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
-                "into one module, and wrap it once with a list of the optimizers; or leave `survive` out"
+                "found a second decentral.wrap with `survive`, but a fault-tolerant job trains one model; put the "
+                "models into one module, and wrap it once with a list of the optimizers; or remove `survive`"
             )
 
     def check_neighbors(self) -> None:
-        raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
+        raise ConfigError("decentral.neighbors cannot be combined with `survive`, which supports only a wrapped model")
 
     def build_loop(
         self, watcher: Watcher, graph: nx.Graph | None, list_watchers: Callable[[], Mapping[int, Watcher]]

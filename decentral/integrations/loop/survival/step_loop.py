@@ -170,8 +170,8 @@ class SurvivingLoop(StepLoop):
         """Go on from a neighbor's `state_dict`, unless the neighbor is still in an earlier loop."""
         budget = Budget(**state_dict["budget"])
         if self._calls == 0 and self._world.returns and budget.call == 0:
-            line = f"node {self._world.rank} comes back in a loop that counts its own steps"
-            line += ", and will outlast the others; write `for step in optimizer.steps(n)`"
+            line = f"node {self._world.rank} rejoins in a loop that counts its own steps"
+            line += ", so it will run longer than the others; write `for step in optimizer.steps(n)`"
             log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
         if budget.call < self._calls:
             self._check_not_ahead(state_dict["step"])
@@ -189,6 +189,6 @@ class SurvivingLoop(StepLoop):
     def _check_not_ahead(self, step: int) -> None:
         """Raise ExcludedNodeError if this node has run ahead in a minority, into a loop that begins after `step`."""
         if step + self._world.size < self._budget.start:
-            line = f"its script is past step {self._budget.start}, and the job is at step {step}"
+            line = f"its script is past step {self._budget.start}, but the job is at step {step}"
             self._driver.leave(line)
-            raise ExcludedNodeError(f"node {self._world.rank} cannot come back: {line}; start it again")
+            raise ExcludedNodeError(f"node {self._world.rank} cannot rejoin: {line}; restart it")

@@ -71,7 +71,7 @@ class _Comparison:
         if self._coordination.decide(f"tells of small batches of {small}", rank) == rank:
             line = (
                 f"the batches of node {large} are {sizes[large] / sizes[small]:.0f} times as large as those of node "
-                f"{small}, whose steps count as much and make the model worse; let it accumulate gradients to about "
-                "the same size, or train without it"
+                f"{small}, whose steps have the same weight and make the model worse; let that node accumulate "
+                "gradients to about the same batch size, or train without it"
             )
             log_event(logging.WARNING, "unequal_batches", line, node=small)

@@ -24,8 +24,9 @@ _BOARD = "common values"
 _ADVICE = {
     "step": "take the same number of steps on every node",
     "learning rate": "give schedulers such as ReduceLROnPlateau a value that all nodes share",
-    "buffer": "buffers stay each node's own, while parameters are averaged; for BatchNorm use GroupNorm, or "
-    'buffers="average"; other buffers need algorithm="tree-allreduce", which copies node 0\'s as DDP does',
+    "buffer": "parameters are averaged, but each node keeps its own buffers; for BatchNorm use GroupNorm, or "
+    'buffers="average"; other buffers need algorithm="tree-allreduce", which broadcasts node 0\'s '
+    "buffers as DDP does",
 }
 
 Values = dict[str, dict[str, Any]]

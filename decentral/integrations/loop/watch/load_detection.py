@@ -129,8 +129,8 @@ class LoadDetector:
         if self._follows_load and load is Load.OTHER and not self._has_warned:
             self._has_warned = True
             warnings.warn(
-                "weights were loaded after consecutive steps, so the loading counts as part of the step, as clamping "
-                "does; for the algorithm to start anew from them, leave one step without a load before",
+                "weights were loaded after consecutive steps, so the load counts as part of the step, like weight "
+                "clamping; to restart the algorithm from loaded weights, take one step without a load first",
                 stacklevel=find_stack_level(),
             )
         return Load.NOTHING if self._follows_load else load

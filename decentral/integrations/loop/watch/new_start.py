@@ -269,9 +269,9 @@ class NewStart:
             self.replica.restart()
         elif is_stale and stale_nodes is None:
             warnings.warn(
-                f"node {self.world.rank} has loaded weights without the other nodes, so the method does not start "
-                "anew, and their models mix with the loaded one; for a new start, load on every rank, between two "
-                "loops of `optimizer.steps` or after decentral.finish_steps",
+                f"node {self.world.rank} has loaded weights without the other nodes, so the method does not restart, "
+                "and their models mix with the loaded one; to restart it, load on every rank, between two loops of "
+                "`optimizer.steps` or after decentral.finish_steps",
                 Notice,
                 stacklevel=find_stack_level(),
             )
@@ -305,8 +305,9 @@ class NewStart:
             self._weights = self.model.held_vector.clone() if self._is_stale else None
             if self._is_stale and self.detector.saved_checksums and self.replica.has_memory:
                 warnings.warn(
-                    f"node {self.world.rank} has loaded the algorithm's state of other weights than its model has, so "
-                    "the algorithm starts anew from these; to resume, load the weights that were saved with it",
+                    f"node {self.world.rank} has loaded an algorithm state that belongs to different weights, so the "
+                    "algorithm restarts from the model's weights; to resume, load the weights that were saved with "
+                    "the state",
                     stacklevel=find_stack_level(),
                 )
         self.detector.has_news = False
@@ -336,10 +337,10 @@ class NewStart:
         if are_equal:  # a mean of equal numbers could round them
             sources = sources[:1]
         if self.world.speaks_for_job:
-            start = f"those of node {sources[0]}" if are_equal else "the mean of the new ones"
+            start = f"the weights of node {sources[0]}" if are_equal else "the mean of the new weights"
             warnings.warn(
-                f"ranks have different weights since some were loaded or changed, and the algorithm needs one start; "
-                f"all go on from {start}",
+                "ranks have different weights, since some were loaded or changed, but the algorithm needs equal "
+                f"initial weights; all ranks continue from {start}",
                 Notice,
                 stacklevel=find_stack_level(),
             )
@@ -351,8 +352,8 @@ class NewStart:
         if self.replica.needs_equal_models:
             self.replica.end("weights were loaded on some ranks only")
             raise ConfigError(
-                f"found weights that were loaded on node {self.world.rank} but not on all ranks, in the midst of a "
-                "method whose nodes cannot follow such a jump; load them on every rank, between the same two steps"
+                f"found weights that were loaded on node {self.world.rank} but not on all ranks, during training with "
+                "a method that needs equal models; load them on every rank, between the same two steps"
             )
         if self.replica.needs_one_start:  # the neighbors hold the public copies too, which will follow the model
             return False

@@ -25,7 +25,7 @@ from decentral.runtime.launch.world import World
 PATIENCE_S = 3.0
 """Seconds after which a collective counts as waiting."""
 _ADVICE = (
-    "within `optimizer.steps`, whose passes differ from rank to rank with this method; make the call in a function of "
+    "within `optimizer.steps`, whose iterations differ by rank with this method; make the call in a callback of "
     "`every` or between two loops, or keep your own loop with `schedule: auto`"
 )
 
@@ -132,7 +132,7 @@ class SkippedStepWatch:
     def _end(self, other: int, rounds: int, own_rounds: int) -> None:
         error = ConfigError(
             f"node {self._reporter.node} waits in {name_collective(self._thread)} after {own_rounds} steps, and node "
-            f"{other} in optimizer.step() of step {rounds}; each rank has its own gradients, so decide on a shared "
-            "value whether to skip a step, or `continue` in a loop of `optimizer.steps`"
+            f"{other} in optimizer.step() of step {rounds}; each rank has its own gradients, so use a value that all "
+            "ranks share to decide whether to skip a step, or `continue` in a loop of `optimizer.steps`"
         )
         end_rank(self._world, self._reporter.reports.run, error)

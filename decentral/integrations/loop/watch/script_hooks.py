@@ -117,8 +117,8 @@ class ScriptHooks:
         replica = self._replica
         if self._loaded == {"optimizer"} and replica.has_memory and replica.round == 0 and self._has_neighbors:
             warnings.warn(
-                f"the optimizer's state was loaded and that of {self._description} was not, so it starts anew; "
-                "load it by decentral.load_state_dict",
+                f"the optimizer's state was loaded, but not the state of {self._description}, so the algorithm "
+                "restarts; load its state with decentral.load_state_dict",
                 stacklevel=find_stack_level(),
             )
         self._loaded.clear()

@@ -155,9 +155,10 @@ class Watcher:
         if replica.request is None or replica.request.at is not x or x._version != version_before:
             self.end("an earlier step failed")
             raise ConfigError(
-                f"{type(replica.algorithm).__name__} moves the model before its gradient, but no forward pass of the "
-                f"model in training mode (model.train(), gradients enabled) was seen before this {action}; call the "
-                "model itself (compile it before it is wrapped), or optimizer.begin_round() before the loss is computed"
+                f"{type(replica.algorithm).__name__} changes the model before it takes the gradient, but no forward "
+                f"pass of the model in training mode (model.train(), gradients enabled) was seen before this {action}; "
+                "call the model itself (compile it before it is wrapped), or call optimizer.begin_round() before the "
+                "loss is computed"
             )
 
     def _check_model(self) -> None:
@@ -171,9 +172,9 @@ class Watcher:
         self._check_model()
         if replica.works_on_request and not self.is_in_loop:
             raise ConfigError(
-                f"with {type(replica.algorithm).__name__} a node computes when a token or a job reaches it, which a "
-                "loop of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
-                "model.eval() or torch.no_grad()"
+                f"with {type(replica.algorithm).__name__} a node computes when a token or a job reaches it, so a loop "
+                "of fixed length does not work; write `for step in optimizer.steps(n)`, and run other forward passes "
+                "under model.eval() or torch.no_grad()"
             )
         if not replica.node.is_prepared:
             self._prepare_replica()

@@ -190,8 +190,10 @@ def open_mpi_findings(answer: ProbeResult) -> Iterator[Finding]:
     if "options:ft_mpi_support:yes" in answer.output:
         yield Finding("ULFM", "ok", "supported by the MPI; mpirun --with-ft ulfm turns it on")
     else:
-        yield Finding("ULFM", "missing", "a lost rank ends the whole job; mpirun --with-ft ulfm needs Open MPI 5")
-    why_unused = "decentral's MPI links go through main memory; NCCL links GPUs directly"
+        yield Finding(
+            "ULFM", "missing", "a failed rank terminates the whole job; mpirun --with-ft ulfm needs Open MPI 5"
+        )
+    why_unused = "decentral's MPI links go through CPU memory; NCCL links GPUs directly"
     if "mpi_built_with_cuda_support:value:true" in answer.output:
         yield Finding("CUDA in MPI", "ok", f"built in, but not used: {why_unused}")
     else:
@@ -209,7 +211,7 @@ def launcher_finding() -> Finding:
     if launched is None:
         return Finding("launcher", "ok", "none: decentral train starts the ranks itself")
     where = f"{launched.master}:{launched.port}" if launched.master else "an address that MPI provides"
-    text = f"{launched.launcher}: rank {launched.rank} of {launched.size}, to meet at {where}"
+    text = f"{launched.launcher}: rank {launched.rank} of {launched.size}, rendezvous at {where}"
     return Finding("launcher", "ok", text, facts={"variables": rank_variables()})
 
 
@@ -217,7 +219,7 @@ def secret_finding() -> Finding:
     """Report whether a secret for the authentication of links is set."""
     if os.environ.get("DECENTRAL_SECRET"):  # not `SECRET_VARIABLE`: its module imports torch, which may be broken
         return Finding("secret", "ok", "DECENTRAL_SECRET is set: links are authenticated")
-    remedy = "decentral train and job scripts make one; set it if you call a launcher yourself"
+    remedy = "decentral train and job scripts generate one; set it if you call a launcher yourself"
     return Finding("secret", "missing", f"no DECENTRAL_SECRET: {remedy}")
 
 
@@ -250,13 +252,13 @@ def lab_finding() -> Finding:
         return Finding("network lab", "missing", "needs root, for ip netns and tc")
     answer = run_command(["unshare", "--net", "sh", "-c", LAB], 20)
     if answer.error:
-        return Finding("network lab", "missing", f"no network namespace can be made here ({answer.error})")
+        return Finding("network lab", "missing", f"cannot create a network namespace here ({answer.error})")
     supported = answer.output.split()
     facts = {name: name in supported for name in ("bridge", "veth", "tbf", "netem")}
     absent = [name for name in ("bridge", "veth", "tbf") if not facts[name]]
     if absent:
         return Finding("network lab", "missing", f"this kernel has no {', '.join(absent)}", facts=facts)
-    netem = "netem too" if facts["netem"] else "no netem: no latency or loss by tc"
+    netem = "netem too" if facts["netem"] else "no netem: tc cannot add latency or packet loss"
     return Finding("network lab", "ok", f"root, namespaces, bridge, veth, tbf; {netem}", facts=facts)
 
 

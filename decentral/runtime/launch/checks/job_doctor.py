@@ -54,7 +54,7 @@ def examine_job(launched: LaunchedRank) -> list[Finding]:
         hosts = list(first_ranks)
         links = _gather(world, "links", _measure_links(world, hosts, first_ranks))
     except RuntimeError as error:
-        raise LostNeighborError(f"rank {world.rank} waited for the others until the timeout") from error
+        raise LostNeighborError(f"rank {world.rank} timed out waiting for the other ranks") from error
     world.leave_store("done")
     if world.rank > 0:
         return []
@@ -134,7 +134,7 @@ def _connect_both_ways(world: World, store: Store, own_end: int) -> list[str]:
             socket.create_connection((other_host, int(other_port)), _CONNECT_S).close()
             problem = ""
         except OSError as error:
-            problem = f"{socket.gethostname()} does not reach {other_host} ({error.strerror or error})"
+            problem = f"{socket.gethostname()} cannot reach {other_host} ({error.strerror or error})"
         store.set(f"problem/{own_end}", problem)
         problems = [store.get(f"problem/{end}").decode() for end in (0, 1)]
     return [problem for problem in problems if problem]
@@ -161,7 +161,7 @@ def _check_versions(ranks: Sequence[dict[str, Any]]) -> Finding:
             "versions", "ok", ", ".join(f"{name} {version}" for name, version in ranks[0]["versions"].items())
         )
     listing = "; ".join(f"{name}: {_list_versions(ranks, name)}" for name in different)
-    return Finding("versions", "missing", f"{listing}; install the same on all hosts")
+    return Finding("versions", "missing", f"{listing}; install the same version on all hosts")
 
 
 def _list_versions(ranks: Sequence[dict[str, Any]], name: str) -> str:
@@ -177,7 +177,10 @@ def _check_clocks(ranks: Sequence[dict[str, Any]]) -> Finding:
     difference_s = abs(farthest["clock_ahead_s"])
     if difference_s <= MAX_CLOCK_DIFFERENCE_S:
         return Finding("clocks", "ok", f"all within {1e3 * difference_s:.0f} ms of {ranks[0]['host']}'s")
-    text = f"that of {farthest['host']} differs by {difference_s:.0f} s; times in logs disagree: synchronize it (NTP)"
+    text = (
+        f"the clock of {farthest['host']} differs by {difference_s:.0f} s, so times in logs disagree; synchronize it "
+        "(NTP)"
+    )
     return Finding("clocks", "missing", text)
 
 
@@ -185,6 +188,9 @@ def _check_file_limits(ranks: Sequence[dict[str, Any]]) -> Finding:
     lowest = min(ranks, key=lambda rank: int(rank["open_files"]))
     text = f"{lowest['open_files']} open files or more"
     if lowest["open_files"] < FEW_FILES and len(ranks) > FEW_FILES // 32:
-        text = f"{lowest['open_files']} open files on {lowest['host']}, few for {len(ranks)} ranks: raise ulimit -Hn"
+        text = (
+            f"{lowest['open_files']} open files on {lowest['host']}, which may be too few for {len(ranks)} ranks: "
+            "raise ulimit -Hn"
+        )
         return Finding("limits", "missing", text)
     return Finding("limits", "ok", text)

@@ -73,6 +73,6 @@ def _describe_failure(code: int, stderr: str) -> str:
     if code == 0:
         return ""
     if code < 0:
-        return f"ended by {signal.Signals(-code).name}"
+        return f"terminated by {signal.Signals(-code).name}"
     lines = [line.strip() for line in stderr.splitlines() if line.strip()]
     return lines[-1][:200] if lines else f"exit code {code}"

@@ -49,7 +49,7 @@ def adopt_ranks() -> None:
     size = str(dist.get_world_size())
     if missing := [name for name in ADDRESS if name not in os.environ]:
         raise ConfigError(
-            f"found a process group of {size} ranks, but not {' and '.join(missing)}, where ranks meet; set them, or "
+            f"found a process group of {size} ranks, but no {' and '.join(missing)} for the rendezvous; set them, or "
             "start the script with torchrun"
         )
     os.environ.update({"RANK": rank, "WORLD_SIZE": size})
@@ -86,7 +86,7 @@ class _UnconnectedGroup(dist.ProcessGroup):
             setattr(self, name, partial(self._refuse, name))
 
     def _refuse(self, name: str, *_: Any, **__: Any) -> None:
-        raise BrokenCollectiveError.of_call(name_running_call(name), f"node {self.rank()} was started again")
+        raise BrokenCollectiveError.of_call(name_running_call(name), f"node {self.rank()} was restarted")
 
 
 class DefaultGroup:

@@ -19,7 +19,8 @@ def check_surviving_transport(transport: Transport) -> None:
     """Raise ConfigError if a run is to survive failures over links that cannot be made anew."""
     if transport.survive and transport.name in ("mpi", "nccl"):
         raise ConfigError(
-            f"survive over {transport.name}, which ends with the first failure; use auto, tcp or shared-memory",
+            f"`survive` does not support {transport.name}, which stops at the first failure; use auto, tcp or "
+            "shared-memory",
             (*transport.path, "survive"),
         )
 
@@ -86,10 +87,10 @@ def read_emulated_links(
     at = (*transport.path, "emulate")
     if transport.name not in ("auto", "gloo"):
         raise ConfigError(
-            f"found transport: {transport.name}; emulated links are those of gloo: leave the name out", at
+            f"found transport: {transport.name}, but emulated links use gloo; omit the transport's name", at
         )
     if not one_machine:
-        raise ConfigError("found several hosts; emulated links need the clock of one machine: leave emulate out", at)
+        raise ConfigError("found several hosts, but emulated links need the clock of one machine; remove `emulate`", at)
     check_emulated_device(transport, device)
     return read_links(transport.emulate, nodes, folder)
 
@@ -98,6 +99,6 @@ def check_emulated_device(transport: Transport, device: torch.device) -> None:
     """Raise ConfigError if links are emulated and the model is on a GPU, where DDP would not be paced."""
     if transport.emulate is not None and device.type != "cpu":
         raise ConfigError(
-            f"found a model on {device.type}; links are emulated for models on the CPU only: leave emulate out",
+            f"found a model on {device.type}, but links are emulated only for models on the CPU; remove `emulate`",
             (*transport.path, "emulate"),
         )

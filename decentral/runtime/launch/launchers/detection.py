@@ -60,8 +60,8 @@ class LaunchedRank:
         """
         if self.master is None:
             raise MissingEnvironmentError(
-                f"{self.launcher} sets no address where the ranks meet; set MASTER_ADDR and MASTER_PORT on every rank "
-                "(mpirun -x MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 ...)"
+                f"{self.launcher} sets no rendezvous address; set MASTER_ADDR and MASTER_PORT on every rank (mpirun -x "
+                "MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 ...)"
             )
         host = f"[{self.master}]" if isinstance(_parse_address(self.master), IPv6Address) else self.master
         return f"tcp://{host}:{self.port}"

@@ -20,8 +20,8 @@ from decentral.runtime.launch.launchers.detection import (
 )
 
 REMEDY = (
-    "for one job start the ranks with torchrun, mpirun or srun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT "
-    "for each"
+    "to run one job, start the ranks with torchrun, mpirun or srun, or set RANK, WORLD_SIZE, MASTER_ADDR and "
+    "MASTER_PORT for each"
 )
 
 
@@ -118,9 +118,12 @@ def describe_idle_hosts(nodes: int, environment: Environment = os.environ) -> st
     hosts = _read_count("SLURM_JOB_NUM_NODES", environment)
     tasks = _read_count("SLURM_STEP_NUM_TASKS", environment)
     if hosts > 1:
-        return f"all {nodes} ranks start on this host, and Slurm's job has {hosts} hosts; srun starts ranks on all"
+        return (
+            f"all {nodes} ranks start on this host, but the Slurm job has {hosts} hosts; use srun to start ranks on "
+            "all of them"
+        )
     if tasks > nodes:
-        return f"{nodes} ranks start here, and Slurm's step has {tasks} tasks; -s nodes={tasks} uses them all"
+        return f"{nodes} ranks start here, but the Slurm step has {tasks} tasks; -s nodes={tasks} uses them all"
     return None
 
 

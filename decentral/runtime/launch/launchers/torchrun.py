@@ -70,7 +70,7 @@ def _launch_ranks(nproc: int, arguments: Sequence[str], logs: str) -> JobOutcome
     except ChildFailedError as error:
         return explain_failures(error.failures)
     except SignalException as error:
-        return JobOutcome(128 + error.sigval, f"ended by {signal.Signals(error.sigval).name}", is_reported=False)
+        return JobOutcome(128 + error.sigval, f"terminated by {signal.Signals(error.sigval).name}", is_reported=False)
     except KeyboardInterrupt:
         return JobOutcome(INTERRUPTED, "interrupted", is_reported=False)
     return JobOutcome(0)
@@ -141,7 +141,7 @@ def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
     if -first.exitcode == signal.SIGINT:
         return JobOutcome(INTERRUPTED, "interrupted", is_reported=False)
     name = signal.Signals(-first.exitcode).name
-    reason = f"node {rank} was ended by {name}; the others were stopped"
+    reason = f"node {rank} was terminated by {name}; the others were stopped"
     return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)
 
 

@@ -16,14 +16,14 @@ def count_ranks_per_node(setting: RanksPerNode, launched: LaunchedRank | None) -
     """
     if setting != "host":
         if not isinstance(setting, int) or isinstance(setting, bool) or setting < 1:
-            raise ConfigError(f'found ranks_per_node={setting!r}; required: a whole number from 1, or "host"')
+            raise ConfigError(f'found ranks_per_node={setting!r}; required: a positive integer, or "host"')
         return setting
     if launched is None:
         return 1
     if launched.local_size is None:
         raise ConfigError(
-            f'found ranks_per_node="host", but no number of ranks on this host from {launched.launcher}; set '
-            "LOCAL_WORLD_SIZE, or give the number itself"
+            f'found ranks_per_node="host", but {launched.launcher} does not report the number of ranks on this host; '
+            "set LOCAL_WORLD_SIZE, or pass the number itself"
         )
     return launched.local_size
 

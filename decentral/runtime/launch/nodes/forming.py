@@ -85,22 +85,27 @@ def _check_equal_nodes(job: World, count: int, local_rank: int | None) -> None:
     if count != first_count:
         fault = (
             f"found nodes of {first_count} ranks on {first_host}, and of {count} on {gethostname()}; all nodes need "
-            "the same number: start as many ranks on each host, or give a number that divides each host's"
+            "the same number: start the same number of ranks on each host, or set ranks_per_node to a divisor of every "
+            "host's number"
         )
     elif local_rank not in (None, job.rank % count) and job.size % count == 0:
         fault = (
             f"found rank {job.rank} as local rank {local_rank} of {gethostname()}; the ranks of a node need "
-            "consecutive numbers: give mpirun --map-by slot, or srun --distribution=block"
+            "consecutive numbers: use mpirun --map-by slot, or srun --distribution=block"
         )
     if first_fault := job.broadcast_first_text("nodes/faults", fault):
         raise ConfigError(first_fault)
     if job.size % count:
-        raise ConfigError(f"found ranks_per_node={count} for {job.size} ranks; required: a divisor of their number")
+        raise ConfigError(
+            f"found ranks_per_node={count} for {job.size} ranks; required: a divisor of the number of ranks"
+        )
 
 
 def _check_transport(job: World) -> None:
     if job.pacer is not None:
-        raise ConfigError("found ranks_per_node with transport.emulate, which gives each rank a line; leave one out")
+        raise ConfigError(
+            "found ranks_per_node with transport.emulate, which gives each rank its own uplink; remove one of the two"
+        )
 
 
 def _connect_node(job: World, count: int) -> tuple[GroupBuilder, "Lifeline | None"]:

@@ -39,7 +39,9 @@ SCRIPT_DIGEST = 0
 NOTICE_S = 30.0
 """Seconds after which a line says for whom a process waits."""
 _FITS = "1"  # the verdict on a rank that is admitted; any other verdict is the text of an error
-_RETURN_HINT = "; if a job with `survive` runs and this host has a new disk, give a living host as MASTER_ADDR"
+_RETURN_HINT = (
+    "; if a job with `survive` is running and this host has a new disk, set MASTER_ADDR to a live host of the job"
+)
 _PART = "decentral/part"  # holds the name of the job's part of the store
 _HAS_SECRET = "decentral/has secret"  # not signed; it only chooses the text of an error
 
@@ -81,12 +83,12 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
         raise explain_absence(who, "node 0")
     job_has_secret = store.get(_HAS_SECRET) == b"yes"
     if not has_secret:
-        fault = "no secret, and the job has one"
+        fault = "no secret, but the job has one"
     elif job_has_secret:
-        fault = "another secret than the job"
+        fault = "a different secret than the job"
     else:
-        fault = "a secret, and the job has none"
-    raise ConfigError(f"{who} is refused: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
+        fault = "a secret, but the job has none"
+    raise ConfigError(f"{who} was rejected: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
 
 
 def _sign(store: Store) -> Store:
@@ -126,14 +128,14 @@ def _find_fault(store: Store, who: str, digest: int, settings: Settings | None) 
     published = json.loads(_read(store, "settings", who, "node 0"))
     if published["release"] != __version__ and not allows_changes():
         return (
-            f"{who} is refused: it has decentral {__version__}, where node 0 has {published['release']}; install the "
-            f"same on all hosts, or allow it by {ALLOW_VARIABLE}=1"
+            f"{who} was rejected: it has decentral {__version__}, where node 0 has {published['release']}; install the "
+            f"same version on all hosts, or set {ALLOW_VARIABLE}=1 to allow the difference"
         )
     if is_same:
         return ""
     differences = find_differences(settings, published["settings"]) if settings and published["settings"] else {}
     detail = f": {next(iter(differences.values()))}" if differences else ""
-    return f"{who} reads another experiment than node 0{detail}; give every rank the same file and -s options"
+    return f"{who} reads a different experiment than node 0{detail}; give every rank the same file and -s options"
 
 
 def admit(store: Store, rank: int, starting: Sequence[int], digest: int, settings: Settings | None = None) -> None:
@@ -175,7 +177,10 @@ def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str
 
     After `NOTICE_S`, warn that `who` waits for `awaited`. The warning ends with `hint`, and so does the error.
     """
-    line = f"{who} waits for {awaited}; all must run, with the same release of decentral and the same {SECRET_VARIABLE}"
+    line = (
+        f"{who} is waiting for {awaited}; all ranks must be running, with the same release of decentral and the same "
+        f"{SECRET_VARIABLE}"
+    )
     notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line + hint))
     notice.daemon = True
     if not store.check([f"admission/{key}"]):
@@ -191,6 +196,7 @@ def _read(store: Store, key: str, who: str, awaited: str, hint: str = "") -> str
 def explain_absence(who: str, awaited: str, hint: str = "") -> LostNeighborError:
     """Return the error of `who`, which has waited in vain for `awaited` at the start of a job."""
     return LostNeighborError(
-        f"{who} waited in vain for {awaited} at the start; check that all ranks run, with the same {SECRET_VARIABLE} "
-        f"or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`){hint}"
+        f"{who} timed out waiting for {awaited} at the start; check that all ranks are running, with the same "
+        f"{SECRET_VARIABLE} or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral "
+        f"supervise`){hint}"
     )

@@ -86,8 +86,8 @@ def _choose_place(launched: LaunchedRank, transport: Transport, is_direct: bool)
         return place
     if place.port != launched.port:
         raise ConfigError(
-            f"found {PORT_VARIABLE}={place.port} and MASTER_PORT={launched.port} on the first host, which has one "
-            "port; give both the same"
+            f"found {PORT_VARIABLE}={place.port} and MASTER_PORT={launched.port} on the first host, which listens on "
+            "one port; set both to the same value"
         )
     return replace(place, needs_port=True)
 
@@ -142,7 +142,8 @@ def _meet_by_store(job: JobStore, launched: LaunchedRank, transport: Transport) 
         _join(job, launched, transport, lambda: Contact.from_text(store.get(key)))
     except RuntimeError as error:
         raise MissingEnvironmentError(
-            f"rank {launched.rank} got no address from rank 0 at {launched.master}:{launched.port}; check that it runs"
+            f"rank {launched.rank} got no address from rank 0 at {launched.master}:{launched.port}; check that rank 0 "
+            "is running"
         ) from error
 
 
@@ -166,9 +167,11 @@ def _join(job: JobStore, launched: LaunchedRank, transport: Transport, find_firs
             if monotonic() < deadline and not (job.memory and job.memory.has_to_move):
                 sleep(_RETRY_S)
                 continue
-            remedy = f"fix it by {PORT_VARIABLE}" if first.endpoint else "check MASTER_ADDR and MASTER_PORT"
+            remedy = (
+                f"choose a fixed port with {PORT_VARIABLE}" if first.endpoint else "check MASTER_ADDR and MASTER_PORT"
+            )
             raise MissingEnvironmentError(
-                f"rank {launched.rank} cannot meet the others at {error}; check that rank 0 runs, that no firewall "
-                f"closes that port, and {remedy}"
+                f"rank {launched.rank} cannot reach the rendezvous at {error}; check that rank 0 is running and that "
+                f"no firewall blocks that port, and {remedy}"
             ) from error
         return

@@ -72,7 +72,8 @@ def choose_link_address(
         return LinkAddress(interface, address if may_keep else first_address)
     except StoreError as error:
         raise LostNeighborError(
-            f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
+            f"node {launched.rank} timed out waiting for the other nodes' addresses at the start; check that all ranks "
+            "are running"
         ) from error
 
 

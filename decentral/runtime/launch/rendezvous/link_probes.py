@@ -101,7 +101,7 @@ def _probe_own_links(world: World, key: str, pairs: nx.Graph) -> list[_Measureme
         elif isinstance(outcome, TimeoutError):
             raise outcome
         else:
-            log_event(logging.WARNING, "not_linked", f"the plan does without a link: {outcome}", node=rank)
+            log_event(logging.WARNING, "not_linked", f"the plan omits a link: {outcome}", node=rank)
         if rank < other:
             measurements.append(_Measurement(rank, other, rate, round_trip_s))
     return measurements

@@ -86,8 +86,8 @@ def open_meeting(
         return Meeting(job_store, str(launched.master), keeper)
     except TimeoutError as error:
         raise MissingEnvironmentError(
-            f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
-            "answers; set MASTER_PORT to a free port"
+            f"rank {launched.rank} reaches {launched.master}:{launched.port}, but a program other than rank 0 answers "
+            "there; set MASTER_PORT to a free port"
         ) from error
     except (OSError, RuntimeError, ValueError) as error:
         if launched.rank == 0 and is_port_in_use(error):
@@ -95,8 +95,8 @@ def open_meeting(
                 f"another program on this host uses port {launched.port}; set MASTER_PORT to a free port"
             ) from error
         raise MissingEnvironmentError(
-            f"rank {launched.rank} cannot meet the others at {launched.master}:{launched.port} "
-            f"({str(error).splitlines()[0][:120]}); check MASTER_ADDR, MASTER_PORT and that rank 0 runs"
+            f"rank {launched.rank} cannot reach the rendezvous at {launched.master}:{launched.port} "
+            f"({str(error).splitlines()[0][:120]}); check MASTER_ADDR, MASTER_PORT and that rank 0 is running"
         ) from error
 
 
@@ -176,7 +176,7 @@ def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> lis
     chosen = [address for name, address in outward_addresses if transport.interface in (None, name)]
     if not chosen:
         raise MissingEnvironmentError(
-            f"this host has no address that others reach on {transport.interface or 'any interface'}; "
+            f"this host has no address that other hosts can reach on {transport.interface or 'any interface'}; "
             f"{describe_interfaces()}, or set MASTER_ADDR and MASTER_PORT"
         )
     return chosen

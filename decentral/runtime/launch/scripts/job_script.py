@@ -19,7 +19,7 @@ from decentral.runtime.launch.process_settings import CHECKPOINT_S
 NO_CONTROL = "must be printable text on one line"
 WORD = r"[A-Za-z0-9][A-Za-z0-9._-]*"
 OPTION_PATTERNS: dict[str, tuple[str, str]] = {
-    "host_names": (r"[A-Za-z0-9][A-Za-z0-9._:-]*", "host names with commas between them, such as --hosts node1,node2"),
+    "host_names": (r"[A-Za-z0-9][A-Za-z0-9._:-]*", "comma-separated host names, such as --hosts node1,node2"),
     "image": (r"[A-Za-z0-9][A-Za-z0-9._:/@-]*", "a container image, such as registry.example.org/me/train:1"),
     "partition": (rf"{WORD}(,{WORD})*", "a partition of your cluster (sinfo lists them)"),
     "account": (WORD, "an account of your cluster (`sacctmgr show associations` lists them)"),
@@ -241,7 +241,7 @@ def check_options(launcher: str, job: Job) -> None:
             f"found --cpus-per-rank {job.cpus_per_rank} for `threads: {job.threads}`; required: a core for each thread"
         )
     if job.gpu and not job.gpus_per_host:
-        raise ConfigError(f"--gpu {job.gpu} for an experiment on the CPU; set -s device=cuda, or leave --gpu out")
+        raise ConfigError(f"--gpu {job.gpu} for an experiment on the CPU; set -s device=cuda, or omit --gpu")
     if launcher == "skypilot" and job.gpus_per_host and not job.gpu:
         raise ConfigError(f"--with skypilot needs --gpu for an experiment on GPUs: {OPTION_PATTERNS['gpu'][1]}")
     if launcher == "skypilot" and job.file.startswith("../"):

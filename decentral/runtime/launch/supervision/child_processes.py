@@ -64,4 +64,4 @@ def undo_shell_code(exit_code: int) -> int:
 
 def describe_signal(signal_number: int) -> JobOutcome:
     """Return the outcome of a job whose supervisor was ended by a signal."""
-    return JobOutcome(128 + signal_number, f"ended by {signal.Signals(signal_number).name}", is_reported=False)
+    return JobOutcome(128 + signal_number, f"terminated by {signal.Signals(signal_number).name}", is_reported=False)

@@ -128,5 +128,5 @@ class HostMemory:
                 self._has_warned = True
                 self._notify(
                     f"warning: cannot write {self._path.resolve()} ({error.strerror}), so after a reboot this host "
-                    "needs the address of a living one"
+                    "needs the address of a live host"
                 )

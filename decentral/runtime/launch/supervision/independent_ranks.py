@@ -49,12 +49,12 @@ LAST_WORDS_S = 10.0
 """Seconds for which a rank whose error ends the job may go on, to tell the user of it."""
 SHARED_FAILURE_S = 60.0
 """Seconds within which the errors of several independent hosts count as one error that they share."""
-NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
+NO_SURVIVAL = 'the others were stopped; they continue if the script calls decentral.init({"survive": True})'
 _TOO_EARLY = "before all nodes were linked, so the others were stopped"
-_WITH_NODE = "ended with another rank of its node"
+_WITH_NODE = "stopped with another rank of its node"
 _LOSSES = {
     DivergedError.exit_code: "diverged",
-    LostNeighborError.exit_code: "could not come back",
+    LostNeighborError.exit_code: "could not rejoin",
     ENDED_WITH_NODE: _WITH_NODE,
 }
 """Words for the exit codes after which a rank may be started again, as it may after a signal."""
@@ -245,7 +245,7 @@ class Supervisor:
         self.on_end(outcome)
         if outcome.code == 0:
             for rank, how in sorted(self._lost.items()):
-                self._tell(rank, f"{how}; the others went on")
+                self._tell(rank, f"{how}; the others continued")
         return outcome
 
     def _look(self) -> JobOutcome | None:
@@ -280,7 +280,7 @@ class Supervisor:
         if refusals > self._refusals and monotonic() > self._refusals_due_at:
             self._refusals = refusals
             self._refusals_due_at = monotonic() + REFUSALS_EVERY_S
-            self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
+            self._notify(f"rejected a process that does not have the job's secret ({refusals} so far)")
         outcome = self._read_outcome()  # read first: ending a late rank lets the first supervisor report success
         if host := self._ending.read_finished_host():
             self.finished_host = host
@@ -334,14 +334,14 @@ class Supervisor:
             self._over_at = min(self._over_at, monotonic())
             is_overdue = monotonic() > self._over_at + END_S  # a rank left out at the end may be saving its model
             late = [rank for rank in self._running if is_overdue or self._is_arriving(rank)]
-            self._give_up(late, "was not back")
+            self._give_up(late, "did not rejoin in time")
 
     def _conclude(self) -> JobOutcome | None:
         """Return the outcome once this supervisor's ranks have ended; None while it has to wait for other ranks."""
         if not self._ends_job and not self._lost:
             return self._await_saver()
         if not self._ends_job and not self._stays:
-            return self._explain_loss("the job goes on without it, if it is not over")
+            return self._explain_loss("the job continues without it, unless it has finished")
         if self._claims.list_held(self._size):
             return None
         if outcome := self._follow_job():
@@ -357,7 +357,7 @@ class Supervisor:
             return JobOutcome(0)
         if saver in held:
             return None
-        reason = f"{self._name(saver)} {self._lost.get(saver, 'was lost')}, when it alone was left to save the model"
+        reason = f"{self._name(saver)} {self._lost.get(saver, 'failed')}, and was the only node left to save the model"
         return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)
 
     def _list_members(self) -> dict[int, int]:
@@ -420,7 +420,7 @@ class Supervisor:
             failure.exitcode = -signal.SIGTERM  # after a checkpoint
         failure.exitcode = undo_shell_code(failure.exitcode)
         code = failure.exitcode  # negative if a signal has ended the process
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed")
+        how = f"was terminated by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed")
         self._note_loss(rank, own_exit.reason if own_exit.fate is Fate.FAILED else how)
         if code > 0 and code != ENDED_WITH_NODE:
             self._causes[rank] = failure
@@ -446,7 +446,7 @@ class Supervisor:
         if Path(failure.error_file).exists():
             return explain_failures({rank: failure})
         code = failure.exitcode
-        return JobOutcome(code, f"{self._name(rank)} ended with exit code {code}; the others were stopped")
+        return JobOutcome(code, f"{self._name(rank)} exited with code {code}; the others were stopped")
 
     def _restart_if_possible(self, rank: int, *, is_restartable: bool) -> None:
         is_over = bool(self._ending.read_finished_host()) or self._ending.read_cause() is not None
@@ -454,7 +454,7 @@ class Supervisor:
         if self._restarts[rank] and can_return and is_restartable and not self._has_node_left(rank):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
-            self._tell(rank, f"{self._lost.pop(rank)}, and is started again")
+            self._tell(rank, f"{self._lost.pop(rank)}; restarting it")
             self._begin(rank)
         elif can_return and self.advice:
             self._tell(rank, f"{self._lost[rank]}; {self.advice}")

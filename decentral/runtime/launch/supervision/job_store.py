@@ -252,7 +252,7 @@ class JobStore:
                 return
         for _, failure in failures:
             if isinstance(failure, WrongSecretError):
-                raise ConfigError(f"{who} is refused: it has {failure}; set the same {SECRET_VARIABLE} for all ranks")
+                raise ConfigError(f"{who} was rejected: it has {failure}; set the same {SECRET_VARIABLE} for all ranks")
         raise ConnectionError(", ".join(f"{address} ({describe_failure(failure)})" for address, failure in failures))
 
     @property

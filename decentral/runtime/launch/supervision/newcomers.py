@@ -27,7 +27,9 @@ def find_job(text: str, interface: str, timeout_s: float, memory: HostMemory | N
     if address is None or not address.port:
         raise ConfigError(f"found {text!r} as the address of a job; required: HOST:PORT of any of its hosts")
     if read_secret() is None:
-        raise ConfigError(f"found no {SECRET_VARIABLE}; set the job's, since without one it admits no further host")
+        raise ConfigError(
+            f"found no {SECRET_VARIABLE}; set it to the job's secret, since a job without a secret admits no new host"
+        )
     try:
         return JobStore.find(address, interface, timeout_s, memory)
     except ConnectionError as error:
@@ -50,7 +52,7 @@ def wait_for_start(job: JobStore, starting: Sequence[int], timeout_s: float, nam
         if all(job.was_linked(rank) for rank in starting):
             return True
         if monotonic() > deadline:
-            raise LostNeighborError(f"the job {name} has not begun to train within {timeout_s:g} s; join it later")
+            raise LostNeighborError(f"the job {name} did not start training within {timeout_s:g} s; join it later")
         sleep(_LOOK_S)
     return False
 
@@ -97,7 +99,5 @@ def claim_missing(
 def explain_occupied(job: JobStore, node: int) -> ConfigError:
     """Return the error for a node that another supervisor runs."""
     if Liveness(job.store).is_dead(node * job.ranks_per_node):
-        return ConfigError(
-            f"node {node} has a process that is on its way back, or stands still; wait for it, or end it"
-        )
-    return ConfigError(f"node {node} is alive, and has a supervisor already; only a failed or vacant node can join")
+        return ConfigError(f"node {node} has a process that is rejoining or stalled; wait for it, or terminate it")
+    return ConfigError(f"node {node} is alive and already has a supervisor; only a failed or vacant node can join")

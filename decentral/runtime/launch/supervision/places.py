@@ -45,8 +45,8 @@ def open_places(store: Store, max_nodes: int | None, ranks_per_node: int = 1) ->
     starting = read_starting(store)
     if starting[0] > 0 and (max_nodes or 0) * ranks_per_node <= starting[-1]:
         raise ConfigError(
-            f"found max_nodes={max_nodes!r}, but this host starts the job as rank {starting[-1]}, which it was in its "
-            f"last job; raise max_nodes, or delete the folder {FOLDER}"
+            f"found max_nodes={max_nodes!r}, but this host starts the job as rank {starting[-1]}, its rank in its last "
+            f"job; raise max_nodes, or delete the folder {FOLDER}"
         )
     if max_nodes is None:
         return []
@@ -56,10 +56,10 @@ def open_places(store: Store, max_nodes: int | None, ranks_per_node: int = 1) ->
     places = max_nodes * ranks_per_node
     agreed = int(store.compare_set(_MAX_PLACES, "", str(places)))
     if agreed != places:
-        advice = "give all the same"
+        advice = "use the same value on all ranks"
         if ranks_per_node > 1:
-            advice += ", and start as many ranks on each host"
-        raise ConfigError(f"found max_nodes={max_nodes}, and {agreed / ranks_per_node:g} at another rank; {advice}")
+            advice += ", and start the same number of ranks on each host"
+        raise ConfigError(f"found max_nodes={max_nodes}, but {agreed / ranks_per_node:g} on another rank; {advice}")
     return sorted({*range(places)}.difference(starting))
 
 

@@ -42,7 +42,7 @@ def build_command(words: Sequence[str], *, is_module: bool = False) -> list[str]
     if Path(name).name in _LAUNCHERS:
         raise ConfigError(
             f"found the launcher {name} as the command of one rank; put it first, as in `torchrun --nproc-per-node 4 "
-            "-m decentral supervise train.py`, or leave it out and give `--nproc`"
+            "-m decentral supervise train.py`, or omit it and use `--nproc`"
         )
     if is_module:
         return [sys.executable, "-u", "-m", *words]
@@ -102,8 +102,8 @@ def supervise_script(
             return supervise(script, launched).code
     if launched is not None:
         raise ConfigError(
-            f"found `--join` in rank {launched.rank} of {launched.launcher}, but a newcomer gets its rank from the "
-            f"job; start it alone, or {advise_unset()}"
+            f"found `--join` in rank {launched.rank} of {launched.launcher}, but a joining host gets its rank from the "
+            f"job; start it without a launcher, or {advise_unset()}"
         )
     find = partial(find_job, address, get_named_interface(transport), transport.connect_timeout_s)
     script = _Script(command, 0, restarts, transport, notify, None)
@@ -135,12 +135,13 @@ class _Script(Program):
     def check_job(self, job: JobStore, where: str, launched: LaunchedRank | None) -> None:
         if not job.runs_script():
             raise ConfigError(
-                f"the job {where} runs an experiment, not a script; join it by `decentral join {job.address}`"
+                f"the job {where} runs an experiment, not a script; join it with `decentral join {job.address}`"
             )
         if launched is not None and (starting := len(read_starting(job.store))) != launched.size:
             raise ConfigError(
-                f"found rank {launched.rank} of {launched.size}, but the job {where} has started with {starting}; "
-                f"give all the same WORLD_SIZE, or add a host by `decentral supervise --join {job.address} SCRIPT`"
+                f"found rank {launched.rank} of {launched.size}, but the job {where} started with {starting} ranks; "
+                f"set the same WORLD_SIZE on all hosts, or add a host with `decentral supervise --join {job.address} "
+                "SCRIPT`"
             )
 
     def explain_over(self, where: str) -> ConfigError:
@@ -170,14 +171,14 @@ def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notif
     """Return the number of ranks that start the job, and warn if the user may have meant another number."""
     if launched is not None and nproc not in (None, launched.size):
         raise ConfigError(
-            f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with a supervisor "
-            "of its own; leave `--nproc` out"
+            f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with its own "
+            "supervisor; omit `--nproc`"
         )
     is_first = launched is None or launched.rank == 0
     if is_first and (warning := describe_separate_jobs(launched)):
         notify(f"warning: {warning}")
     if launched is None and nproc is None:
-        notify("the script runs as one rank; `--nproc N` before its name starts more")
+        notify("the script runs as one rank; to start more, put `--nproc N` before its name")
     return launched.size if launched else nproc or 1
 
 

@@ -37,11 +37,11 @@ def _stop_job(ending: Ending, board: StatusBoard) -> str:
     rules = ending.read_rules()
     reports = board.list_training()
     if rules.timeout_s is None:
-        return "has not begun to train"
+        return "has not started training"
     if rules.is_script and not rules.survives:
         return "runs without `survive`"
     if rules.is_script and reports and all(report.steps and not report.position.loops for report in reports):
-        return "counts its own steps, in place of a loop of `optimizer.steps`"
+        return "counts its own steps instead of using a loop of `optimizer.steps`"
     ending.request_stop()
     return ""
 
@@ -58,7 +58,7 @@ def ask_status(address: Address, *, stops: bool = False) -> Status:
         try:
             return run_in_loop(_ask(endpoint, address, "stop" if stops else "status?"))
         except WrongSecretError as error:
-            raise ConfigError(f"this process is refused: it has {error}; set the job's {SECRET_VARIABLE}") from error
+            raise ConfigError(f"this process was rejected: it has {error}; set the job's {SECRET_VARIABLE}") from error
         except OSError as error:
             raise ConnectionError(f"{address} ({describe_failure(error)})") from error
 
@@ -68,7 +68,10 @@ async def _ask(endpoint: Endpoint, address: Address, request: str) -> Status:
 
     def take_answer(_: Session, status: Status, refusal: str = "") -> None:
         if refusal:
-            line = f"the job at {address} {refusal}, so it cannot stop with its model; end it by Ctrl-C on its hosts"
+            line = (
+                f"the job at {address} {refusal}, so it cannot stop and save its model; terminate it with Ctrl-C on "
+                "its hosts"
+            )
             answer.set_exception(ConfigError(line))
         else:
             answer.set_result(status)

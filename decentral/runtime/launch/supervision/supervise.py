@@ -117,7 +117,9 @@ def supervise(program: Program, launched: LaunchedRank | None = None, joining: J
             if memory is None or not memory.has_to_move:
                 return outcome
         memory.has_to_move = False
-        program.notify("a job with this script has trained further, and has called; this host joins that job")
+        program.notify(
+            "another job with this script has trained further, and has contacted this host; this host joins that job"
+        )
 
 
 def _find_job(
@@ -190,12 +192,13 @@ def _claim_as_newcomer(
     count = count or ranks_per_node
     if count % ranks_per_node:
         raise ConfigError(
-            f"found `--nproc {count}`, but the job's nodes have {ranks_per_node} ranks each; give a multiple"
+            f"found `--nproc {count}`, but the job's nodes have {ranks_per_node} ranks each; use a multiple of that "
+            "number"
         )
     if node is not None and not 0 <= node < places // ranks_per_node:
         raise ConfigError(
-            f"--node {node}: no such node; the job has nodes 0 to {places // ranks_per_node - 1}, and new ones need a "
-            "place in transport.vacant from its start"
+            f"--node {node}: no such node; the job has nodes 0 to {places // ranks_per_node - 1}, and a new node needs "
+            "a slot that transport.vacant reserved at the job's start"
         )
     remembered = [] if job.memory is None else [rank for rank in job.memory.ranks if rank < places]
     for index in range(0, count, ranks_per_node):

@@ -71,7 +71,7 @@ def _receive(connection: socket.socket) -> tuple[list[Any], list[StreamEnd]]:
     if sum(count for count, *_ in descriptions) > len(sockets):
         for stream_socket in sockets:
             stream_socket.close()
-        raise _FileLimitError("this process may open no further file; raise the limit (ulimit -Hn)")
+        raise _FileLimitError("this process cannot open more files; raise the limit (ulimit -Hn)")
     unused = iter(sockets)
     ends = []
     for count, send_key, receive_key in descriptions:
@@ -149,7 +149,7 @@ class RankServer:
                 return None, []
             case ["describe"]:
                 return self._describe_host(), []
-        raise StoreError("the rank has another release of decentral than its supervisor")
+        raise StoreError("the rank has a different release of decentral than its supervisor")
 
     def _pass_calls(self, connection: socket.socket) -> None:
         """Listen for calls on a rank's behalf, and pass them to the rank, until the rank closes the connection."""

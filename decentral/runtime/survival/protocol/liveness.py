@@ -139,7 +139,7 @@ class Recorder(Listener):
 
     def on_bridge(self, node: int, edge: Edge) -> None:
         if node < edge.neighbor:
-            line = f"node {node} links with node {edge.neighbor}, around missing nodes"
+            line = f"node {node} links with node {edge.neighbor} to bypass missing nodes"
             self._tell_if_first(uuid4().hex, NodeEvent(line))
 
     def on_link_closed(self, record: LinkRecord) -> None:

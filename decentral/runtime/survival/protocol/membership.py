@@ -278,7 +278,7 @@ class Membership(Generic[E]):
             others: the number of neighbors whose messages were right in the same exchange.
         """
         if len(faults) > max(others, 1):  # then it is this node that is wrong
-            self.leave("it refused what most neighbors sent")
+            self.leave("it rejected the messages of most neighbors")
         limit = self._transport.max_refusals
         for neighbor, fault in faults.items():
             if not self.is_left_out:
@@ -286,7 +286,7 @@ class Membership(Generic[E]):
             count = self._refusals[neighbor]
             if count >= limit:
                 self.quarantined.add(neighbor)
-            self.lose(neighbor, f"node {self.node} refused its message ({count} of at most {limit}): {fault}")
+            self.lose(neighbor, f"node {self.node} rejected its message ({count} of at most {limit}): {fault}")
 
     def _drop(self, neighbor: int) -> None:
         """Add a neighbor to `lost` and close its link, without a notice to anybody."""
@@ -329,7 +329,7 @@ class Membership(Generic[E]):
             self.leave(self._describe_lag())
 
     def _describe_lag(self) -> str:
-        return f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
+        return f"it lags, and its current step has taken {self.activity.busy_s:.1f} s so far"
 
     def _depart(self, round: int, reason: str, keeps_state: bool) -> None:
         """Mark this node as left out, and tell its neighbors. If it is left out already, only set `keeps_state`."""
@@ -444,11 +444,11 @@ class Membership(Generic[E]):
         self.keeps_model = standing.resumed_step == self.policy.standing.resumed_step
         unit = "segments" if self.policy.is_asynchronous else "rounds"
         if not self.keeps_model:
-            self.leave(f"it takes the state of node {guide}, which stems from step {standing.resumed_step}")
+            self.leave(f"it takes the state of node {guide}, which was resumed from step {standing.resumed_step}")
         elif rounds > 0:
-            self.leave(f"it skips {rounds} {unit} to meet node {guide}")
+            self.leave(f"it skips {rounds} {unit} to catch up with node {guide}")
         else:
-            self.leave(f"it has trained in a minority, and goes back {-rounds} {unit} to meet node {guide}")
+            self.leave(f"it has trained in a minority partition, and goes back {-rounds} {unit} to join node {guide}")
 
     def take_answer(self, edge: E, request: LinkRequest, answer: LinkAnswer | None) -> bool:
         """Handle the answer to a request, which is None if the link broke. Return False if the caller must close it."""

@@ -102,10 +102,10 @@ class LinkAnswer(NamedTuple):
 def describe_exclusion(node: int, round: int, reason: str) -> NodeEvent:
     """Return the event of a node that is left out."""
     return NodeEvent(
-        f"node {node} is left out in round {round}: {reason}", "node_left_out", {"node": node, "round": round}
+        f"node {node} was evicted in round {round}: {reason}", "node_left_out", {"node": node, "round": round}
     )
 
 
 def describe_return(node: int, model: str) -> NodeEvent:
     """Return the event of a node that is back; `model` says whose model it has."""
-    return NodeEvent(f"node {node} is back, with {model}", "node_back", {"node": node}, logging.INFO)
+    return NodeEvent(f"node {node} rejoined with {model}", "node_back", {"node": node}, logging.INFO)

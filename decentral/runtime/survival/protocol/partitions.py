@@ -98,13 +98,15 @@ class Census:
         parts = sorted(map(sorted, nx.strongly_connected_components(living)))
         if len(parts) < 2:
             return None
-        text = f"the graph has fallen into {len(parts)} parts without {_name_nodes([rumor.node for rumor in gone])}: "
+        text = f"the graph has split into {len(parts)} parts without {_name_nodes([rumor.node for rumor in gone])}: "
         text += "; ".join(map(_name_nodes, parts[:_NAMED_NODES]))
         if nx.number_weakly_connected_components(living) < len(parts):
-            raise LostNeighborError(f"{text}; one would only send, and diverge: choose a graph with more edges")
+            raise LostNeighborError(f"{text}; one part would only send, and diverge: choose a graph with more edges")
         if self._transport.partition == "stop":
             raise LostNeighborError(f"{text}; choose a graph with more edges, or set transport.partition: continue")
-        outlook = "they link where they can" if self._transport.heal else "each trains on by itself"
+        outlook = (
+            "the parts reconnect where they can" if self._transport.heal else "each part continues training by itself"
+        )
         return Partition(hash(gone), NodeEvent(f"{text}; {outlook}", "partition", {"parts": len(parts)}))
 
 

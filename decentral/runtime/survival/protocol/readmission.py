@@ -149,7 +149,7 @@ class Readmission:
                 else:
                     self._accept_link(caller)
         except ConfigError as error:
-            self._notify(NodeEvent(f"refused a link: {error}", "link_refused"))
+            self._notify(NodeEvent(f"rejected a link: {error}", "link_refused"))
 
     def _serve_state(self, caller: Caller) -> None:
         def request_copy(copy: Copy[Any]) -> Future[Any]:
@@ -203,11 +203,13 @@ class Readmission:
             timeout_s = self._relinker.connect_timeout_s
             if not has_told and monotonic() > since_s + NOTICE_S:
                 has_told = True
-                line = f"node {self._node} finds no neighbor to come back to, and tries for {timeout_s:g} s"
+                line = (
+                    f"node {self._node} finds no neighbor through which to rejoin, and keeps trying for {timeout_s:g} s"
+                )
                 self._notify(NodeEvent(line))
             obstacle = self._find_obstacle(since_s + timeout_s)
             if not self.ranks.any(_RETURN, obstacle is None):
-                raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
+                raise ExcludedNodeError(f"node {self._node} cannot rejoin: {obstacle}")
             candidates = json.dumps(self._list_candidates()).encode()
             neighbors, sources = json.loads(self.ranks.broadcast_bytes(_RETURN, candidates))  # the first rank's
             for neighbor in neighbors:
@@ -231,7 +233,7 @@ class Readmission:
         if self._ending.is_training_over():
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
-            return "all its neighbors have refused too many messages; see transport.max_refusals"
+            return "all its neighbors have rejected too many messages; see transport.max_refusals"
         others = (node for node in range(self._run.nodes) if node != self._node)
         if self.membership.guide is None and all(map(self._liveness.has_ended, others)):
             return "no other node is left"
@@ -278,7 +280,7 @@ class Readmission:
             self._extra_rounds = 2 * (self._extra_rounds + int(max(first_rounds)) - earliest)
         if first_round >= 0:
             with self.lock:
-                self.membership.leave("its ranks could not come back at the same time")
+                self.membership.leave("its ranks could not rejoin at the same time")
                 self.membership.drop_all()
         raise BrokenLinkError("turned away")
 

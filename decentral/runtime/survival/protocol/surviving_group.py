@@ -75,7 +75,7 @@ class SurvivingGroup(GraphGroup):
     def _perform(self, x: Tensor, timeout_s: float, is_broadcast: bool = False) -> Tensor:
         _, operations = self._passed
         if operations >= _ALL_OPERATIONS and not self._membership.is_left_out:
-            raise SkippedOperationError("it has just come back, or has skipped a part of this measurement")
+            raise SkippedOperationError("it has just rejoined, or has skipped a part of this measurement")
         try:
             return super()._perform(x, timeout_s, is_broadcast)
         except SkippedOperationError:
@@ -103,7 +103,7 @@ class SurvivingGroup(GraphGroup):
         if any(edge.has_failed for edge in (*edges, *self._membership.edges.copy().values())):
             raise BrokenLinkError("another node failed")
         if self._membership.is_left_out:
-            raise ExcludedRankError("the others go on without this node")
+            raise ExcludedRankError("the others continue without this node")
         self._edges = {edge.collective: edge for edge in edges}
         for by_link in (self.arrivals, self.summands):
             for link in list(by_link):  # a copy, since the threads of links add entries

@@ -115,6 +115,6 @@ class Gathers:
                 check_header(frame[:HEADER_BYTES].numpy().tobytes(), expected._replace(sender=node))
             except FrameError as error:
                 raise LostNeighborError(
-                    f"node {self._node} refused a message of node {node} in round {expected.round}: {error} "
+                    f"node {self._node} rejected a message from node {node} in round {expected.round}: {error} "
                     "(Gather); start every node with the same experiment"
                 ) from error

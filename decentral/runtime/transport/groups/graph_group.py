@@ -187,7 +187,7 @@ class GraphGroup(WorldGroup):
         for neighbor, (name, members) in mail.done.items():
             if neighbor in self._control_links and (self._tree is None or name != self._tree.name):
                 if self._node not in members:
-                    raise SkippedOperationError(f"node {neighbor} has done it without this one")
+                    raise SkippedOperationError(f"node {neighbor} has completed the operation without this node")
                 return Tree(_COPY, tuple(members), neighbor, ())
         return self._tree
 
@@ -200,7 +200,7 @@ class GraphGroup(WorldGroup):
         if mail.skipping:
             self._update_links(mail.done)  # such a neighbor may have been left out
         if skipping := mail.skipping & self._control_links.keys():
-            raise SkippedOperationError(f"node {min(skipping)} has gone on without it")
+            raise SkippedOperationError(f"node {min(skipping)} has skipped the operation")
         now = monotonic()
         if now < self._reminded + REMIND_S:
             return
@@ -215,7 +215,7 @@ class GraphGroup(WorldGroup):
             if key != self._key and neighbor not in mail.done:
                 late.append(neighbor)
             elif key == self._key and kind != self._kind:
-                raise SkippedOperationError(f"node {neighbor} is in a {kind}, and this one in a {self._kind}")
+                raise SkippedOperationError(f"node {neighbor} is in a {kind}, but this node is in a {self._kind}")
         if now > self._progressed + timeout_s:
             self.on_overdue(late, (now - self._progressed) / timeout_s)
 

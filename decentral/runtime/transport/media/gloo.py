@@ -233,8 +233,8 @@ def check_tls() -> None:
             "USE_GLOO_WITH_OPENSSL=1, or unset it and connect the hosts by a VPN"
         )
     raise MissingEnvironmentError(
-        f"{setting}, but gloo cannot start it ({fault}); name its files in {_TRANSPORT_VARIABLE}_{_TLS}_PKEY, _CERT "
-        "and _CA_FILE"
+        f"{setting}, but gloo cannot start TLS ({fault}); name the key and certificate files in "
+        f"{_TRANSPORT_VARIABLE}_{_TLS}_PKEY, _CERT and _CA_FILE"
     )
 
 

@@ -32,7 +32,7 @@ _TEXT_BYTES = 1024
 _INTERFACE_SETTINGS = ("OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_btl_tcp_if_exclude")
 _NEVER_USED = ("127.0.0.1/8", "sppp")
 """The interfaces that Open MPI excludes by default."""
-_WITHOUT_MPI = "to do without MPI, set MASTER_ADDR and MASTER_PORT"
+_WITHOUT_MPI = "to run without MPI, set MASTER_ADDR and MASTER_PORT"
 
 
 def load_mpi() -> Any:
@@ -111,8 +111,8 @@ class MPIContext:
         world = self._mpi.COMM_WORLD
         if (world.rank, world.size) != (rank, size):
             raise MissingEnvironmentError(
-                f"the launcher started rank {rank} of {size}, and MPI reports rank {world.rank} of {world.size}: "
-                f"mpi4py has loaded {self._mpi.get_vendor()[0]}, another MPI than the launcher's; "
+                f"the launcher started rank {rank} of {size}, but MPI reports rank {world.rank} of {world.size}: "
+                f"mpi4py has loaded {self._mpi.get_vendor()[0]}, a different MPI than the launcher's; "
                 f"{USE_LAUNCHERS_MPI}; {_WITHOUT_MPI}"
             )
         self.largest_tag: int = world.Get_attr(self._mpi.TAG_UB)

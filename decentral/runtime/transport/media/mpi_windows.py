@@ -186,7 +186,7 @@ class HostGroup:
                 self._windows[neighbor] = Window(self._mpi, pair, largest)
             except self._mpi.Exception as error:
                 raise MissingEnvironmentError(
-                    f"MPI creates no window of {decimal(needed_bytes)} for ranks {self._rank} and {neighbor} "
+                    f"MPI cannot create a window of {decimal(needed_bytes)} for ranks {self._rank} and {neighbor} "
                     f"({error}); use transport: auto"
                 ) from error
         self._windows[neighbor].reset()

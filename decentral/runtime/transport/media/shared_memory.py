@@ -221,7 +221,7 @@ class SharedLink(Link):
             space = self._connection.getsockopt(*option)
             if space < needed:
                 raise ConfigError(
-                    f"found up to {depth} messages at once on a link of shared memory, which takes "
+                    f"found up to {depth} messages in flight on a shared-memory link, which holds at most "
                     f"{space // _NOTIFICATION_SPACE - 1}; use a smaller window, or transport: gloo"
                 )
 

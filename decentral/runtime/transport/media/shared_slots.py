@@ -33,7 +33,7 @@ def map_received_file(file: int, size: int, flags: int = 0) -> Tensor:
     """
     try:
         if not has_fixed_size(file, size):
-            raise BrokenLinkError("its memory file is not sealed, or not of the size that it should have")
+            raise BrokenLinkError("its memory file is not sealed, or has the wrong size")
         return map_shared_file(file, size, flags)
     finally:
         os.close(file)

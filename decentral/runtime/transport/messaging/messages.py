@@ -103,7 +103,9 @@ class NodeMessages:
         """
         self._ensure_open(effect.kinds)
         if (kind := self._kinds.find_signature(effect.payload)) is None:
-            raise RuntimeError(f"node {self._node} sent a message of another kind than its first one listed in `kinds`")
+            raise RuntimeError(
+                f"node {self._node} sent a message of a kind that is not in the `kinds` of its first message"
+            )
         if effect.to in self._neighbors.lost:
             return
         if (connection := self._channel.connections.get(effect.to)) is None:
@@ -255,8 +257,8 @@ class NodeMessages:
             return
         self._channel.require_links(
             lambda link: link.supports_messages,
-            "supports no messages of a token method; use transport: gloo, or a method that needs none: route: seeded "
-            "in `algorithm:`",
+            "does not support the messages of a token method; use transport: gloo, or set route: seeded in "
+            "`algorithm:`, which needs no such messages",
         )
         self._kinds = MessageKinds(kinds)
         receiver = Receiver("messages", self._kinds.by_signature, deliver=self._arrived.put, end=self._arrived.put)

@@ -101,7 +101,7 @@ class Pushes:
         if (outbox := self._outboxes.get(receiver)) is None:
             raise RuntimeError(f"node {self._node} has no link to node {receiver}, which it pushes to")
         if signature(payload) != self._signature:  # a longer one would end the receiving process
-            raise RuntimeError(f"node {self._node} pushed a payload of another shape or dtype than its first one")
+            raise RuntimeError(f"node {self._node} pushed a payload of a different shape or dtype than its first one")
         return outbox if outbox.connection.is_open else None
 
     def _merge(self, outbox: LatestValueOutbox, header: Header, payload: Payload, effect: Push) -> bool:

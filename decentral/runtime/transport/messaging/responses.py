@@ -149,7 +149,7 @@ class Responses:
             return
         self._channel.require_links(
             lambda link: link.supports_pushes,
-            "here carries no messages of other threads than the node's own; use transport: gloo",
+            "does not support messages from background threads here; use transport: gloo",
         )
         self._budget = ProcessorBudget(self.processor, self._read_link_s)
         self._kinds = MessageKinds(responder.kinds)
@@ -271,7 +271,9 @@ class Responses:
     def _send(self, outgoing: Outgoing) -> None:
         for neighbor, payload in outgoing:
             if (kind := self._kinds.find_signature(payload)) is None:
-                raise RuntimeError(f"node {self._run.node} sent a message of none of its responder's `kinds`")
+                raise RuntimeError(
+                    f"node {self._run.node} sent a message of a kind that is not in its responder's `kinds`"
+                )
             sent = self._linked.get(neighbor)
             if sent is None:
                 if not self._run.survive:

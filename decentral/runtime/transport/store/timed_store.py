@@ -80,7 +80,7 @@ class StoreCalls:
                 return outcome.result()
             with self._lock:
                 self._is_silent = bool(self._queue)
-        raise SilentStoreError(f"the host at which the job has met gave no answer within {self._timeout_s:.3g} s")
+        raise SilentStoreError(f"the rendezvous host gave no answer within {self._timeout_s:.3g} s")
 
 
 def resolve_future(outcome: Future[T], function: Callable[[], T]) -> None:

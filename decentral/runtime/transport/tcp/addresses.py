@@ -112,7 +112,10 @@ class Place:
         if text := os.environ.get(ADDRESS_VARIABLE):
             announced = Address.parse(text)
             if announced is None:
-                raise ConfigError(f"found {ADDRESS_VARIABLE}={text!r}; required: HOST or HOST:PORT, as others dial it")
+                raise ConfigError(
+                    f"found {ADDRESS_VARIABLE}={text!r}; required: HOST or HOST:PORT, the address to which other hosts "
+                    "connect"
+                )
             if announced.port:
                 announced = Address(announced.host, announced.port + offset)
         is_open = bool(fixed_port or announced or (interface and list_interface_addresses(interface)))
@@ -131,7 +134,7 @@ class Place:
                 return self._bind(0)
             # Without DECENTRAL_PORT, the only port that is required is MASTER_PORT, where the others meet rank 0.
             variable = PORT_VARIABLE if os.environ.get(PORT_VARIABLE) else "MASTER_PORT"
-            problem = f"this process cannot listen at port {self.port} ({error.strerror})"
+            problem = f"this process cannot listen on port {self.port} ({error.strerror})"
             if error.errno == errno.EADDRINUSE:
                 problem = f"another program on this host uses port {self.port}"
             raise MissingEnvironmentError(f"{problem}; set {variable} to a free port") from error

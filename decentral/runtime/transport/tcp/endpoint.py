@@ -323,5 +323,5 @@ class Endpoint:
 
 def _describe_secrets(has_own: bool, has_other: bool) -> str:
     if not has_own:
-        return "no secret, and the job has one"
-    return "another secret than the job" if has_other else "a secret, and the job has none"
+        return "no secret, but the job has one"
+    return "a different secret than the job" if has_other else "a secret, but the job has none"

@@ -107,10 +107,11 @@ class Pairing:
             return True
 
     def _explain(self, neighbor: int, our_contact: Contact, contact: Contact, failure: str) -> str:
-        dialed = failure or f"{', '.join(map(str, contact.addresses))}: it has not called"
+        dialed = failure or f"{', '.join(map(str, contact.addresses))}: it has not connected"
         our_addresses = ", ".join(map(str, our_contact.addresses))
         return (
             f"node {self.node} could not connect to node {neighbor} ({dialed}), and that node has not reached "
-            f"{our_addresses}; one of the two needs a port that the other can dial: open it in "
-            f"the firewall, fix it by {PORT_VARIABLE}, and behind a router name it by {ADDRESS_VARIABLE}"
+            f"{our_addresses}; one of the two needs a port that the other can reach: choose a fixed port with "
+            f"{PORT_VARIABLE}, open it in the firewall, and behind a router set {ADDRESS_VARIABLE} to the public "
+            "address"
         )

@@ -31,7 +31,7 @@ def test_ranks_that_all_take_the_first_gpu_are_told_how_to_take_their_own() -> N
         return ""
 
     told = (
-        "has its model on cuda:0, like another node, and this host has 4 devices; call "
+        "has its model on cuda:0, like another node, although this host has 4 devices; call "
         "torch.cuda.set_device(decentral.local_rank()) after decentral.init(), before the model is moved"
     )
     assert sorted(on_ranks(3, work)) == ["", told, told]

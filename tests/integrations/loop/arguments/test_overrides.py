@@ -23,7 +23,10 @@ WRONG = {
     ("DECENTRAL_ALGORITHM", "{name: ddp, evry: 2}"): "algorithm.evry: unknown key; did you mean 'every'?",
     ("DECENTRAL_ALGORITHM", "{name: dsgd"): "DECENTRAL_ALGORITHM={name: dsgd: ",
     ("DECENTRAL_TOPOLOGY", "rink"): "DECENTRAL_TOPOLOGY=rink: ",
-    ("DECENTRAL_LR", "fast"): "DECENTRAL_LR: found fast; required: a learning rate, as 0.1, or a factor, as x0.3",
+    (
+        "DECENTRAL_LR",
+        "fast",
+    ): "DECENTRAL_LR: found fast; required: a learning rate, such as 0.1, or a factor, such as x0.3",
     ("DECENTRAL_LR", "-1"): "DECENTRAL_LR: found -1; required",
 }
 
@@ -69,7 +72,7 @@ def test_a_rate_counts_for_the_first_group_and_a_factor_for_all() -> None:
     assert Overrides.parse({"DECENTRAL_LR": "0.2"}).apply(arguments, SGD(groups))["rate_factor"] == 2
     assert Overrides.parse({"DECENTRAL_LR": "x3"}).apply(arguments, SGD(groups))["rate_factor"] == 3
     assert Overrides.parse({}).apply(arguments, SGD(groups)) == {}
-    with pytest.raises(ConfigError, match="for an optimizer with rate 0; give a factor"):
+    with pytest.raises(ConfigError, match="for an optimizer with learning rate 0; give a factor"):
         Overrides.parse({"DECENTRAL_LR": "0.2"}).apply(arguments, SGD(model.parameters(), lr=0.0))
 
 

@@ -127,7 +127,7 @@ def test_the_script_is_checked_also_if_no_forward_pass_begins_a_round(loop: Loop
 
     def mark_as_opacus_does(world: World, session: Session, model: Any, optimizer: Optimizer) -> None:
         model[0].weight.summed_grad = None
-        with pytest.raises(ConfigError, match="found an optimizer of Opacus"):
+        with pytest.raises(ConfigError, match="found an Opacus optimizer"):
             loop(world, session, model, optimizer)
 
     (told,) = told_on_ranks(loop, lambda model, _: SGD(model[0].parameters(), lr=0.1))  # type: ignore[index]
@@ -171,7 +171,7 @@ def test_a_trained_model_that_node_0s_replaces() -> None:
         return optimizer
 
     (told,) = told_on_ranks(on_own_samples, made)
-    assert told.startswith("node 1 had trained its model before and now starts from node 0's")
+    assert told.startswith("node 1 had already trained its model, but starts from node 0's")
     assert told_on_ranks(on_own_samples, made, synchronize=False) == []
 
 
@@ -232,7 +232,7 @@ def test_arguments_that_differ(arguments: dict[str, Any], told: str) -> None:
         return ""
 
     _, refused = on_ranks(2, work, timeout_s=0.1)
-    assert refused == f"node 1 calls decentral.wrap with {told}; every rank must give the same"
+    assert refused == f"node 1 calls decentral.wrap with {told}; every rank must pass the same value"
 
 
 @pytest.mark.parametrize(
@@ -278,12 +278,14 @@ def test_an_average_that_one_node_alone_asks_for() -> None:
         trained(model, optimizer, seed=world.rank)
         if world.rank == 0:
             with (
-                pytest.raises(LostNeighborError, match=r"evaluate_averaged after 6 steps, .* every rank must enter it"),
+                pytest.raises(
+                    LostNeighborError, match=r"evaluate_averaged after 6 steps, .* every rank must also make this call"
+                ),
                 session.find_wrapped(model).use_average(0.0),
             ):
                 pass
             return
-        with pytest.raises(LostNeighborError, match="node 0 has ended after 6 steps"):
+        with pytest.raises(LostNeighborError, match="node 0 finished after 6 steps"):
             trained(model, optimizer, seed=world.rank)
 
     told_on_ranks(loop, timeout_s=3.0, wire="gloo", algorithm="allreduce")

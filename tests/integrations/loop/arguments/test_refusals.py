@@ -40,7 +40,7 @@ UNFIT: dict[str, tuple[Callable[[], tuple[nn.Module, Optimizer]], str]] = {
     ),
     "complex": (
         lambda: (model := nn.Linear(2, 2, dtype=torch.complex64), sgd(model)),
-        "weight is torch.complex64; real floating-point numbers are required",
+        "weight is torch.complex64; a real floating-point dtype is required",
     ),
     "lazy": (
         lambda: (model := nn.LazyLinear(2), sgd(model)),
@@ -48,7 +48,7 @@ UNFIT: dict[str, tuple[Callable[[], tuple[nn.Module, Optimizer]], str]] = {
     ),
     "elsewhere": (
         lambda: (model := nn.Linear(2, 2, device="meta"), sgd(model)),
-        "found parameters on the meta device, which stores no numbers; give the model memory by",
+        "found parameters on the meta device, which stores no data; materialize the model with",
     ),
     "on two devices": (
         lambda: (model := nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta")), sgd(model)),
@@ -68,7 +68,7 @@ def test_models_and_optimizers_that_do_not_fit(
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "DPSGD needs more of the samples than gradients"),
+        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "DPSGD needs access to the samples, but a training loop"),
         ({"algorithm": "scaffold"}, "algorithm: Scaffold needs a server"),
         ({"algorithm": "dsdg"}, "algorithm.name: unknown name 'dsdg'; did you mean 'dsgd'?"),
         ({"algorithm": {"name": "dsgd", "evry": 2}}, "algorithm.evry: unknown key; did you mean 'every'?"),
@@ -126,7 +126,7 @@ def test_twice(session: Session) -> None:
     model = mlp()
     _, optimizer = session.wrap(model, sgd(model))
     for again in (nn.Sequential(model), model[0]):  # type: ignore[index]
-        with pytest.raises(ConfigError, match="a part of this model, or one around it, is wrapped already"):
+        with pytest.raises(ConfigError, match="a submodule or a parent module of this model is wrapped already"):
             session.wrap(again, sgd(again))
     other = mlp()
     with pytest.raises(ConfigError, match="this optimizer is wrapped already"):
@@ -155,7 +155,7 @@ def assigned(model: Any, optimizer: Any) -> None:
     [
         (unfrozen, "0.bias was added to the optimizer or unfrozen after decentral.wrap"),
         (added, "3.weight was added to the optimizer or unfrozen after decentral.wrap"),
-        (converted, "parameter 0.weight has another dtype, device or shape since decentral.wrap"),
+        (converted, "parameter 0.weight has changed its dtype, device or shape since decentral.wrap"),
         (assigned, "parameter 0.weight was replaced after decentral.wrap"),
     ],
 )
@@ -177,7 +177,7 @@ def test_a_layer_that_is_replaced_after_wrapping(session: Session) -> None:
     model[0] = nn.Sequential(model[0], nn.Identity())  # type: ignore[index, operator]
     ordinary(model, optimizer)
     model[2] = nn.Linear(7, 1)  # type: ignore[index, operator]
-    with pytest.raises(ConfigError, match=r"parameter 2.weight has left the model since"):
+    with pytest.raises(ConfigError, match=r"parameter 2.weight was removed from the model"):
         ordinary(model, optimizer)
 
 
@@ -194,7 +194,9 @@ def test_an_optimizer_that_evaluates_the_loss_itself(session: Session) -> None:
     with pytest.raises(ConfigError, match=r"LBFGS evaluates the loss itself; use optimizer.step\(closure\)"):
         ordinary(model, optimizer)
     other = mlp()
-    with pytest.raises(ConfigError, match="evaluates this node's loss itself, but AllReduceSGD steps with another"):
+    with pytest.raises(
+        ConfigError, match="evaluates this node's loss itself, but AllReduceSGD steps with a gradient other than"
+    ):
         session.wrap(other, lbfgs(other), algorithm="allreduce")
 
 
@@ -208,7 +210,9 @@ def test_a_gradient_at_the_wrong_point(session: Session) -> None:
     inputs, targets = next(batches())
     model.eval()
     mse_loss(model(inputs), targets).backward()
-    with pytest.raises(ConfigError, match="Drifting moves the model before its gradient, but no forward pass"):
+    with pytest.raises(
+        ConfigError, match="Drifting changes the model before it takes the gradient, but no forward pass"
+    ):
         optimizer.step()
 
 
@@ -307,11 +311,15 @@ def test_a_wrapped_optimizer_cannot_be_copied(session: Session) -> None:
 @pytest.mark.parametrize(
     ("algorithm", "optimizer", "told"),
     [
-        ("lead", two_rates, r"the optimizer's groups have learning rates 0.01, 0.1; LEAD needs one for all"),
+        (
+            "lead",
+            two_rates,
+            r"the optimizer's groups have learning rates 0.01, 0.1; LEAD needs one learning rate for all",
+        ),
         (
             "gradient-tracking",
             lbfgs,
-            "evaluates this node's loss itself, but GradientTracking steps with another",
+            "evaluates this node's loss itself, but GradientTracking steps with a gradient other than",
         ),
         ("d2", two_rates, None),
         ("d2", lbfgs, None),

@@ -68,7 +68,7 @@ def test_a_difference_is_refused_or_told(
     world = replace(World.single_rank(Transport(survive=survive)), rank=1, returns=returns)
     assert compare(world) == []
     if is_refused:
-        with pytest.raises(ConfigError, match=r"node 1 is refused: .* where node 0 has .*DECENTRAL_ALLOW_CHANGES=1"):
+        with pytest.raises(ConfigError, match=r"node 1 was rejected: .* where node 0 has .*DECENTRAL_ALLOW_CHANGES=1"):
             compare(world, **{kind: CHANGES[kind]})
         assert len(compare(world)) == returns  # at the start, the job's end tells it
     else:
@@ -86,6 +86,8 @@ def test_another_release_is_refused_and_all_are_told(monkeypatch: pytest.MonkeyP
     world = World.single_rank(Transport(survive=True))
     admission.admit(world.store, 0, [0], 7)
     monkeypatch.setattr(admission, "__version__", "9.9")
-    with pytest.raises(ConfigError, match=r"node 1 is refused: it has decentral 9\.9, where node 0 has 0\.") as caught:
+    with pytest.raises(
+        ConfigError, match=r"node 1 was rejected: it has decentral 9\.9, where node 0 has 0\."
+    ) as caught:
         admission.admit(world.store, 1, [0], 7)
     assert compare(world) == [str(caught.value)]

@@ -109,7 +109,9 @@ def test_what_would_lose_gradients_that_await_their_step_is_refused(session: Ses
     take_steps(model, optimizer, seed=3, minibatches=1)
     model(torch.ones(1, 5)).sum().backward()
     model.zero_grad()
-    with pytest.raises(ConfigError, match="gradients were removed within the 2 minibatches whose sum makes a step"):
+    with pytest.raises(
+        ConfigError, match="gradients were cleared while `ddp` with `every` was accumulating 2 minibatches"
+    ):
         optimizer.step()
 
 
@@ -124,7 +126,7 @@ def test_a_scaler_with_every_is_refused(session: Session) -> None:
     model, optimizer = wrap_ddp(session, every=2)
     scaler = torch.amp.GradScaler("cpu")
     scaler.scale(model(torch.ones(1, 5)).sum()).backward()  # type: ignore[no-untyped-call]
-    with pytest.raises(ConfigError, match="found a GradScaler with every of ddp"):
+    with pytest.raises(ConfigError, match="found a GradScaler with the option `every` of ddp"):
         scaler.step(optimizer)
 
 
@@ -228,5 +230,5 @@ def test_a_rank_that_waits_for_one_that_has_ended_says_so_in_a_line(tmp_path: Pa
     (tmp_path / "loop.py").write_text(UNEQUAL)
     done = start_ranks(tmp_path / "loop.py")
     assert done.returncode
-    assert "decentral: node 0 has ended after 3 steps, and node 1 takes more; take the same number" in done.stderr
+    assert "decentral: node 0 finished after 3 steps, but node 1 takes more steps; take the same number" in done.stderr
     assert "Connection closed" not in done.stderr

@@ -115,5 +115,5 @@ def test_a_round_that_would_begin_in_a_backward_pass(session: Session) -> None:
         return optimizer
 
     assert session.find_wrapped(first_step("dsgd")).replica.round == 1
-    with pytest.raises(ConfigError, match=r"Drifting moves the model .* was seen before this backward pass"):
+    with pytest.raises(ConfigError, match=r"Drifting changes the model .* was seen before this backward pass"):
         first_step({"name": Drifting})

@@ -266,7 +266,7 @@ def test_the_reference_moves_and_differs_by_order() -> None:
 
 
 def test_an_undivided_parameter_beside_shards_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"found parameter 0\.weight, which is not divided"):
+    with pytest.raises(ConfigError, match=r"found parameter 0\.weight, which is not sharded"):
         check_shards(build_model(), range(2))
 
 

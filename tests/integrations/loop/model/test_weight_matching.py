@@ -17,7 +17,7 @@ from tests.integrations.loop.every_method import WIRE
 from tests.nn.matched_models import ROWS, around
 from tests.support.combinations import for_each
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*buffers stay")
+pytestmark = pytest.mark.filterwarnings("ignore:.*keeps its own buffers")
 INPUTS = ROWS.double()
 
 
@@ -45,7 +45,10 @@ def test_the_matched_average_of_permuted_copies_is_the_original(buffers: Any) ->
             torch.testing.assert_close(model(INPUTS), expected)
         with average(10):
             assert (model(INPUTS) - expected).abs().max() > 0.01
-        with pytest.raises(ConfigError, match="same on every rank"), average(10, matching if world.rank else None):
+        with (
+            pytest.raises(ConfigError, match=r"the same one .* on every rank"),
+            average(10, matching if world.rank else None),
+        ):
             pass
         torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
         session.close()
@@ -90,7 +93,7 @@ def test_wrong_arguments_are_refused() -> None:
     (model, *_), matching = build_copies()
     optimizer = torch.optim.SGD(model.parameters())
     decentral.init()
-    with pytest.raises(ConfigError, match="evaluate_averaged alone"):
+    with pytest.raises(ConfigError, match=r"only to decentral\.evaluate_averaged"):
         decentral.wrap(model, optimizer, algorithm="gradient-tracking", weight_matching=matching)
     decentral.wrap(model, optimizer)
     wrong: Any = True

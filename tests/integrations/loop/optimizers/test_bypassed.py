@@ -126,8 +126,8 @@ def with_a_divided_optimizer(model: nn.Module) -> tuple[nn.Module, Optimizer]:
     [
         (averaged, "found DistributedDataParallel, which averages"),
         (averaged_in_part, "found DistributedDataParallel, which averages"),
-        (sharded, "found FSDPModule, which divides the model .* ranks_per_node=8"),
-        (with_a_divided_optimizer, "found ZeroRedundancyOptimizer, which averages or divides"),
+        (sharded, "found FSDPModule, which shards the model .* ranks_per_node=8"),
+        (with_a_divided_optimizer, "found ZeroRedundancyOptimizer, which averages or shards"),
     ],
 )
 def test_data_parallelism_before_wrapping(

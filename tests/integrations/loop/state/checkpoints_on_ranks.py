@@ -86,7 +86,7 @@ def check_plain_state_dicts() -> None:
     decentral.load_state_dict(other_optimizer, state["algorithm"])
     assert torch.equal(train(other, other_optimizer, range(0)), weights)
     assert torch.equal(train(other, other_optimizer, range(4, 8)), train(model, optimizer, range(4, 8)))
-    with pytest.raises(ConfigError, match="leave `async_checkpointer_type` out"):
+    with pytest.raises(ConfigError, match="omit `async_checkpointer_type`"):
         dcp.async_save(state, checkpoint_id=FOLDER / "never", async_checkpointer_type=AsyncCheckpointerType.PROCESS)
 
 
@@ -97,7 +97,7 @@ def check_other_checkpoints() -> None:
     dcp.load(model.state_dict(), checkpoint_id=FOLDER / "average")
     train(model, optimizer, range(1))
     assert decentral.state_dict(optimizer)["origin"] == 4
-    with pytest.warns(UserWarning, match="starts anew from the loaded weights"):
+    with pytest.warns(UserWarning, match="restarts from the loaded weights"):
         resume(*build(CASES["diloco"]), FOLDER / "dsgd")
     resume(*build(CASES["dsgd"]), FOLDER / "plain")
 
@@ -106,7 +106,7 @@ decentral.init()
 gc.freeze()  # each `wrap` collects garbage, and would search all modules
 plain = nn.Sequential(nn.Embedding(50, 8), nn.Linear(8, 4))
 dcp.save(collect(plain, torch.optim.AdamW(plain.parameters())), checkpoint_id=FOLDER / "plain")
-warnings.filterwarnings("error", ".*(no gradient|starts anew)")
+warnings.filterwarnings("error", ".*(no gradient|algorithm restarts)")
 for case, case_arguments in {**CASES, "ddp": {"algorithm": {"name": "ddp", "every": 3}}}.items():
     check_resuming(case, case_arguments, dcp.save)
 check_resuming("async", CASES["diloco"], lambda *given, **named: dcp.async_save(*given, **named).result())

@@ -84,4 +84,4 @@ def test_a_job_fails_if_its_saver_dies_when_the_others_have_left(decentral: Comm
     (tmp_path / "train.py").write_text(SCRIPT)
     done = decentral("supervise", "--nproc", "2", "--restarts", "0", "train.py", "dsgd", "rank 0", "end")
     assert done.code == 4
-    assert done.line.endswith("when it alone was left to save the model")
+    assert done.line.endswith("and was the only node left to save the model")

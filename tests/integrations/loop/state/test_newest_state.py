@@ -23,7 +23,7 @@ from tests.integrations.loop.registry_script import ELSEWHERE, REFUSALS
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,
-    pytest.mark.filterwarnings("ignore:.*so it is skipped", "ignore:the checkpoint is of a job with"),
+    pytest.mark.filterwarnings("ignore:.*so the loop is skipped", "ignore:the checkpoint is from a job with"),
     pytest.mark.filterwarnings("ignore:ranks have different weights"),
 ]
 
@@ -89,7 +89,7 @@ OTHER_SIZES = dict(zip(NAMES, cycle(("fewer nodes", "more nodes")))) | {
 """The methods take turns: with any other number of nodes, the state of the algorithm begins anew."""
 
 
-@pytest.mark.filterwarnings("ignore:.*state of other weights")
+@pytest.mark.filterwarnings("ignore:.*state that belongs to different weights")
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.long_except("streaming", "choco")
 def test_all_nodes_go_on_from_the_newest_state(name: str) -> None:
@@ -100,7 +100,7 @@ def test_all_nodes_go_on_from_the_newest_state(name: str) -> None:
         check_resumed(run(arguments, 3, deepcopy(loads)))
 
 
-@pytest.mark.filterwarnings("ignore:.*state of other weights")
+@pytest.mark.filterwarnings("ignore:.*state that belongs to different weights")
 def test_a_node_without_a_checkpoint_waits_for_one_that_has_loaded() -> None:
     saved = run({}, 2, [None] * 2, survive=True)
     check_resumed(run({}, 3, [None, saved[1].checkpoints[1]], survive=True, delay_s=0.8))
@@ -109,6 +109,6 @@ def test_a_node_without_a_checkpoint_waits_for_one_that_has_loaded() -> None:
 def test_a_state_of_another_plan_gives_its_step(tmp_path: Path) -> None:
     (file := tmp_path / "plan.yaml").write_text("nodes: 3\ngroups: [[0, 1], [1, 2]]\n")
     saved = run({"algorithm": "streaming", "topology": str(file)}, 2, [None] * 3)
-    with pytest.warns(UserWarning, match="the checkpoint is of a job with another plan"):
+    with pytest.warns(UserWarning, match="the checkpoint is from a job with another plan"):
         outcomes = run({"algorithm": "streaming", "topology": "auto"}, 3, [each.checkpoints[1] for each in saved])
     check_resumed(outcomes)

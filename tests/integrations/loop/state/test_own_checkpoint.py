@@ -96,7 +96,7 @@ def test_a_wrong_start_gets_one_line(session: Session) -> None:
     model = nn.Linear(3, 1)
     _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.01))
     for start in (-1, 2.5, "2"):
-        with pytest.raises(ConfigError, match="required: the number of steps that are done"):
+        with pytest.raises(ConfigError, match="required: the number of completed steps"):
             train(model, optimizer, 3, start=start)
     assert train(model, optimizer, 3, start=2) == [2]
     assert train(model, optimizer, 1, start=2) == [3]

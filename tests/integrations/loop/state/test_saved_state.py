@@ -65,9 +65,9 @@ def test_other_states_are_refused(session: Session) -> None:
     loop = Loop.start(session, {"algorithm": "diloco"})
     saved = loop.wrapped.state_dict()
     for wrong, message in [
-        (loop.optimizer.state_dict(), "give it what decentral.state_dict returned"),
+        (loop.optimizer.state_dict(), "pass what decentral.state_dict returned"),
         (saved | {"version": 99}, "update decentral"),
-        (saved | {"layout": 1}, "other shapes"),
+        (saved | {"layout": 1}, "different shapes"),
         (saved | {"algorithm": {}}, "state.momentum cannot be restored"),
     ]:
         with pytest.raises(ConfigError, match=message):

@@ -104,7 +104,8 @@ def test_who_evaluates_while_others_train_is_told() -> None:
 
     told = run_on_ranks(loop)
     assert (
-        "node 2 is in decentral.evaluate_averaged after 4 steps, and another node takes more; take the same" in told[2]
+        "node 2 is in decentral.evaluate_averaged after 4 steps, but another node takes more steps; take the same"
+        in told[2]
     )  # type: ignore[operator]
     assert "evaluated" not in told
 
@@ -142,9 +143,9 @@ def test_who_waits_for_a_node_that_has_ended_is_told() -> None:
         return ""
 
     joined, averaged, *_ = run_on_ranks(loop)
-    reason = r"for all others, but node \d has ended after 1 steps"
-    assert re.fullmatch(f"node 0 waits in decentral.finish_steps {reason}", str(joined))
-    assert re.fullmatch(f"node 1 waits in decentral.evaluate_averaged {reason}", str(averaged))
+    reason = r"for all other nodes, but node \d finished after 1 steps"
+    assert re.fullmatch(f"node 0 is waiting in decentral.finish_steps {reason}", str(joined))
+    assert re.fullmatch(f"node 1 is waiting in decentral.evaluate_averaged {reason}", str(averaged))
 
 
 @pytest.mark.long

@@ -74,7 +74,7 @@ def test_calls_go_on_over_loops_and_after_a_resume(algorithm: str, session: Sess
     called.clear()
     assert train(Loop.start(session, {"algorithm": algorithm}), 9, start=6, every={3: called.append}) == [6, 7, 8]
     assert called == [9]
-    with pytest.warns(Notice, match=r"steps\(5\) stands for steps 0 to 4"):
+    with pytest.warns(Notice, match=r"steps\(5\) covers steps 0 to 4"):
         assert not train(Loop.start(session, {"algorithm": algorithm}), 5, start=6, every={3: called.append})
     assert called == [9]
 

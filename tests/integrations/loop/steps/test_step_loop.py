@@ -37,7 +37,7 @@ def test_calls_follow_each_other_and_skip_what_a_load_has_done(algorithm: str, s
     second = Loop.start(session, {"algorithm": algorithm})
     second.model.load_state_dict(first.model.state_dict())
     second.wrapped.load_state_dict(first.wrapped.state_dict())
-    with pytest.warns(Notice, match="steps 0 to 1, and the loaded state has 5 done"):
+    with pytest.warns(Notice, match="steps 0 to 1, but the loaded state has completed 5 steps"):
         assert take(second, 2) == []
     assert take(second, 5) == [5, 6]
 

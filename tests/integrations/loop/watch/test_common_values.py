@@ -56,7 +56,9 @@ def list_warnings(
 @pytest.mark.parametrize("algorithm", ["dsgd", "swift"])
 def test_a_codebook_that_drifts_apart_is_named_once(algorithm: str) -> None:
     (told,) = list_warnings(Quantizer, algorithm=algorithm)
-    assert told.startswith("nodes 0 and 1 differ in the buffer codebook; buffers stay each node's own")
+    assert told.startswith(
+        "nodes 0 and 1 differ in the buffer codebook; parameters are averaged, but each node keeps its own buffers"
+    )
 
 
 def test_running_statistics_are_named_unless_they_are_averaged() -> None:

@@ -26,7 +26,7 @@ from tests.support.combinations import for_each
 pytestmark = [
     pytest.mark.usefixtures("looks_often"),
     IGNORE_NOTICES_OF_METHODS,
-    pytest.mark.filterwarnings("ignore:.*needs one start"),
+    pytest.mark.filterwarnings("ignore:.*needs equal initial weights"),
 ]
 DILOCO = CASES["diloco"]
 NEAR_BEST = 0.9
@@ -143,7 +143,7 @@ def test_a_load_on_one_rank_is_refused_where_nodes_need_equal_models() -> None:
 
 
 def test_weights_of_one_rank_before_the_first_step_are_those_of_all() -> None:
-    with pytest.warns(UserWarning, match="all go on from those of node 1"):
+    with pytest.warns(UserWarning, match="all ranks continue from the weights of node 1"):
         models = train_after_unequal_loads("diloco", 0, {1: 1.0})
     assert (torch.stack(models) - 1).abs().max() < 0.01
 
@@ -268,7 +268,7 @@ def test_a_state_of_other_weights_starts_anew(session: Session) -> None:
     loop.train(range(4))
     loop.wrapped.load_state_dict(loop.wrapped.state_dict())
     load(loop, NEAR_BEST)
-    with pytest.warns(UserWarning, match="state of other weights"):
+    with pytest.warns(UserWarning, match="state that belongs to different weights"):
         assert torch.equal(loop.train(range(7)), Loop.start(session, DILOCO, NEAR_BEST).train(range(7)))
 
 

@@ -44,8 +44,8 @@ def broken_mpi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ("body", "told"),
     [
         ("raise ImportError('libmpi.so.40: cannot open shared object file')", "libmpi.so.40: cannot open"),
-        ("import os, signal; os.kill(os.getpid(), signal.SIGSEGV)", "ended by SIGSEGV"),
-        pytest.param("import os; os.abort()", "ended by SIGABRT", marks=pytest.mark.long),
+        ("import os, signal; os.kill(os.getpid(), signal.SIGSEGV)", "terminated by SIGSEGV"),
+        pytest.param("import os; os.abort()", "terminated by SIGABRT", marks=pytest.mark.long),
         pytest.param("import time; time.sleep(600)", "no answer within 3 s", marks=pytest.mark.long),
         pytest.param("import sys; sys.exit(0)", "no answer", marks=pytest.mark.long),
         ("import sys; sys.exit(7)", "exit code 7"),
@@ -113,7 +113,7 @@ def test_what_ompi_info_says(out: str, verdict: str) -> None:
 def test_no_finding_promises_that_mpi_moves_gpu_memory() -> None:
     """The doctor said "from GPU to GPU", but MPI links always send from main memory."""
     for output in (CUDA_AND_ULFM, NEITHER):
-        assert "go through main memory" in [*open_mpi_findings(ProbeResult(output))][1].text
+        assert "go through CPU memory" in [*open_mpi_findings(ProbeResult(output))][1].text
 
 
 def test_without_ompi_info_nothing_is_claimed() -> None:
@@ -148,7 +148,7 @@ def test_a_launchers_half_environment_is_fatal(monkeypatch: pytest.MonkeyPatch) 
     assert found.is_fatal
     assert found.facts == {"variables": ["OMPI_COMM_WORLD_RANK=1"]}
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
-    assert launcher_finding().text == "Open MPI: rank 1 of 2, to meet at an address that MPI provides"
+    assert launcher_finding().text == "Open MPI: rank 1 of 2, rendezvous at an address that MPI provides"
     assert "not tried: this process is part of a job" in mpirun_finding("/no/mpirun").text
 
 
@@ -162,11 +162,11 @@ def test_the_labs_needs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None
     monkeypatch.setattr(doctor, "run_command", lambda *_: ProbeResult("bridge\nveth\ntbf\n"))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(doctor.shutil, "which", lambda name: f"/usr/bin/{name}")
-    assert lab_finding().text == "root, namespaces, bridge, veth, tbf; no netem: no latency or loss by tc"
+    assert lab_finding().text == "root, namespaces, bridge, veth, tbf; no netem: tc cannot add latency or packet loss"
     monkeypatch.setattr(doctor, "run_command", lambda *_: ProbeResult("bridge\nveth\n"))
     assert (lab_finding().verdict, lab_finding().text) == ("missing", "this kernel has no tbf")
     monkeypatch.setattr(doctor, "run_command", lambda *_: ProbeResult(error="unshare failed: Operation not permitted"))
-    assert "no network namespace can be made here" in lab_finding().text
+    assert "cannot create a network namespace here" in lab_finding().text
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert "needs root" in lab_finding().text
     monkeypatch.setattr(doctor.shutil, "which", lambda name: None)

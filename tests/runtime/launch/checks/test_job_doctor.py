@@ -22,7 +22,7 @@ def test_what_differs_between_hosts_is_named_with_them() -> None:
     old = {"torch": "2.8.0", "python": "3.11.7"}
     found = _check_versions([rank("a"), rank("b", versions=old), rank("b", versions=old)])
     assert (found.verdict, found.text) == (
-        "missing", "torch: 2.13.0 on a, 2.8.0 on b; install the same on all hosts",
+        "missing", "torch: 2.13.0 on a, 2.8.0 on b; install the same version on all hosts",
     )  # fmt: skip
     found = _check_clocks([rank("a"), rank("b", clock_ahead_s=-7.4)])
     assert (found.verdict, found.text[:29]) == ("missing", "that of b differs by 7 s; tim")
@@ -70,7 +70,7 @@ def test_hosts_that_do_not_reach_each_other_are_named() -> None:
     done = netlab("run", "--hosts", "2", "--debian", *wrong, "--", "decentral", "doctor", seconds=200)
     assert done.returncode == 3, done.stderr
     assert re.search(
-        r"broken +link +host0-host1: host0 does not reach 172\.17\.0\.1 .*; host1 does not .*; for gloo open all TCP",
+        r"broken +link +host0-host1: host0 cannot reach 172\.17\.0\.1 .*; host1 cannot .*; for gloo open all TCP",
         done.stdout,
     )
     assert "link broken, but every run needs this" in done.stderr

@@ -89,5 +89,5 @@ def test_an_experiment_takes_its_own_gpu_or_warns(tmp_path: Path, monkeypatch: p
 def test_wrap_does_not_only_advise_the_call_that_gave_0(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank_agreement, "count_devices", lambda _: 2)
     monkeypatch.setattr(rank_agreement, "gpu_uuid", str)
-    with use_environment(LAST), pytest.raises(ConfigError, match="has 2 devices; set LOCAL_RANK in each rank"):
+    with use_environment(LAST), pytest.raises(ConfigError, match="has 2 devices; set LOCAL_RANK in each process"):
         on_ranks(2, lambda world: rank_agreement.check_own_device(world, 0, torch.device("cuda:0")))

@@ -69,7 +69,9 @@ def test_nothing_is_said_if_all_meet(environment: Mapping[str, str]) -> None:
 def test_idle_hosts_of_a_slurm_job() -> None:
     two = BATCH | {"SLURM_JOB_NUM_NODES": "2"}
     told = describe_idle_hosts(4, two)
-    assert told == "all 4 ranks start on this host, and Slurm's job has 2 hosts; srun starts ranks on all"
+    assert (
+        told == "all 4 ranks start on this host, but the Slurm job has 2 hosts; use srun to start ranks on all of them"
+    )
     assert describe_idle_hosts(4, two | {"SLURM_JOB_NUM_NODES": "1"}) is None
     assert describe_idle_hosts(4, STEP_OF_ONE | {"SLURM_JOB_NUM_NODES": "2"}) is None
     assert describe_idle_hosts(4, {}) is None

@@ -48,14 +48,14 @@ def test_a_rank_that_a_signal_ended_is_a_lost_neighbor_with_the_signals_name(by:
     """The kernel's out-of-memory killer leaves no word: without this line the job ends in silence."""
     ending = explain_failures({2: failure(2, -by, 10), 0: failure(0, 4, 11)})
     assert ending.code == 4
-    assert ending.reason == f"node 2 was ended by {by.name}; the others were stopped"
+    assert ending.reason == f"node 2 was terminated by {by.name}; the others were stopped"
 
 
 @pytest.mark.parametrize(("noticed_at", "is_cause"), [(10, True), (11, True), (40, False)])
 def test_a_kill_is_the_cause_unless_it_came_later(noticed_at: int, is_cause: bool) -> None:
     """A neighbor may end before the launcher notices a kill. After 30 s, it is torchrun that kills a frozen rank."""
     ending = explain_failures({0: failure(0, 4, 10), 1: failure(1, -signal.SIGKILL, noticed_at)})
-    assert ending.reason.startswith("node 1 was ended by SIGKILL") == is_cause
+    assert ending.reason.startswith("node 1 was terminated by SIGKILL") == is_cause
 
 
 def test_whom_the_launcher_ended_is_not_the_cause() -> None:
@@ -84,7 +84,7 @@ def test_a_rank_that_is_ended_while_it_writes_its_error_hides_no_cause(
     with pytest.raises(SystemExit):
         write_error_file("node 0 lost node 1")
     ranks = {0: RankOutcome(-signal.SIGTERM, 2.0, files[0]), 1: RankOutcome(-signal.SIGKILL, 1.0, files[1])}
-    assert combine_outcomes(ranks)[:2] == (4, "node 1 was ended by SIGKILL; the others were stopped")
+    assert combine_outcomes(ranks)[:2] == (4, "node 1 was terminated by SIGKILL; the others were stopped")
 
 
 @pytest.mark.long

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.timeout(90)
 
 
 @pytest.mark.parametrize(
-    ("common", "other", "fault"), [(b"a", b"b", "another secret"), (b"a", None, "no secret"), (None, b"b", "a secret")]
+    ("common", "other", "fault"),
+    [(b"a", b"b", "a different secret"), (b"a", None, "no secret"), (None, b"b", "a secret")],
 )
 def test_another_secret_is_refused_and_changes_nothing_for_the_others(
     common: bytes | None, other: bytes | None, fault: str, monkeypatch: pytest.MonkeyPatch
@@ -39,7 +40,7 @@ def test_another_secret_is_refused_and_changes_nothing_for_the_others(
     with ThreadPoolExecutor(3) as pool:
         waiting = [pool.submit(admit, rank, common) for rank in (0, 2)]
         for _ in ("at the start", "later"):
-            with pytest.raises(ConfigError, match=f"node 1 is refused: it has {fault}"):
+            with pytest.raises(ConfigError, match=f"node 1 was rejected: it has {fault}"):
                 admit(1, other)
             admit(1, common)
             assert [each.result() for each in waiting] == [None, None]
@@ -55,14 +56,14 @@ def test_a_first_node_that_waits_alone_says_how_to_rejoin(monkeypatch: pytest.Mo
         line = lines.get(timeout=30)
         admission.admit(store, 1, range(2), 7)
         first.result()
-    assert line.startswith("node 0 waits for node 1; ")
-    assert line.endswith("give a living host as MASTER_ADDR")
+    assert line.startswith("node 0 is waiting for node 1; ")
+    assert line.endswith("set MASTER_ADDR to a live host of the job")
 
 
 def test_a_first_node_that_has_waited_in_vain_says_how_to_rejoin() -> None:
     store = HashStore()
     store.set_timeout(timedelta(milliseconds=1))
-    with pytest.raises(LostNeighborError, match=r"node 0 waited in vain for node 1 .* a living host as MASTER_ADDR"):
+    with pytest.raises(LostNeighborError, match=r"node 0 timed out waiting for node 1 .* MASTER_ADDR to a live host"):
         admission.admit(store, 0, range(2), 7)
 
 

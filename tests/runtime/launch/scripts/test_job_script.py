@@ -289,7 +289,7 @@ def test_the_installed_mpirun_knows_every_option_and_starts_all_ranks(tmp_path: 
         ({"ranks_per_host": 3}, "4 nodes cannot be spread evenly at 3 ranks per host; use --ranks-per-host 2"),
         ({"ranks_per_host": 8}, "use --ranks-per-host 4"),
         ({"host_names": ("a", "b", "c")}, "--hosts names 3 hosts; 4 nodes at 2 ranks per host need 2"),
-        ({"host_names": ("a", "b;c")}, "found 'b;c'; required: host names with commas between them"),
+        ({"host_names": ("a", "b;c")}, "found 'b;c'; required: comma-separated host names"),
         ({"host_names": ("a", "-oProxyCommand=x")}, "required: host names"),
         ({"overrides": ("x=a\nb",)}, "must be printable text on one line"),
         ({"file": "a\u2028b.yaml"}, "must be printable"),

@@ -48,7 +48,7 @@ def test_a_damaged_file_and_a_folder_that_cannot_be_written_are_told() -> None:
     unread, unwritten = told
     assert memory.earlier is None
     assert "cannot be read" in unread
-    assert "needs the address of a living one" in unwritten
+    assert "needs the address of a live host" in unwritten
 
 
 def test_a_job_does_not_yield_to_itself_through_a_host_that_it_has_called(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -94,7 +94,7 @@ def test_who_dies_is_declared_dead_and_told_of_and_the_others_make_a_good_end(
     out = tmp_path / "out"
     ending, (line,) = launch(f"[ $RANK = 1 ] && kill -9 $$; outlive 1; echo $RANK $WORLD_SIZE >> {out}")
     assert ending == JobOutcome(0)
-    assert re.fullmatch(r"node 1 was ended by SIGKILL after \d+\.\d s; the others went on", line)
+    assert re.fullmatch(r"node 1 was terminated by SIGKILL after \d+\.\d s; the others continued", line)
     assert [*map(Liveness(store.store).is_dead, range(3))] == [False, True, False]
     assert sorted(out.read_text().split("\n")) == ["", "0 3", "2 3"]
 
@@ -102,7 +102,7 @@ def test_who_dies_is_declared_dead_and_told_of_and_the_others_make_a_good_end(
 def test_a_death_before_all_are_linked_ends_the_job(launch: Launch) -> None:
     ending, told = launch("[ $RANK = 1 ] && kill -9 $$; exec sleep 50", linked=2)
     assert (ending.code, ending.is_reported, told) == (LostNeighborError.exit_code, False, [])
-    assert "node 1 was ended by SIGKILL" in ending.reason
+    assert "node 1 was terminated by SIGKILL" in ending.reason
     assert "before all nodes were linked, so the others were stopped" in ending.reason
 
 
@@ -142,7 +142,7 @@ def test_who_comes_back_too_late_is_ended_with_the_others(store: JobStore, tmp_p
         link(store, 2)
         assert job.wait() == JobOutcome(0)
     assert sorted(out.read_text().split()) == ["0", "1", "1"]
-    assert told[1].startswith("node 1 was not back after ")
+    assert told[1].startswith("node 1 did not rejoin in time after ")
 
 
 def test_who_is_killed_is_started_again_as_often_as_allowed(store: JobStore, tmp_path: Path) -> None:
@@ -158,13 +158,13 @@ def test_who_is_killed_is_started_again_as_often_as_allowed(store: JobStore, tmp
         link(store, 2)
         assert job.wait() == JobOutcome(0)
     assert sorted(out.read_text().split()) == ["0", "1", "1", "1"]
-    assert [line.endswith(" s, and is started again") for line in told] == [True, True]
+    assert [line.endswith(" s; restarting it") for line in told] == [True, True]
 
 
 def test_where_all_die_the_first_is_named(launch: Launch) -> None:
     ending, told = launch("[ $RANK = 2 ] || outlive 2; kill -11 $$")
     assert (ending.code, told) == (LostNeighborError.exit_code, [])
-    assert ending.reason.startswith("node 2 was ended by SIGSEGV after ")
+    assert ending.reason.startswith("node 2 was terminated by SIGSEGV after ")
     assert ending.reason.endswith("no node is left")
 
 

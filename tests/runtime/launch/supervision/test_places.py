@@ -55,7 +55,7 @@ def test_all_ranks_open_the_same_number_of_places() -> None:
         with pytest.raises(ConfigError, match="found max_nodes=1; required: at least the 2 ranks that start the job"):
             open_places(job.store, 1)
         assert (open_places(job.store, 5), count_places(job.store, 2)) == ([2, 3, 4], 5)
-        with pytest.raises(ConfigError, match="found max_nodes=6, and 5 at another rank"):
+        with pytest.raises(ConfigError, match="found max_nodes=6, but 5 on another rank"):
             open_places(job.store, 6)
 
 

@@ -57,7 +57,7 @@ class Job:
 
     def finish_if_whole(self, returns: int) -> None:
         is_whole = not any(driver.lost_neighbors[node] for node, driver in self.drivers.items())
-        if self.last_round == FOR_EVER and self.count("is back") == returns and is_whole:
+        if self.last_round == FOR_EVER and self.count("rejoined") == returns and is_whole:
             self.last_round = (max(self.rounds.values()) // 10 + self.further_meetings) * 10
 
     def average(self, driver: RankDriver, returns: int, during: Callable[[int, str], None] = lambda *_: None) -> float:

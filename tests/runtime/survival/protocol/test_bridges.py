@@ -95,7 +95,7 @@ def test_the_worst_node_of_a_ring_that_heals_is_better(tmp_path: Path) -> None:
     [
         ({"algorithm": "mcgd"}, "heal needs a method that takes new neighbors, but mcgd keeps to the links"),
         ({"topology.schedule": "matchings"}, "transport.heal needs a fixed, undirected graph"),
-        ({"transport.partition": "stop"}, "heal with partition: stop"),
+        ({"transport.partition": "stop"}, "`heal` conflicts with partition: stop"),
     ],
 )
 def test_what_cannot_heal_is_refused(settings: dict[str, Any], line: str, tmp_path: Path) -> None:

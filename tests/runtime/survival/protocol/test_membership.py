@@ -87,7 +87,7 @@ def test_two_neighbors_fail_and_come_back_and_link_with_each_other_again(wire: s
         return job.average(job.link(world), 2)
 
     job.run(live)
-    assert job.count("is left out in round 3") == job.count("is back, with the model of node") == 2
+    assert job.count("was evicted in round 3") == job.count("rejoined with the model of node") == 2
     assert any(each.incarnation and each.neighbor_incarnation and each.exchanges for each in job.records)
     assert not [*find_one_sided_exchanges(job.records)]
 
@@ -106,8 +106,8 @@ def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: st
             job.wait_for_others(round)
 
     models = job.run(lambda world: job.average(job.link(world), 1, *[stall] * (world.rank == 2)))
-    assert job.count("is left out") == job.count("node 2 is left out in round 3: it lags") == 1
-    assert job.count("node 2 is back, with its own model") == (late == "skip")
+    assert job.count("was evicted") == job.count("node 2 was evicted in round 3: it lags") == 1
+    assert job.count("node 2 rejoined with its own model") == (late == "skip")
     assert (sum(models) == pytest.approx(0 + 1 + 4 + 9, abs=1e-12)) == (late == "skip")
     assert not [*find_one_sided_exchanges(job.records)]
 
@@ -143,7 +143,7 @@ def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str
         return node.x
 
     models = torch.stack(job.run(work))
-    assert job.count("is left out") == job.count("node 2 is back") == 1
+    assert job.count("was evicted") == job.count("node 2 rejoined") == 1
     assert models.mean() < -1
     assert models.std(0).max() < 0.02
 
@@ -187,14 +187,14 @@ def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch:
 
     job.run(live)
     (line,) = job.lines
-    assert line.startswith("node 1 is left out")
+    assert line.startswith("node 1 was evicted")
     assert line.endswith(": no answer")
 
 
 WRONG: dict[str, tuple[torch.Tensor, str]] = {
-    "nan": (torch.full((6,), torch.nan), "numbers that are not finite"),
-    "infinite": (torch.full((6,), -torch.inf), "numbers that are not finite"),
-    "absurd": (torch.full((6,), 1e20), "a number of size 1e+20, where the node's own largest is 1"),
+    "nan": (torch.full((6,), torch.nan), "values that are not finite"),
+    "infinite": (torch.full((6,), -torch.inf), "values that are not finite"),
+    "absurd": (torch.full((6,), 1e20), "a value of magnitude 1e+20, while the node's own largest is 1"),
     "shape": (torch.ones(2, 3), "signature"),
     "dtype": (torch.ones(6, dtype=torch.int32), "signature"),
     "short": (torch.ones(2), ""),
@@ -220,8 +220,8 @@ def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) 
     found = job.run(live)
     assert [found[node] for node in (0, 1, 3)] == [[{0, 1, 3} - {node}] * 2 for node in (0, 1, 3)]
     (line,) = job.lines
-    assert line.startswith("node 2 is left out in round ")
-    assert " refused " in line
+    assert line.startswith("node 2 was evicted in round ")
+    assert " rejected " in line
 
 
 @every_wire
@@ -241,7 +241,7 @@ def test_a_wrong_push_is_refused_and_its_fault_named(wrong: str, wire: str) -> N
 
     job.run(live)
     (line,) = job.lines
-    assert line.startswith("node 1 is left out in round 0: node 0 refused its message (1 of at most 3): ")
+    assert line.startswith("node 1 was evicted in round 0: node 0 rejected its message (1 of at most 3): ")
     assert fault in line
 
 
@@ -261,8 +261,8 @@ def test_an_edge_is_quarantined_after_the_configured_number_of_refusals() -> Non
         fall_silent(driver)
         return told
 
-    assert job.run(live)[1].startswith("node 1 cannot come back: all its neighbors have refused too many messages")
-    assert [job.count(text) for text in ("(1 of at most 2)", "node 1 is back", "(2 of at most 2)")] == [1, 1, 1]
+    assert job.run(live)[1].startswith("node 1 cannot rejoin: all its neighbors have rejected too many messages")
+    assert [job.count(text) for text in ("(1 of at most 2)", "node 1 rejoined", "(2 of at most 2)")] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("partition", ["continue", "stop"])
@@ -281,6 +281,6 @@ def test_a_graph_that_falls_apart_says_so(partition: str) -> None:
 
     together = Barrier(2)
     job.run(live)
-    text = "the graph has fallen into 2 parts without node 1: node 0; node 2; "
-    assert job.count(f"{text}each trains on by itself") == (partition == "continue")
+    text = "the graph has split into 2 parts without node 1: node 0; node 2; "
+    assert job.count(f"{text}each part continues training by itself") == (partition == "continue")
     assert [line.startswith(text) for line in told] == [True, True] * (partition == "stop")

@@ -75,7 +75,7 @@ def test_nccl_on_the_cpu_is_refused_with_its_key() -> None:
 
 @pytest.mark.usefixtures("two_gpus")
 def test_ranks_that_share_a_gpu_while_another_is_idle() -> None:
-    told = "device: cuda:1 puts all 4 ranks of this host on one GPU; device: cuda gives each its own"
+    told = "device: cuda:1 puts all 4 ranks of this host on one GPU; device: cuda gives each rank its own"
     assert describe_shared_gpu("cuda:1", 4) == told
     assert {describe_shared_gpu("cuda:1", 1), describe_shared_gpu("cuda:1", None), describe_shared_gpu("cuda", 4)} == {
         None

@@ -165,8 +165,8 @@ def lost(driver: Driver, node: int, payload: Payload, round: int) -> str:
 @pytest.mark.parametrize(
     ("run_of", "round_of", "told"),
     [
-        (lambda rank: rank, lambda _: 4, "node 0 refused a message of node 1 in round 4: run 1, expected 0"),
-        (lambda _: 7, lambda rank: 4 + rank, "node 0 refused a message of node 1 in round 4: round 5, expected 4"),
+        (lambda rank: rank, lambda _: 4, "node 0 rejected a message from node 1 in round 4: run 1, expected 0"),
+        (lambda _: 7, lambda rank: 4 + rank, "node 0 rejected a message from node 1 in round 4: round 5, expected 4"),
     ],
     ids=["another experiment's", "another round's"],
 )

@@ -40,7 +40,7 @@ def test_the_others_go_on_and_use_nothing_of_half_a_message(tmp_path: Path, monk
     (tmp_path / "train.py").write_text(SCRIPT)
     code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", 3, "--restarts", 0, "train.py")
     assert code == 0, log
-    assert "node 2 was ended by SIGKILL" in log
+    assert "node 2 was terminated by SIGKILL" in log
     for rank, expected in enumerate([1 / 3, 2 / 3]):
         assert torch.load(tmp_path / f"first-{rank}").tolist() == pytest.approx([expected])
         assert (tmp_path / f"neighbors-{rank}").read_text() == "1"

@@ -120,7 +120,7 @@ def test_only_a_method_with_exchanges_gets_links_of_nccl() -> None:
     """Centralized methods connected links that they never used, and tokens were refused only in their first step."""
 
     def work(session: Session) -> list[bool]:
-        with pytest.raises(ConfigError, match="NCCL receives only from a named one"):
+        with pytest.raises(ConfigError, match="NCCL receives only from a specified rank"):
             Loop.start(session, {"algorithm": {"name": "mcgd", "route": "letters"}})
         has_links = []
         for name in ("dsgd", "diloco"):

@@ -315,7 +315,10 @@ def test_ranks_that_share_a_gpu_are_refused_with_both_names() -> None:
             placed.build_connector(epoch=0).connect([other for other in range(3) if other != world.rank])
         return str(caught.value)
 
-    told = "transport: nccl, but nodes 1 and 2 share the GPU GPU-7, which NCCL refuses; use auto, which links them"
+    told = (
+        "transport: nccl, but nodes 1 and 2 share the GPU GPU-7, which NCCL does not support; "
+        "use auto, which links them"
+    )
     assert on_ranks(3, work, wire="colored") == 3 * [f"{told} through the host"]
 
 

@@ -231,7 +231,7 @@ def test_a_letter_of_another_run_is_refused(wire: str) -> None:
         return told
 
     told = on_ranks(2, work, wire=wire)[0]
-    assert told.startswith("node 0 refused a message of node 1 in round 0: run 2, expected 1")
+    assert told.startswith("node 0 rejected a message from node 1 in round 0: run 2, expected 1")
 
 
 def test_what_no_node_could_receive_is_not_sent(wire: str) -> None:
@@ -252,7 +252,9 @@ def test_what_no_node_could_receive_is_not_sent(wire: str) -> None:
             return LOSS
 
         try:
-            with pytest.raises(RuntimeError, match="a message of another kind than its first one listed in `kinds`"):
+            with pytest.raises(
+                RuntimeError, match="a message of a kind that is not in the `kinds` of its first message"
+            ):
                 advance(driver, longer())
             with pytest.raises(RuntimeError, match="sends messages and exchanges in one run"):
                 advance(driver, both())

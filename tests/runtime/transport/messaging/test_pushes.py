@@ -206,12 +206,12 @@ def test_what_no_node_could_tell_apart_is_refused(wire: str) -> None:
         else:
             told = lost(partial(poll, driver, wait=True))
         for asked in (Send(other, LIKE, (LIKE,)), Exchange(ExchangeMessages.broadcast(LIKE, (other,), (other,)))):
-            with pytest.raises(RuntimeError, match="pushes, and sends messages or exchanges, in one run"):
+            with pytest.raises(RuntimeError, match="combines pushes with messages or exchanges in one run"):
                 driver.answer(asked)
         return told
 
     told = on_drivers(2, work, wire)[0]
-    assert told.startswith("node 0 refused a message of node 1 in round 0: run 2, expected 1; start every node with")
+    assert told.startswith("node 0 rejected a message from node 1 in round 0: run 2, expected 1; start every node with")
 
 
 def test_no_thread_is_left(wire: str) -> None:

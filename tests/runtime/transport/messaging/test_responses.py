@@ -104,7 +104,7 @@ def test_a_responder_excludes_other_messages_and_too_deep_a_window_is_refused() 
 
     def mix(node: int, driver: Any) -> None:
         driver.answer(Respond(Echoes([1 - node], 0)))
-        with pytest.raises(RuntimeError, match="responds, and pushes"):
+        with pytest.raises(RuntimeError, match="combines a responder with pushes"):
             driver.answer(Poll((CONTENT,)))
 
     play("shared-memory", 2, work)

@@ -47,8 +47,8 @@ def test_both_ways_give_the_same_bits_and_count_the_same_bytes() -> None:
 @pytest.mark.parametrize(
     ("fault", "line"),
     [
-        ("size", "node 0 refused a message of node 1 in round 0: it sent 104 bytes; required: 96 bytes"),
-        ("round", "node 0 refused a message of node 1 in round 0: round 1, expected 0"),
+        ("size", "node 0 rejected a message from node 1 in round 0: it sent 104 bytes; required: 96 bytes"),
+        ("round", "node 0 rejected a message from node 1 in round 0: round 1, expected 0"),
         ("silence", "s for node 1 in round 0 (Mix, 96 bytes, shared memory)"),
         ("end", "connection closed (Mix, 96 bytes, shared memory)"),
     ],

@@ -92,7 +92,7 @@ def test_a_long_link_gets_several_connections_and_bbr_where_the_system_has_it() 
 
 
 @pytest.mark.parametrize(
-    ("common", "own", "fault"), [("a", "b", "another secret"), ("a", "", "no secret"), ("", "b", "a secret")]
+    ("common", "own", "fault"), [("a", "b", "a different secret"), ("a", "", "no secret"), ("", "b", "a secret")]
 )
 def test_another_secret_is_refused_and_learns_nothing(
     common: str, own: str, fault: str, monkeypatch: pytest.MonkeyPatch
@@ -102,7 +102,7 @@ def test_another_secret_is_refused_and_learns_nothing(
         first.store.set("key", "value")
         monkeypatch.setenv("DECENTRAL_SECRET", own)
         with closing(JobStore(Place(LOOPBACK), PATIENCE_S)) as stranger:
-            with pytest.raises(ConfigError, match=f"node 1 is refused: it has {fault}"):
+            with pytest.raises(ConfigError, match=f"node 1 was rejected: it has {fault}"):
                 stranger.join([first.address], "node 1")
             assert not stranger.store.check(["key"])
         wait_until(lambda: first.endpoint.refusals == 1)
