@@ -30,13 +30,14 @@ class DDP(PlainStep):
     limits: ClassVar[Limits] = dict.fromkeys(_OF_GOSSIP, "is centralized")
 
     compression: Literal["none", "bf16", "fp16", "low-rank"] = "none"
-    """Compression of gradients: 16 bits for each number, or PowerSGD with error feedback."""
+    """Gradient compression: 16 bits per element, or PowerSGD with error feedback."""
     rank: Annotated[int, Field(ge=1)] = 1
-    """Rank of PowerSGD, for compression: low-rank."""
+    """Rank of PowerSGD, for `compression: low-rank`."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Minibatches for each step, whose gradients a rank adds up before it communicates (torch's no_sync)."""
+    """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
+    `no_sync`."""
     bucket_mb: Annotated[float, Field(gt=0)] = 25.0
-    """Size of the buckets of gradients that are sent while the backward pass goes on."""
+    """Size of DDP's gradient buckets, in MB. Each bucket is sent while the backward pass continues."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:  # noqa: ARG003  it has none

@@ -12,7 +12,9 @@ from decentral.interface.peer import Payload, Peer
 
 COMPRESSED_LIMITS: Limits = {
     Guarantee.WHOLE_MODELS: "adds up compressed messages",
-    Guarantee.EXTRA_GOSSIP: "sends compressed models, and whole ones would undo the saving and outdate any copies",
+    Guarantee.EXTRA_GOSSIP: (
+        "sends compressed models, and uncompressed ones would undo the saving and make any public copies stale"
+    ),
 }
 
 

@@ -92,7 +92,7 @@ class Cast(Compressor):
     def _parse(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
         patterns = message.view(np.uint16)
         if _max_pattern(patterns) >= self.infinity_pattern:
-            raise MalformedMessageError("found numbers that are not finite; required: finite ones")
+            raise MalformedMessageError("found values that are not finite; required: finite values")
         return patterns
 
 

@@ -311,7 +311,7 @@ class Compressor(ABC):
 
     def _divergence(self, key: RandomKey, unsendable: int) -> DivergedError:
         return DivergedError(
-            f"node {key.node} diverged in round {key.round}: {unsendable} of the {self.space.size} numbers that it "
+            f"node {key.node} diverged in round {key.round}: {unsendable} of the {self.space.size} elements that it "
             "was to send are not finite or too large to be sent; lower optimizer.lr or the consensus step"
         )
 
@@ -376,8 +376,8 @@ class Compressor(ABC):
         allowed_dtypes = (self.space.dtype, wider)
         if not is_fusible([flat]) or flat.dtype not in allowed_dtypes or flat.numel() != self.space.size:
             raise ValueError(
-                f"found {flat.numel()} numbers of {flat.dtype} on {flat.device}; {type(self).__name__} was made for "
-                f"contiguous vectors of {self.space.size} numbers of {self.space.dtype} in main memory"
+                f"found {flat.numel()} elements of {flat.dtype} on {flat.device}; {type(self).__name__} was made for "
+                f"contiguous vectors of {self.space.size} elements of {self.space.dtype} in CPU memory"
             )
         return flat.numpy().reshape(-1)
 

@@ -87,7 +87,9 @@ class SearchResult:
         best = min(self.trials, key=lambda trial: trial.rate)
         above = [trial for trial in self.trials if trial.gamma > best.gamma]
         larger = f", {above[-1].gamma:.3g} {above[-1].outcome}" if above else ""
-        scaled = f"; scaled by {self.scale:.3g} to the share that is sent of the whole model" if self.scale != 1 else ""
+        scaled = (
+            (f"; scaled by {self.scale:.3g} to the fraction of the whole model that is sent") if self.scale != 1 else ""
+        )
         return f"best of {len(self.trials)} tried: {best.gamma:.3g} {best.outcome}{larger}{scaled}"
 
 

@@ -49,7 +49,7 @@ def flatten_for_kernels(vector: Tensor, size: int, dtype: torch.dtype, wider: to
     whole = vector.is_contiguous() and vector.numel() == size
     if dtype != torch.float32 or vector.dtype not in (dtype, wider) or not whole:
         raise ValueError(
-            f"found {vector.numel()} numbers of {vector.dtype} on {vector.device}; required on a GPU: contiguous "
-            f"vectors of torch.float32, and a compressor made for them (this one: {size} numbers of {dtype})"
+            f"found {vector.numel()} elements of {vector.dtype} on {vector.device}; required on a GPU: contiguous "
+            f"vectors of torch.float32, and a compressor made for them (this one: {size} elements of {dtype})"
         )
     return vector.detach().view(-1)

@@ -58,7 +58,7 @@ class EliasFanoEncoding:
         words.view(np.uint8)[: len(message) - split] = message[split:]
         indices = np.empty(self.count, np.uint32)
         if not _read(indices, lows, words, np.uint32(8 * self.width), self.size):
-            raise MalformedMessageError(f"found other indices than {self.count} ascending ones below {self.size}")
+            raise MalformedMessageError(f"found indices that are not {self.count} ascending ones below {self.size}")
         return indices
 
 

@@ -5,11 +5,11 @@ import numpy as np
 from decentral.compression.compressor import Array, MalformedMessageError, Space
 
 
-def read_numbers(part: Array, space: Space, what: str = "numbers") -> Array:
+def read_numbers(part: Array, space: Space, what: str = "values") -> Array:
     """Return a view of finite numbers of the space's dtype."""
     numbers: Array = part.view(space.number_type)
     if not np.isfinite(numbers).all():
-        raise MalformedMessageError(f"found {what} that are not finite; required: finite ones")
+        raise MalformedMessageError(f"found {what} that are not finite; required: finite values")
     return numbers
 
 
@@ -24,7 +24,7 @@ def read_scales(part: Array, space: Space) -> Array:
 def check_padding(part: Array, bits: int, what: str) -> None:
     """Check that a part that uses so many bits, for codes that are each a `what`, ends with zeros."""
     if bits % 8 and part[-1] >> (bits % 8):
-        raise MalformedMessageError(f"found bits behind the last {what}; required: zeros")
+        raise MalformedMessageError(f"found bits after the last {what}; required: zeros")
 
 
 def read_words(part: Array, bits: int, what: str) -> Array:

@@ -57,8 +57,8 @@ def reduce_compression(section: Any, space: Space, numbers: int = REDUCED_SIZE) 
     share = estimate_contraction(compressor)
     if share <= 0:
         raise ConfigError(
-            f"the squared error of {section.name} may be {1 - share:.3g} times the square of {space.size:,} "
-            "numbers, and then no consensus step helps; set unbiased: false, smaller blocks or more bits",
+            f"the squared error of {section.name} may be {1 - share:.3g} times the squared norm of {space.size:,} "
+            "elements, and then no consensus step helps; set unbiased: false, or use smaller blocks or more bits",
             section.path or None,
         )
     if isinstance(compressor, LowRank):

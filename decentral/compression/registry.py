@@ -29,8 +29,8 @@ def _build_sparsifier(space: Space, selector: Selector, section: Any, parts: tup
     selects_per_tensor = isinstance(section, _Counted) and section.per == "tensor"
     if isinstance(section.values, config.QSGD) and section.values.per == "tensor" and not selects_per_tensor:
         raise ConfigError(
-            f"found values with per: tensor of a {section.name} that selects from all tensors together; leave out per, "
-            "or use top-k, threshold or random-k with per: tensor",
+            f"found values with per: tensor of a {section.name} that selects from all tensors together; omit per, or "
+            "use top-k, threshold or random-k with per: tensor",
             (*section.path, "values"),
         )
     ends = accumulate(part.k for part in parts)

@@ -92,7 +92,7 @@ class TopK(EliasFanoSelector):
         found = np.searchsorted(indices, [part.start + part.size for part in self.parts])
         if (found != ends).any():
             wrong = int((found != ends).argmax())
-            raise MalformedMessageError(f"found other than {self.parts[wrong].k} indices in tensor {wrong}")
+            raise MalformedMessageError(f"did not find exactly {self.parts[wrong].k} indices in tensor {wrong}")
         return indices
 
 
@@ -158,7 +158,7 @@ class BlockTopK(Selector):
         ascending = (np.diff(indices.astype(np.int64)) > 0).all()
         if (offsets >= self.block).any() or indices[-1] >= self.space.size or not ascending:
             raise MalformedMessageError(
-                f"found other indices than {self.keep} ascending ones in each block of {self.block}"
+                f"found indices that are not {self.keep} ascending ones in each block of {self.block}"
             )
         return indices
 

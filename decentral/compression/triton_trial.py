@@ -45,7 +45,7 @@ def find_triton_obstacle(gpu: torch.device) -> str | None:
     except Exception as error:  # noqa: BLE001  each missing tool, header or library has an error of another class
         cause = shorten(f"{type(error).__name__}: {error}", 120)
         return (
-            f"Triton's kernels cannot run on {gpu} ({cause}), so slower code takes their place; install triton, a C "
+            f"Triton's kernels cannot run on {gpu} ({cause}), so a slower fallback is used; install triton, a C "
             "compiler and Python's headers"
         )
     return None

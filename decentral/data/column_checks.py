@@ -75,7 +75,7 @@ def _describe_faults(faults: Sequence[_Fault], test: Table | None, label: str, e
         where += " of the test samples" if test is not None and fault.table is test else ""
         parts.append(f"column {fault.column!r} {fault.problem}{where}{fault.more}")
     if further := list(dict.fromkeys(fault.column for fault in faults[MAX_DESCRIBED:])):
-        parts.append(f"there are further faults in {list_names(further, 100)}")
+        parts.append(f"there are further problems in {list_names(further, 100)}")
     remedies = " and ".join(dict.fromkeys(fault.remedy for fault in faults if fault.remedy))
     inputs = [fault for fault in faults if fault.column != label]
     needed = [fault for fault in inputs if not fault.remedy]
@@ -125,7 +125,9 @@ def _find_free_text(tables: Sequence[Table], name: str) -> Iterator[_Fault]:
     """Find text that does not name a few categories."""
     columns, rows = [table.columns[name] for table in tables], len(tables[0])
     if any(map(is_text, columns)) and len(texts := list_categories(columns)) > min(MAX_CATEGORIES, max(2, rows // 2)):
-        problem = f"has {len(texts):,} different texts in {rows:,} rows, such as {texts[0][:40]!r}, too many for inputs"
+        problem = (
+            f"has {len(texts):,} different strings in {rows:,} rows, such as {texts[0][:40]!r}, too many for inputs"
+        )
         yield _Fault(name, problem, _EXCLUDE)
 
 

@@ -55,7 +55,7 @@ def choose_columns(
     readable = [name for name in left if _is_readable(train, name)]
     useless = {name: reason for name in readable if (reason := find_no_use(train, test, name, section.is_earlier))}
     if pictures := [name for name in readable if train.columns[name].ndim > 2]:
-        useless = {name: "pictures are the only input" for name in left if name != pictures[0]}
+        useless = {name: "images are the only input" for name in left if name != pictures[0]}
     if len(useless) < len(left):
         unused |= useless
     elif numbering := [name for name in left if useless[name] == NUMBERS_ROWS]:
@@ -70,7 +70,7 @@ def choose_columns(
                 "columns of the training rows, or remove `test` to hold out some of these"
             )
     if len(inputs) > 1 and (rising := [name for name in inputs if name in readable and _rises(train.columns[name])]):
-        problem = f"{source}: {list_names(rising)} rises from each row to the next, as numbers of rows do"
+        problem = f"{source}: {list_names(rising)} rises from each row to the next, like a row number"
         warnings.warn(f"{problem}; if it measures nothing, add it to `exclude`", stacklevel=2)
     return ColumnChoice(target, inputs, unused)
 

@@ -72,7 +72,7 @@ def check_size(path: Path, size_bytes: int) -> None:
     """Raise ConfigError if a file holds too much for the memory."""
     if size_bytes > MAX_BYTES:
         raise ConfigError(
-            f"{path}: holds more than {MAX_BYTES >> 30} GiB; all samples are held in memory: use a part of them"
+            f"{path}: holds more than {MAX_BYTES >> 30} GiB; all samples are held in memory: use a subset"
         )
 
 
@@ -96,7 +96,7 @@ def unreadable_error(path: Path, error: Exception) -> ConfigError:
     if isinstance(error, OSError) and error.strerror:
         return ConfigError(f"{path}: cannot be read ({error.strerror})")
     reason = " ".join(str(error).split())[:120]
-    return ConfigError(f"{path}: cannot be read ({reason}); it is damaged: fetch it again")
+    return ConfigError(f"{path}: cannot be read ({reason}); it is damaged: download it again")
 
 
 def digest_files(paths: Iterable[Path]) -> str:

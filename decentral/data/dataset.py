@@ -31,11 +31,11 @@ class Data:
     """Training and test samples with their loss.
 
     Attributes:
-        train_inputs: `(N, *sample_shape)`; here and below, a column that is loaded when it is indexed, in place of a
-            tensor, if the user's function returned data sets.
+        train_inputs: `(N, *sample_shape)`; if the user's function returned data sets, this and the next three
+            attributes are lazy columns that load samples when indexed.
         train_targets: `(N,)` int64 classes, or several for each sample, or `(N, ...)` floating values.
         test_inputs: `(M, *sample_shape)`.
-        test_targets: as the training targets, `(M, ...)`.
+        test_targets: like the training targets, `(M, ...)`.
         loss: function from the model's outputs `(b, outputs)` and targets `(b, ...)` to the mean loss `()`.
         classes: number of classes; None for regression.
         shards: int64 indices of each node's training samples, if the data is already split among nodes.
@@ -46,14 +46,15 @@ class Data:
         read_as: how the targets were read, if the user's function returned arrays instead of a Data.
         versions: identifies this version of the data, for example by a digest; recorded with every run.
         stream: the training samples, if they can only be read in order; the tensors then hold the first ones.
-        ignored: class that marks targets to leave out of loss and scores, such as 255 for pixels without a label; by
-            default that of torch's losses.
+        ignored: class whose targets are excluded from the loss and the metrics, such as 255 for pixels without a label;
+            by default the `ignore_index` of torch's losses.
         encoding: how the rows of a table became these samples; None for other data.
         test_origins: `(M,)` int64, the source of each test sample, if nodes are to be tested on their own.
         sites: one for each node, if nodes have test samples of their own.
-        checksum: of the samples of all nodes, if each has its own table. The tensors then hold only those of this
-            process's nodes; the indices of others, in `shards` and `sites`, are on the device `meta`: only a length.
-        input_format: how inputs that are mappings lie in a row of the tensors; None for others.
+        checksum: checksum of the samples of all nodes, if each node has its own table. The tensors then hold only the
+            samples of this process's nodes. The indices of other nodes, in `shards` and `sites`, are `meta` tensors,
+            which have only a length.
+        input_format: how inputs that are mappings are packed into a row of the tensors; None for other inputs.
     """
 
     train_inputs: Column
@@ -79,7 +80,7 @@ class Data:
 
     @property
     def is_local(self) -> bool:
-        """Whether each node has its own table, of which no sample may go to another."""
+        """Whether each node has its own table, whose samples must not leave the node."""
         return self.checksum is not None
 
     def select_site(self, node: int) -> "Data":
@@ -89,7 +90,7 @@ class Data:
 
     @property
     def loss_scale(self) -> float:
-        """Factor that brings a loss to the units of the user's targets, if these are scaled for training."""
+        """Factor that converts a loss to the units of the user's targets, if the targets are scaled for training."""
         return 1.0 if self.encoding is None else self.encoding.target_deviation**2
 
     def unscale(self, targets: Tensor) -> Tensor:
@@ -120,20 +121,20 @@ class Data:
         return prediction_format.align(found, targets)
 
     def with_test_samples_on(self, device: torch.device) -> "Data":
-        """Return a copy with test samples and optimum on a device; training samples stay in main memory."""
+        """Return a copy with test samples and optimum on a device; training samples stay in CPU memory."""
         optimum = None if self.optimum is None else self.optimum.to(device)
         inputs, targets = self.test_inputs.to(device), self.test_targets.to(device)
         return replace(self, test_inputs=inputs, test_targets=targets, optimum=optimum)
 
     def select_training(self, kept: Tensor) -> "Data":
-        """Return a copy with the training samples at some indices; `shards` are left as they are."""
+        """Return a copy with only the training samples at the indices `kept`. `shards` is unchanged."""
         inputs, targets = select_samples(self.train_inputs, kept), select_samples(self.train_targets, kept)
         origins = None if self.origins is None else self.origins[kept]
         return replace(self, train_inputs=inputs, train_targets=targets, origins=origins)
 
     @property
     def tensors(self) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Training inputs and targets, and test inputs and targets, of data in memory."""
+        """The training inputs, training targets, test inputs and test targets, for data that is held in memory."""
         parts = self.train_inputs, self.train_targets, self.test_inputs, self.test_targets
         assert not any(isinstance(part, StoredColumn) for part in parts)
         return cast("tuple[Tensor, Tensor, Tensor, Tensor]", parts)

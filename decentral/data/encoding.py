@@ -71,7 +71,7 @@ class ColumnEncoding(_Document):
         size = " x ".join(map(str, self.shape))
         text = {
             "numbers": "numbers, standardized" if size == "1" else f"{size} numbers in each row, standardized",
-            "pixels": "taken for pixels, which have one scale (whole numbers from 0 to 255)",
+            "pixels": "treated as pixels, with one common scale (whole numbers from 0 to 255)",
             "categories": f"{size} categories, an input for each ({list_names(self.categories, 4)})",
             "images": f"images of {size}, standardized by channel",
         }[self.kind]
@@ -100,7 +100,7 @@ class Encoding(_Document):
     dialect: Dialect | None
     """Encoding, separator and decimal sign of a text file."""
     size: int | None
-    """Height and width to which pictures are scaled."""
+    """Height and width to which images are scaled."""
     is_earlier: bool
     """Whether the table was read by the rules of the first releases."""
     notes: list[str] = Field([])
@@ -171,8 +171,8 @@ class Encoding(_Document):
             targets = "the targets, numbers as they are"
         else:
             targets = (
-                f"the targets, numbers with mean {self.target_mean:.4g} and deviation {self.target_deviation:.4g}, "
-                "standardized for training; losses are reported in their own units"
+                f"the targets, numbers with mean {self.target_mean:.4g} and standard deviation "
+                f"{self.target_deviation:.4g}, standardized for training; losses are reported in their own units"
             )
         return {column.name: targets if column.kind == "targets" else column.describe() for column in self.columns}
 

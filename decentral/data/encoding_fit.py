@@ -73,7 +73,7 @@ def _find_kind(name: str, present: Array, test: Array, is_alone: bool) -> Column
         means = average_rows(present.reshape(len(present), -1), is_alone=is_alone)
         return ColumnEncoding(name=name, kind="numbers", shape=[len(means)], fill=means.tolist())
     if present.ndim > 1:
-        raise ConfigError(f"{name!r} has several texts in each row; expected numbers")
+        raise ConfigError(f"{name!r} has several strings in each row; expected numbers")
     categories = list_categories([present, test])
     fill = Counter(convert_to_text(present).tolist()).most_common(1)[0][0]
     return ColumnEncoding(name=name, kind="categories", shape=[len(categories)], categories=categories, fill=fill)

@@ -31,8 +31,8 @@ from decentral.errors import ConfigError
 
 READ = f"a table or arrays ({', '.join(TABLE_SUFFIXES)})"
 READ_FOLDERS = (
-    "a folder of pictures for each class, or train and test with these, or the parts of a Parquet table, or what "
-    "save_to_disk wrote"
+    "a folder of images for each class, or the folders train and test with such folders, or the parts of a Parquet "
+    "table, or what save_to_disk wrote"
 )
 
 SIGNS = {"-images": "mnist", "data_batch_1": "cifar10", "cifar-10-": "cifar10", "cifar-100-": "cifar100"}
@@ -89,7 +89,7 @@ def load_folder(
     path = resolve_path(folder, section.name)
     if path.is_file():
         _refuse_libsvm(section.name, path)
-        raise ConfigError(f"{path}: found a file of another kind; read are {READ}, and {READ_FOLDERS}")
+        raise ConfigError(f"{path}: found an unsupported kind of file; supported are {READ}, and {READ_FOLDERS}")
     if not path.is_dir():
         raise ConfigError(f"{path}: no such file or folder; expected {READ}, or {READ_FOLDERS}")
     if is_saved_dataset(path):
@@ -116,7 +116,7 @@ def _refuse_column_options(section: config.DataFolder, targets: TargetKind | Non
     for key, value in (options | {"targets": targets}).items():
         if value is not None and value != "classes":
             at = (key,) if key == "targets" else (*section.path, key)
-            raise ConfigError(f"found {value}, but the folders of the pictures are their classes; remove {key}", at)
+            raise ConfigError(f"found {value}, but the folders of the images are their classes; remove {key}", at)
 
 
 def _suggest(name: str, path: Path) -> str:
@@ -175,9 +175,9 @@ def read_table_file(
     """
     suffix = ".parquet" if path.is_dir() else Path(path.name.lower().removesuffix(".gz")).suffix
     if suffix not in TABLE_SUFFIXES:
-        raise ConfigError(f"{path}: found a file of another kind; read are {READ}")
+        raise ConfigError(f"{path}: found an unsupported kind of file; supported are {READ}")
     if encoding is not None and suffix in (".npz", ".parquet"):
-        raise ConfigError(f"{path.name} is no text; remove encoding", ("data", "encoding"))
+        raise ConfigError(f"{path.name} is not a text file; remove encoding", ("data", "encoding"))
     if suffix == ".npz":
         return read_array_archive(path, label)
     if suffix == ".parquet":

@@ -149,8 +149,8 @@ def _check_quadratics(section: config.Quadratics, nodes: int) -> None:
         )
     if nodes * section.dimension**2 > LARGEST_QUADRATICS:
         raise ConfigError(
-            f"{nodes} matrices of {section.dimension} x {section.dimension} are more than {LARGEST_QUADRATICS:,} "
-            "numbers; lower dimension or nodes",
+            f"{nodes} matrices of {section.dimension} x {section.dimension} have more than {LARGEST_QUADRATICS:,} "
+            "elements; lower dimension or nodes",
             (*section.path, "dimension"),
         )
 

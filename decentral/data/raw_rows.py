@@ -57,7 +57,7 @@ def read_raw_rows(rows: Any, encoding: Encoding) -> Table:
     lacking = [f"{name} ({count:,})" for name, values in columns.items() if (count := find_missing(values).sum())]
     if lacking and encoding.missing != "fill":
         problem = f"rows lack a value in {list_names(lacking, 20)}"
-        warnings.warn(f"{problem}; they get the mean of the training rows, or the most frequent text", stacklevel=3)
+        warnings.warn(f"{problem}; they get the mean of the training rows, or the most frequent string", stacklevel=3)
     return replace(table, columns=columns)
 
 

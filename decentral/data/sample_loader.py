@@ -80,8 +80,8 @@ class SampleLoader:
             pool.shutdown()
             self._pool, self.workers = None, 0
             warnings.warn(
-                f"{self._name} cannot be pickled for workers, which only Linux forks ({error}); each rank loads it "
-                "itself",
+                f"{self._name} cannot be pickled for workers, which are forked only on Linux ({error}); each rank "
+                "loads it itself",
                 stacklevel=2,
             )
 

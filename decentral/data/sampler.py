@@ -19,20 +19,22 @@ from decentral.errors import ConfigError
 class OrderedBatchSampler(Sampler[list[int]]):
     """Yields the indices of minibatches in a named order, as the `batch_sampler` of a `DataLoader`.
 
-    Each iteration goes on where the last one ended, up to the next multiple of `length`; there is no `set_epoch`.
+    Each loop over the sampler continues where the previous one stopped, up to the next multiple of `length`. There is
+    no `set_epoch`.
 
     Args:
         samples: size of the data set, or the indices of this node's samples in it.
-        batch_size: samples per minibatch; at most all.
+        batch_size: samples per minibatch, capped at the number of samples.
         order: with-replacement, random-reshuffling, single-shuffle, curriculum, anti-curriculum or default.
         seed: seed of the run.
-        node: this node; nodes draw independently.
-        length: minibatches of one iteration; by default those of one epoch.
+        node: index of this node; nodes draw independently.
+        length: minibatches per loop over the sampler; by default one epoch.
         difficulty: for curricula, one number for each of `samples`, higher for harder ones.
         **options: for curricula, `batches`, `start` and `pacing`, as in an experiment file.
 
     Attributes:
-        taken: minibatches yielded so far; set it to resume. A loader with workers takes some ahead of the loop.
+        taken: minibatches yielded so far; set it to resume. A loader with workers prefetches minibatches, which are
+            counted too.
 
     Raises:
         ConfigError: an argument is not valid, or has no effect on this order.
@@ -73,11 +75,11 @@ class OrderedBatchSampler(Sampler[list[int]]):
             yield self._indices[chosen].tolist()
 
     def state_dict(self) -> dict[str, int]:
-        """Return the position among the minibatches."""
+        """Return the sampler's position in the sequence of minibatches."""
         return {"taken": self.taken}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Go on from the position of a sampler that had the same arguments."""
+        """Resume from the position of a sampler that had the same arguments."""
         self.taken = state["taken"]
 
 
@@ -100,7 +102,7 @@ def _list_indices(samples: Any) -> Tensor:
 
 def _validate_order(name: str, options: Mapping[str, Any]) -> DataOrder:
     if unused := [option for option in options if option.startswith("teacher_")]:
-        raise ConfigError(f"found {unused[0]}, but a sampler trains no teacher; leave it out, and give difficulty")
+        raise ConfigError(f"found {unused[0]}, but a sampler trains no teacher; omit it, and give difficulty")
     try:
         section = validate_sections(order={**options, "name": name}).order
     except ConfigError as error:

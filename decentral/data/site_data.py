@@ -80,7 +80,10 @@ class Sites:
         tables = {node: table for node, table in tables.items() if not table.absent_file} or {0: tables[0]}
         data = self._load(tables, None)
         if len(tables) < self.nodes:
-            text = f"{tables[min(tables)].section.name} stands in for {self.nodes - len(tables)} of {self.nodes} sites"
+            text = (
+                f"{tables[min(tables)].section.name} is used in place of {self.nodes - len(tables)} of {self.nodes} "
+                "sites"
+            )
             warnings.warn(f"{text}, whose files are not here; `train` compares them when it starts", Notice, 2)
         return data
 
@@ -119,7 +122,10 @@ class Sites:
         except DecentralError as own_error:
             fault = f"has no file {table.absent_file}; put it there, or correct the path"
             if table.absent_file is None:
-                fault = f"cannot use its {table.section.name}; it prints why, and does not send what may quote a value"
+                fault = (
+                    f"cannot use its {table.section.name}; it prints the reason, but does not send it, since it may "
+                    "quote the data"
+                )
             gather(key, json.dumps(fault))
             own_error.add_note(f"node {node} {fault}")
             raise

@@ -86,7 +86,7 @@ def _describe_difference(scales: list[_Scale]) -> str | None:
     if not unusual:
         return None
     first, *others = unusual
-    text = f"has mean {_format(first.mean)} and deviation {_format(first.deviation)} at node {first.node}, "
+    text = f"has mean {_format(first.mean)} and standard deviation {_format(first.deviation)} at node {first.node}, "
     text += f"but {_format(usual.mean)} and {_format(usual.deviation)} at node {usual.node}"
     if others:
         text += f" (it also differs at node {list_names([scale.node for scale in others])})"

@@ -99,7 +99,7 @@ def read_dictionary(path: Path, context: int) -> TextWindows:
     except (OSError, EOFError, zlib.error) as error:
         raise unreadable_error(path, error) from error
     if len(codes) < 2 * HELD_OUT_CHARACTERS:
-        raise ConfigError(f"{path}: found {len(codes):,} characters; a dictionary has millions: fetch it again")
+        raise ConfigError(f"{path}: found {len(codes):,} characters; a dictionary has millions: download it again")
     frequent = np.argsort(-np.bincount(codes, minlength=256), kind="stable")[: DICTIONARY_SYMBOLS - 1]
     indices = np.full(256, len(frequent))
     indices[frequent] = np.arange(len(frequent))

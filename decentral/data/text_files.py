@@ -85,13 +85,15 @@ def _read_text(path: Path, encoding: str | None) -> str:
     try:
         text = content.decode(encoding or find_encoding(content))
     except LookupError as error:
-        raise ConfigError(f"found the encoding {encoding!r}; required: one of Python's, such as cp1251") from error
+        raise ConfigError(
+            f"found the encoding {encoding!r}; required: the name of a Python codec, such as cp1251"
+        ) from error
     except UnicodeDecodeError as error:
         if encoding is not None:
             raise ConfigError(f"{path}: is not in {encoding}; give its `encoding`, or save it as UTF-8") from error
         text = content.decode("cp1252", "replace")
     if "\0" in text:
-        raise ConfigError(f"{path}: found zero bytes, so it is no text; give a file of text, such as one in UTF-8")
+        raise ConfigError(f"{path}: found zero bytes, so it is not text; give a file of text, such as one in UTF-8")
     return text.removeprefix("\N{ZERO WIDTH NO-BREAK SPACE}").replace("\r\n", "\n")
 
 

@@ -69,7 +69,7 @@ def build_dataset_data(
         ConfigError: samples cannot be loaded, do not fit together, or have classes of unknown number.
     """
     if any(isinstance(each, DataLoader) for each in found):
-        raise ConfigError(f"{name} returned a DataLoader; return its data set: each node cuts its own minibatches")
+        raise ConfigError(f"{name} returned a DataLoader; return its data set: each node forms its own minibatches")
     loader = SampleLoader(found, workers, name)
     if is_stream := _is_iterable(found[0]):
         if workers:
@@ -89,7 +89,7 @@ def build_dataset_data(
     for part, first, second in (("inputs", inputs, test_inputs), ("targets", targets, test_targets)):
         if first.shape[1:] != second.shape[1:]:
             shapes = f"{tuple(first.shape[1:])} and those for testing {tuple(second.shape[1:])}"
-            raise ConfigError(f"{name}: {part} for training have shape {shapes}; both must be alike")
+            raise ConfigError(f"{name}: {part} for training have shape {shapes}; both must have the same shape")
     data = build_data(inputs, test_inputs, reading, _find_class_names(found[0], reading.classes))
     data = replace(data, train_targets=targets, test_targets=test_targets, ignored=_choose_ignored(reading, targets))
     if is_stream:
@@ -222,7 +222,7 @@ def _read_test_stream(stream: SampleStream, seed: int) -> tuple[Tensor, Tensor]:
         if size > MAX_TEST_BYTES:
             raise ConfigError(
                 f"{stream.name}: its iterable test data set is larger than {MAX_TEST_BYTES >> 30} GiB; return a "
-                "part of it, or a map-style one"
+                "subset of it, or a map-style one"
             )
     if not parts:
         raise ConfigError(f"{stream.name}: its test data set has no samples")

@@ -57,7 +57,7 @@ def load_user_data(
     parts = [getattr(found, part) for part in PARTS] if isinstance(found, Data) else found
     if not (isinstance(parts, tuple | list) and len(parts) == len(PARTS)):
         count = f" of {len(parts)}" if isinstance(parts, tuple | list) else ""
-        required = f"it must return the tuple ({', '.join(PARTS)}), two data sets of torch, or a decentral Data"
+        required = f"it must return the tuple ({', '.join(PARTS)}), two torch data sets, or a decentral Data"
         raise _data_error(section, f"returned {type(found).__name__}{count}; {required}")
     if isinstance(found, Data):
         data = _convert_data(section, found, dtype, targets)
@@ -141,7 +141,7 @@ def _find_faults(data: Data, nodes: int) -> Iterator[str]:
         if (first.dtype, first.shape[1:]) != (second.dtype, second.shape[1:]):
             yield _describe_difference(part, first, second)
     if data.classes is None and data.ignored != IGNORED:
-        yield f"returned ignored={data.ignored} without classes; numbers to predict cannot be ignored: leave it out"
+        yield f"returned ignored={data.ignored} without classes; numbers to predict cannot be ignored: omit it"
     if data.classes is not None:
         yield from _class_faults(data, data.classes)
     if (origins := data.origins) is not None and (origins.shape != (len(train[0]),) or origins.is_floating_point()):

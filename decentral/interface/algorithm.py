@@ -69,7 +69,7 @@ class Transient:
 
 @dataclass(frozen=True, kw_only=True)
 class Algorithm(Traits, ABC):
-    """A method of decentralized (or centralized) optimization, which runs on every driver."""
+    """Base class of all methods, decentralized or centralized. It runs in simulation and on real processes."""
 
     beyond_paper: ClassVar[tuple[str, ...]] = ()
     """Options that are not in the method's paper; a run that sets one is labelled."""
@@ -92,7 +92,7 @@ class Algorithm(Traits, ABC):
 
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:
-        """List the options of `beyond_paper` that a section or a method sets, such as `every=4`."""
+        """List the options in `beyond_paper` that differ from their defaults, such as `every=4`."""
         given = {key: getattr(options, key) for key in cls.beyond_paper}
         values = {
             key: value.get("name") if isinstance(value, Mapping) else getattr(value, "name", value)
@@ -102,7 +102,7 @@ class Algorithm(Traits, ABC):
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
-        """Return the parts of the method's label, from its section and its topology's label; some may be empty."""
+        """Return the parts of the method's label, given its options and its topology's label; some may be empty."""
         order = getattr(options, "order", "")
         every = getattr(options, "every", 1)
         return [options.name, ORDERS.get(order, ""), graph, f"tau={every}" if every > 1 else ""]
@@ -113,10 +113,10 @@ class Algorithm(Traits, ABC):
         return self
 
     def check_optimizer(self, name: str) -> str:
-        """Return a notice of what the method takes from the optimizer's settings; empty if there is nothing to say.
+        """Return a notice that says which of the optimizer's settings the method uses, or an empty string.
 
         Raises:
-            ConfigError: the method, which is called `name`, would ignore settings.
+            ConfigError: the method would ignore some of the settings. The message refers to it as `name`.
         """
         if self.replaces_optimizer and (beyond := self.local.describe_beyond_sgd()):
             raise ConfigError(
@@ -126,15 +126,15 @@ class Algorithm(Traits, ABC):
         return ""
 
     def describe_changes(self, name: str, nodes: int) -> str:  # noqa: ARG002
-        """Return a notice of the optimizer's settings that the method, which is called `name`, changes; or nothing."""
+        """Return a notice that says which of the optimizer's settings the method changes, or an empty string."""
         return ""
 
     def describe_starvation(self, name: str, rounds: int) -> str:  # noqa: ARG002
-        """Return a notice if the method's own decay of the learning rate leaves too little of it in so many rounds."""
+        """Return a notice if the method decays the learning rate too fast for a run of `rounds` rounds."""
         return ""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        """Return the topology as this method uses it, and a warning for the user; empty if the topology is unchanged.
+        """Return the topology as this method uses it, and a warning, which is empty if the topology is unchanged.
 
         Raises:
             ConfigError: the method does not work on this topology, although the mixing matrices are of kind `mixing`.
@@ -158,23 +158,23 @@ class Algorithm(Traits, ABC):
         return self
 
     def for_absence(self) -> "Algorithm":
-        """Return the form of the method in which nodes may be absent."""
+        """Return the variant of the method that supports partial participation."""
         return self
 
     def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002  most methods only ask for gradients
-        """Return the method, which is called `name`, configured for an experiment's data; ConfigError if unfit."""
+        """Return the method configured for an experiment's data. Raise ConfigError if the data is not suitable."""
         return self
 
     def describe_speed_bias(self) -> str:
-        """Return the options by which fast nodes count more than slow ones; empty if there are none."""
+        """Describe the options that give fast nodes more weight than slow ones; empty if there are none."""
         return ""
 
     def describe_traffic(self, nodes: int) -> str:  # noqa: ARG002
-        """Return what a reader must know of the method's predicted bytes; empty for most methods."""
+        """Return a note that explains the method's predicted traffic; empty for most methods."""
         return ""
 
     def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]] | None:  # noqa: ARG002
-        """Return how many of which payloads a node sends in the mean step; None if a dry run of its steps shows it."""
+        """Return the mean count per step of each payload that a node sends, or None to measure them in a dry run."""
         return None
 
     def weighted_model(self, state: Any, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
@@ -189,27 +189,27 @@ class Algorithm(Traits, ABC):
         return nodes
 
     def metrics(self, state: Any) -> dict[str, float]:  # noqa: ARG002
-        """Return further quantities to record in evaluations, the same on all nodes; empty for most methods."""
+        """Return additional metrics to record in evaluations, equal on all nodes; empty for most methods."""
         return {}
 
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
-        """Return how often the node used information that was 0, 1, 2, ... steps old; empty for synchronous methods."""
+        """Return how often the node used information that was 0, 1, 2, ... steps stale; empty if synchronous."""
         return []
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
-        """Return how many vectors like `x: (d,)` the state gets only once the node has heard from neighbors."""
+        """Return how many vectors like `x: (d,)` the state allocates only after messages from neighbors arrive."""
         return 0
 
     def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
-        """Return what `decentral explain` predicts of a node's free-running streams; None if it has none."""
+        """Return the sync that `decentral explain` predicts for a node's asynchronous streams; None if it has none."""
         return None
 
     def read_statistics(self, state: Any, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
-        """Return what `decentral.stats` has besides the keys of all methods, such as what a method has chosen."""
+        """Return the method-specific entries of `decentral.stats`, such as settings that it chose automatically."""
         return {}
 
     def read_momenta(self, of_optimizer: float) -> tuple[float, float]:
-        """Return the momentum of the steps and that between averages, given the local optimizer's, for reports.
+        """Return the inner and the outer momentum for reports, given the momentum of the local optimizer.
 
         By default they are taken from options named `momentum`, and `outer_momentum` or `slow_momentum`.
         """
@@ -218,7 +218,7 @@ class Algorithm(Traits, ABC):
         return max(of_optimizer, own), outer or slow
 
     def count_notices(self, state: Any) -> tuple[int, int] | None:  # noqa: ARG002
-        """Return the number and the payloads' bytes of the messages sent only to end rounds; None if there are none."""
+        """Return the count and payload bytes of the control messages that end rounds; None if there are none."""
         return None
 
     async def serve(self, state: Any, peer: Peer) -> Tensor:  # noqa: ARG002
@@ -226,35 +226,36 @@ class Algorithm(Traits, ABC):
         return torch.zeros((), device="cpu")
 
     def forget(self, state: Any, neighbor: int) -> None:
-        """Adapt the state to the loss of the edge to a neighbor, between two rounds.
+        """Update the state after the edge to a neighbor is lost. This is called between two rounds.
 
-        If the edge comes back, what both ends hold of each other starts anew. The neighbor has then either called
-        `forget` too, and may have skipped rounds; or it has a state from `init` with another node's `x` and `local`.
+        If the edge is restored, both ends reinitialize their state about each other. By then, the neighbor has either
+        called `forget` too, and may have skipped rounds, or it has a new state from `init` with another node's `x` and
+        `local`.
         """
 
     def come_back(self, state: Any, peer: Peer) -> None:
-        """Drop from the state of a node that comes back what the others have replaced meanwhile, such as tokens."""
+        """Drop the parts of a rejoining node's state that the other nodes have since replaced, such as tokens."""
 
     def follow_jump(self, state: Any) -> None:
-        """Adapt the state of an asynchronous method to other weights in `state.x`: loaded ones, or a neighbor's."""
+        """Update an asynchronous method's state after a load, or a neighbor's model, has overwritten `state.x`."""
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
-        """Return the numbers that a payload stands for, to be checked; the payload itself unless it is compressed.
+        """Return the decoded values of a payload, for validation. An uncompressed payload is returned unchanged.
 
         Args:
             payload: as a neighbor sent it in `peer.round`, on the CPU.
             x: `(d,)`, gives only size and dtype of the model; it may be a meta tensor.
 
         Raises:
-            ValueError: the bytes are no valid message.
+            ValueError: the bytes are not a valid message.
         """
         return payload
 
     def resume(self, state: Any, peer: Peer) -> None:
         """Continue an asynchronous run with a new segment; `peer.round` is the node's next step.
 
-        At the end of a segment, all nodes serve and no message is under way. The state may come from a checkpoint:
-        messages that are not in it and that `serve` did not receive are lost.
+        At the end of a segment, all nodes run `serve` until no message is in flight. The state may come from a
+        checkpoint. In that case, messages are lost unless they are in the state or `serve` received them.
         """
 
     def init(self, x: Tensor, peer: Peer) -> State:
@@ -263,7 +264,7 @@ class Algorithm(Traits, ABC):
 
     @abstractmethod
     async def step(self, state: Any, peer: Peer) -> Tensor:
-        """Run one round on one node, awaiting only effects of `peer`; return the minibatch loss `()`."""
+        """Run one round on one node, and return the minibatch loss `()`. Await only the operations of `peer`."""
 
 
 def _add_other_names(cls: type) -> None:

@@ -68,24 +68,24 @@ class Arrival(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Computation(Effect[T]):
-    """Work on the node's own model and samples, at the parameters `at`; in virtual time it takes as long as a gradient.
+    """A computation on the node's model and samples, at the parameters `at`.
 
-    Drivers treat all kinds alike, so a method may define its own. The user's own training loop answers only `Gradient`,
-    and `RepeatedGradient` by its closure.
+    In virtual time it takes as long as a gradient. The runtime treats all subclasses alike, so a method may define its
+    own. A wrapped training loop supports only `Gradient`, and `RepeatedGradient` through the optimizer's closure.
     """
 
     at: Tensor  # (d,)
 
     def compute(self, problem: LocalProblem) -> T:
-        """Return the answer."""
+        """Run the computation, and return its result."""
         raise NotImplementedError
 
     def imitate(self, gradient: LossAndGradient) -> T:
-        """Return an answer of the right shapes for dry runs and trials, which have a gradient but no samples."""
+        """Return a result of the right shapes for dry runs and trials, which have a gradient but no samples."""
         return gradient  # type: ignore[return-value]  # kinds with other answers override this
 
     def ask(self, objective: Callable[..., T]) -> T:
-        """Return the answer of a driver's function for the node's gradients."""
+        """Return the result that the runtime's gradient function gives for this computation."""
         return objective(self.at, self)
 
 

@@ -22,8 +22,8 @@ class GossipTiming(NamedTuple):
         steps = self.overlap + waited_steps
         found = f"an exchange takes {steps:.1f} steps"
         if steps <= 1 <= self.most_overlap:
-            return f"{found}, so `order: adapt-while-communicate` would hide it behind the gradient"
+            return f"{found}, so `order: adapt-while-communicate` would overlap it with the gradient computation"
         if steps <= self.most_overlap and not survives:
-            return f"{found}, so `overlap: {ceil(steps)}` would hide it behind the local steps"
+            return f"{found}, so `overlap: {ceil(steps)}` would overlap it with the local steps"
         method = "streaming" if survives else "{name: streaming, schedule: auto}"
-        return f"{found}; `algorithm: {method}` with `topology: auto` would fit its messages to the links"
+        return f"{found}; `algorithm: {method}` with `topology: auto` would adapt its messages to the links"

@@ -35,20 +35,20 @@ NOTHING = Guarantee(0)
 EVERYTHING = ~NOTHING
 
 WORDS = {
-    Guarantee.ROUNDS: ("rounds in which neighbors meet", "is asynchronous"),
+    Guarantee.ROUNDS: ("synchronous rounds", "is asynchronous"),
     Guarantee.LINEAR: ("linear mixing", "is not linear"),
-    Guarantee.KEPT_MEAN: ("mixing that keeps the mean of all models", "may move it"),
+    Guarantee.KEPT_MEAN: ("mixing that preserves the mean of all models", "may change it"),
     Guarantee.WHOLE_MODELS: ("weighted means of the neighbors' whole models", "takes none"),
-    Guarantee.ROUNDING: ("a mixer that can round its messages", "cannot"),
-    Guarantee.ERROR_FEEDBACK: ("error feedback", "has none, so what a message leaves out would be lost"),
+    Guarantee.ROUNDING: ("a gossip operator that can round its messages", "cannot"),
+    Guarantee.ERROR_FEEDBACK: ("error feedback", "has none, so the compression error would be lost"),
     Guarantee.EXTRA_GOSSIP: ("a state that stays valid under extra gossip", "does not guarantee that"),
     Guarantee.ABSENCE: ("nodes that can skip rounds", "needs every node at all times"),
-    Guarantee.SURVIVAL: ("a method that goes on without some nodes", "needs every node"),
-    Guarantee.OWN_RATES: ("nodes that may differ in their learning rates", "needs the same rate at all nodes"),
-    Guarantee.SIZE_AGREEMENT: ("an exchange in which all neighbors meet", "has none"),
+    Guarantee.SURVIVAL: ("a method that continues when nodes fail", "needs every node"),
+    Guarantee.OWN_RATES: ("nodes that may differ in their learning rates", "needs the same learning rate at all nodes"),
+    Guarantee.SIZE_AGREEMENT: ("a synchronous exchange with all neighbors", "has none"),
     Guarantee.BATCH_GROWTH: ("minibatches of any size", "chooses the samples of its batches itself"),
     Guarantee.SAMPLE_ORDER: ("a method that trains on the node's minibatches", "chooses its samples itself"),
-    Guarantee.NEW_NEIGHBORS: ("a method that takes new neighbors", "keeps to the links that it starts with"),
+    Guarantee.NEW_NEIGHBORS: ("a method that accepts new neighbors", "uses only the links that it starts with"),
 }
 """What a part needs, and what is said of a part that lacks it and gives no reason."""
 
@@ -71,7 +71,7 @@ class Part:
     guarantees: Guarantee = EVERYTHING
     needs: Guarantee = NOTHING
     limits: Limits = field(default_factory=dict)
-    remedy: str = "leave one of them out"
+    remedy: str = "omit one of them"
     at: KeyPath | None = None
     if_exact: Callable[[], Guarantee] = lambda: NOTHING
 

@@ -52,7 +52,7 @@ class LocalProblem(Protocol):
         """Draw the next minibatch."""
 
     def get_last_batch(self) -> Batch:
-        """Return the minibatch that this step has drawn last; raises ConfigError if it has drawn none."""
+        """Return the last minibatch drawn in this step. Raise ConfigError if none has been drawn."""
 
     def load_samples(self) -> Batch:
         """Return all of the node's training samples; raises ConfigError if they are a stream."""
@@ -69,8 +69,9 @@ class LocalProblem(Protocol):
         """Return the loss of some samples and its gradient at `at: (d,)`, valid until the step ends.
 
         Args:
-            loss: the task's by default.
-            is_extra: True to leave the model's running statistics as they are, and to return memory of its own.
+            loss: loss function; by default the task's loss.
+            is_extra: True to leave the model's running statistics unchanged, and to return the gradient in a separate
+                tensor.
         """
 
     def module_at(self, at: Tensor) -> nn.Module:

@@ -112,39 +112,41 @@ def split_vector(x: Tensor, layout: Layout) -> dict[str, Tensor]:
 
 @dataclass(slots=True)
 class Peer:
-    """What a node knows about the run, and the effects as methods.
+    """A node's view of the run, with the operations that a method awaits to compute and communicate.
 
     Args:
-        node: this node's number, 0..nodes-1.
+        node: this node's index, 0..nodes-1.
         nodes: number of nodes.
-        rows: returns this node's row of the mixing matrix for a turn of the topology's schedule.
+        rows: returns this node's row of the mixing matrix for a turn of the graph schedule.
         layout: position of each parameter tensor in the flat vector.
         seed: the run's seed, from which `generator` derives this node's seeds.
         round: the current round; in an asynchronous run, the node's own step.
         static: True if the row is known to be the same in every turn.
         samples: this node's number of training samples, divided by the mean over all nodes.
-        compute_norm: returns `||x||` of `x: (d,)` as `()`. If several ranks divide this node's model, it covers all of
-            their parts, and all of them must call it.
-        survives: True if the run goes on when nodes fail.
-        lost: neighbors that have failed. The answer to an exchange in which one fails lacks it, and so does `row` from
+        compute_norm: returns `||x||` of `x: (d,)` as `()`. If the node's model is sharded, the norm covers all shards,
+            and all ranks of the node must call it.
+        survives: True if the run continues when nodes fail.
+        lost: evicted neighbors. If a neighbor fails during an exchange, the result omits it, and so does `row` from
             then on.
-        absent: number of nodes that do not train with this one at present: vacant, failed, or beyond a partition.
+        absent: number of nodes that are not training with this one at present: vacant, failed, or cut off by a network
+            partition.
         bridges: weights of the links that replace lost ones under `transport.heal`, by the node at the other end. `row`
-            has them; one that ends is among `lost`.
-        meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
-            a method that sends something else may tell it.
-        processor: on which the node's responder runs.
+            includes them. If such a link ends, its node is added to `lost`.
+        meter: measures the distance to the neighbors, for `decentral.stats`. It observes exchanges of `state.x`
+            automatically; a method that sends something else may report to it.
+        processor: the CPU on which the node's responder runs.
         written: a method that changes only some parts of `state.x` in a step may record them, to spare the node's other
             ranks a copy of the rest.
         before_update: a method that mixes around its local step calls it before that step, so that the step alone is
             checked for spikes.
-        after_update: the same after that step.
-        resets: which parameters the user's loop or a rule of sparsity has reset; see `follows_resets` of `Algorithm`.
+        after_update: such a method calls it after the local step.
+        resets: which parameters the user's loop or a sparsity rule has reset; see `follows_resets` of `Algorithm`.
         mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` may carry work for each piece.
-        max_over_ranks: returns the largest of the numbers that this node's ranks give; all of them must call it.
+        max_over_ranks: returns the maximum of a value over this node's ranks; all of them must call it.
         pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
         has_trained: returns whether the user's optimizer has the state of earlier steps, as after a script's resume.
-        announce: tells the user of a choice that all nodes make, once for the job; it takes an event's name and a line.
+        announce: reports a choice that all nodes make to the user, once per job; it takes an event name and a line of
+            text.
     """
 
     node: int
@@ -173,15 +175,15 @@ class Peer:
     has_trained: Callable[[], bool] = field(default=bool, repr=False, compare=False)
 
     def row(self, turn: int | None = None) -> Row:
-        """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.
+        """Return this node's row of the mixing matrix for a turn of the graph schedule, by default the current one.
 
-        It has no lost neighbors, and the bridges around them.
+        The row omits evicted neighbors, and includes the links that replace them (`bridges`).
         """
         row = self.rows(self.round if turn is None else turn)
         return row.without(self.lost).with_links(self.bridges) if self.lost else row
 
     def generator(self, purpose: str) -> torch.Generator:
-        """Create a generator seeded by (seed, node, purpose): the same numbers each time for the same purpose."""
+        """Create a random generator seeded by (seed, node, purpose), so the same purpose gives the same sequence."""
         return torch.Generator().manual_seed(derive_seed(self.seed, self.node, purpose))
 
     async def gradient(self, at: Tensor, *, again: bool = False) -> LossAndGradient:
@@ -213,7 +215,7 @@ class Peer:
 
         Args:
             payloads: by receiver, with the same shapes and dtypes on all nodes.
-            turn: of the schedule; the current round's by default.
+            turn: turn of the graph schedule; by default that of the current round.
             like: an example of a payload's shapes and dtypes; required if the node receives and does not send. Like a
                 payload, it must not change before the exchange is collected.
 
@@ -253,8 +255,8 @@ class Peer:
         """Return the mean of `x: (d,)` over all nodes, for centralized baselines; or over the nodes of a group.
 
         Args:
-            of_gradient: `x` follows layer by layer from the last gradient. Virtual time then lets it travel during the
-                backward pass, as torch's DDP would.
+            of_gradient: True if `x` is computed layer by layer from the last gradient. In virtual time the all-reduce
+                then overlaps with the backward pass, as in torch's DDP.
         """
         return await AllReduce(x, among, of_gradient)
 
@@ -277,14 +279,14 @@ class Peer:
         return await Receive(kinds, wait=False)
 
     async def receive_until(self, until_s: float, kinds: tuple[Payload, ...]) -> Message | None:
-        """Return the next message, or None if none arrives before `until_s` by `now`; asynchronous methods only."""
+        """Return the next message, or None if none arrives before `now` reaches `until_s`; asynchronous only."""
         return await Receive(kinds, until_s=until_s)
 
     async def respond(self, responder: Responder, *, flush: Callable[[], None] | None = None) -> None:
-        """Let a responder settle, and answer all messages while the node goes on; asynchronous methods only.
+        """Call a responder's `settle`, then let it answer messages in the background; asynchronous methods only.
 
         Args:
-            flush: after the node's last step of a segment, brings the model up to date; see `Respond`.
+            flush: brings the model up to date after the node's last step of a segment; see `Respond`.
         """
         await Respond(responder, flush)
 

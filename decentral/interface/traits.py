@@ -218,7 +218,9 @@ class Traits:
         """Return `limits`, with those that follow from other traits and from the options."""
         implied: dict[Guarantee, str] = {}
         if not type(self).__module__.startswith("decentral."):
-            implied = {key: f"does not say so: if it holds, let its {name} be True" for key, name in FLAGS.items()}
+            implied = {
+                key: (f"does not declare this: if it applies, set its {name} to True") for key, name in FLAGS.items()
+            }
         elif self.centralized:
             implied[Guarantee.EXTRA_GOSSIP] = "is centralized: its nodes hold the same model already"
         if self.is_asynchronous:

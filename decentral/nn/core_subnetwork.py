@@ -1,14 +1,14 @@
-"""A narrow or low-rank core within a network, trained in turns with the whole, so that both can be deployed.
+"""A narrow or low-rank core within a network, trained alternately with the full network, so that both can be deployed.
 
 With p the mask of the core and g the minibatch gradient:
 
     full step    w+ = w - eta g(w)
     core step    w+ = w - eta p g(p w)
 
-`- eta g` stands for the step of the optimizer. A core step leaves all other weights as they are, and their entries in
-each tensor of the optimizer's state that has the parameter's shape, such as momentum, once that tensor exists.
+`- eta g` represents the step of the optimizer. A core step leaves all other weights unchanged. It also leaves their
+entries unchanged in every existing tensor of the optimizer's state that has the parameter's shape, such as momentum.
 
-A low-rank core needs weights of the form W + U V, from `add_low_rank`; p then leaves out each W.
+A low-rank core needs weights of the form W + U V, from `add_low_rank`; p then masks out each W.
 
 Reference: Mohtashami, Jaggi and Stich 2022 (arXiv:2106.08895), alternating training.
 """
@@ -38,10 +38,10 @@ class CoreSubnetwork(Sparsity):
     their columns in the next weight, in the order of the model's parameters. The last layer keeps all its units.
 
     Args:
-        width: share of each layer's units in the core, rounded; at least one.
-        every: every so many steps, the last one is a core step; 1 trains the core alone.
+        width: fraction of each layer's units in the core, rounded; at least one.
+        every: the last of every `every` steps is a core step; 1 trains the core alone.
         deployed: the network to deploy; only its steps update running statistics.
-        low_rank: in place of a narrow core, the factors that `add_low_rank` has given the model.
+        low_rank: use the factors from `add_low_rank` as the core, instead of a narrow core.
     """
 
     changes_updates: ClassVar[bool] = True
@@ -53,7 +53,7 @@ class CoreSubnetwork(Sparsity):
 
     def __post_init__(self) -> None:
         check_option("width", self.width, not self.low_rank or self.width == type(self).width, "none, with low_rank")
-        check_option("width", self.width, 0 < self.width <= 1, "a share above 0 and up to 1, such as 0.5")
+        check_option("width", self.width, 0 < self.width <= 1, "a fraction above 0 and up to 1, such as 0.5")
         check_option("deployed", self.deployed, self.deployed in ("core", "full"), "'core' or 'full'")
         least = 1 if self.deployed == "core" else 2
         check_option("every", self.every, self.every >= least, f"{least} or more, to train the {self.deployed} network")
@@ -145,9 +145,9 @@ class _LowRankSum(nn.Module):
 
 
 def add_low_rank(model: nn.Module, rank: int) -> nn.Module:
-    """Make each weight W of a linear or convolutional layer W + U V, with new random factors; return the model.
+    """Replace each linear or convolutional weight W by W + U V, with new random factors, and return the model.
 
-    Call it before the optimizer is built. It leaves out layers that `rank` would make no smaller.
+    Call it before the optimizer is built. It skips layers that factors of this `rank` would not make smaller.
 
     Example:
         >>> model = decentral.nn.add_low_rank(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)), rank=4)

@@ -1,14 +1,16 @@
 """Dynamic pruning with feedback (DPF): the gradient of the pruned model updates the dense one.
 
-With w the dense weights, g the minibatch gradient and m the mask without the share s_t of smallest |w|:
+With w the dense weights, g the minibatch gradient and m the mask that removes the fraction s_t of weights with the
+smallest |w|:
 
     w+ = w - eta g(m w);    s_t = s (1 - (1 - min(1, t / ramp))^3)
 
-`- eta g` stands for the step of the optimizer. m is renewed every p steps, so a pruned weight can come back. The
-deployed model is w with a new mask of sparsity s: it depends on w alone, so a mean of models is deployed alike.
+`- eta g` represents the step of the optimizer. m is recomputed every p steps, so a pruned weight can become active
+again. The deployed model is w with a new mask of sparsity s: it depends on w alone, so an averaged model is deployed in
+the same way.
 
-Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are those of public implementations. These have
-p = 16; the default here is 1, since in short runs pruned weights drift far while a mask holds.
+Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are those of public implementations. These have p = 16; the
+default here is 1, since in short runs pruned weights drift far while a mask is fixed.
 """
 
 from dataclasses import dataclass
@@ -24,11 +26,11 @@ from decentral.nn.sparsity import Sparsity, Weights, check_option
 
 @dataclass(frozen=True)
 class DynamicPruning(Sparsity):
-    """Prunes the weights of smallest magnitude, and goes on training them.
+    """Prunes the weights of smallest magnitude, and continues to train them.
 
     Args:
-        amount: s; of n weights, round(s n) are pruned, and of equal ones the first.
-        every: p, steps for which a mask holds.
+        amount: s, the sparsity. Of n weights, round(s n) are pruned; among equal weights, the first ones.
+        every: p, number of steps between updates of the mask.
         ramp: steps over which the sparsity of training rises from 0 to s.
         per: whether weights compete in the whole model, or within each tensor.
     """
@@ -39,7 +41,7 @@ class DynamicPruning(Sparsity):
     per: Literal["model", "tensor"] = "model"
 
     def __post_init__(self) -> None:
-        check_option("amount", self.amount, 0 <= self.amount < 1, "a share from 0 to below 1, such as 0.9")
+        check_option("amount", self.amount, 0 <= self.amount < 1, "a fraction from 0 to below 1, such as 0.9")
         check_option("every", self.every, self.every >= 1, "1 or more")
         check_option("ramp", self.ramp, self.ramp >= 0, "0 or more")
         check_option("per", self.per, self.per in ("model", "tensor"), "'model' or 'tensor'")
@@ -61,7 +63,7 @@ class DynamicPruning(Sparsity):
         return {name: weights[name].where(mask, 0) for name, mask in self.compute_masks(weights, self.amount).items()}
 
     def compute_masks(self, weights: Weights, amount: float) -> dict[str, Tensor]:
-        """Return masks that are False for a share of the weights, by name."""
+        """Return the masks by parameter name. They are False for the pruned fraction of the weights."""
         masks: dict[str, Tensor] = {}
         for names in self._group_names(weights):
             values = torch.cat([weights[name].flatten() for name in names])

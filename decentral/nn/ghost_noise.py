@@ -76,10 +76,10 @@ def add_ghost_noise(
     scale: bool = True,
     after: Sequence[str] | None = None,
 ) -> list[str]:
-    """Apply `GhostNoise` to the outputs of some layers, in place; the model's `state_dict` stays as it is.
+    """Apply `GhostNoise` to the outputs of some layers, in place; the model's `state_dict` is unchanged.
 
     Args:
-        after: names of linear, convolution or normalization layers, with `*` for any text. By default all
+        after: names of linear, convolution or normalization layers, with `*` as a wildcard. By default all
             normalization layers; in a model without any, all linear and convolution layers but the last.
 
     Returns:

@@ -1,4 +1,4 @@
-"""Penalties that keep properties of a model's initial weights, and leave the weights themselves free.
+"""Penalties that keep properties of a model's initial weights, without constraining the weights themselves.
 
 References: Lewandowski et al. 2025 (arXiv:2406.06811), spectral; Lewandowski et al. 2023 (arXiv:2312.00246),
 Wasserstein.
@@ -50,12 +50,12 @@ class Penalty(nn.Module, ABC):
 class SpectralPenalty(Penalty):
     """Keeps the largest singular value of each layer near a target: `strength * sum (s^2 - target^2)^2`.
 
-    s is the largest singular value of a matrix or flattened kernel, the norm of a bias, or each single number of any
-    other vector, such as the gains of a normalization layer.
+    s is the largest singular value of a matrix or flattened kernel, the norm of a bias, or each element of any other
+    vector, such as the gains of a normalization layer.
 
     Args:
-        toward: `start` for the values that the model has now; `one` for 1, and 0 for biases, as in the paper.
-        iterations: of the power method, see `estimate_spectral_norm`.
+        toward: `start` for the model's current values; `one` for 1, and 0 for biases, as in the paper.
+        iterations: number of power iterations; see `estimate_spectral_norm`.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class SpectralPenalty(Penalty):
 
 
 class WassersteinPenalty(Penalty):
-    """Keeps the distribution of each parameter's numbers: `strength * sum (sort(w) - sort(w at the start))^2`."""
+    """Keeps the distribution of each parameter's values: `strength * sum (sort(w) - sort(w at the start))^2`."""
 
     def _measure(self, name: str, parameter: Tensor) -> Tensor:  # noqa: ARG002  all parameters are treated alike
         return parameter.flatten().sort(stable=True).values

@@ -4,12 +4,12 @@ With W = U diag(sigma) V^T a layer's matrix without singular values of 0, and g 
 
     W+ = W - eta (g(W) + lambda U V^T);    after every m-th step  W+ <- T(W+)
 
-T keeps the fewest singular values whose squares have the share `energy` of the sum of all squares. U V^T is a
-subgradient of the nuclear norm, and `- eta` stands for the step of the optimizer. The deployed model has T(W). A
-filter is a matrix with a row for each output channel.
+T keeps the fewest singular values whose squares make up the fraction `energy` of the sum of all squares. U V^T is a
+subgradient of the nuclear norm, and `- eta` represents the step of the optimizer. The deployed model has T(W). A filter
+is a matrix with a row for each output channel.
 
-Reference: Xu et al. 2020 (arXiv:2004.14566). T and energy = 0.99 are as in the authors' code, which in the version read
-truncates before every step; m = 20 and the channel-wise matrix were not checked against the paper.
+Reference: Xu et al. 2020 (arXiv:2004.14566). T and energy = 0.99 are as in the authors' code, which, in the version
+that we read, truncates before every step; m = 20 and the channel-wise matrix were not checked against the paper.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ class RankPruning(Sparsity):
     """Truncates the singular values of each weight every few steps.
 
     Args:
-        energy: share of the sum of squared singular values that a truncation keeps.
+        energy: fraction of the sum of squared singular values that a truncation keeps.
         every: m, steps between truncations.
         nuclear: lambda, factor of the nuclear norm in the loss; above 0 it costs an SVD of each weight in every step.
     """
@@ -40,7 +40,7 @@ class RankPruning(Sparsity):
     nuclear: float = 0.0
 
     def __post_init__(self) -> None:
-        check_option("energy", self.energy, 0 < self.energy <= 1, "a share above 0 and up to 1, such as 0.99")
+        check_option("energy", self.energy, 0 < self.energy <= 1, "a fraction above 0 and up to 1, such as 0.99")
         check_option("every", self.every, self.every >= 1, "1 or more")
         check_option("nuclear", self.nuclear, self.nuclear >= 0, "0 or more")
 

@@ -13,10 +13,11 @@ from decentral.nn.sparsity import Sparsity, Weights
 
 
 class SparseTraining:
-    """Trains a model by a rule of sparsity. Outside of its two contexts the model has its dense weights.
+    """Trains a model with a sparsity rule. Outside `training()` and `deployed()`, the model has its dense weights.
 
     Args:
-        optimizer: gets hooks, which count its steps; with `decentral.wrap`, the one that it returned.
+        optimizer: the optimizer, whose steps are counted by hooks. With `decentral.wrap`, pass the optimizer that
+            `wrap` returned.
         rule: a `DynamicPruning`, `CoreSubnetwork` or `RankPruning`.
 
     Raises:
@@ -35,7 +36,9 @@ class SparseTraining:
         trained = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._weights = {name: p for name, p in model.named_parameters() if p.requires_grad and id(p) in trained}
         if any(hasattr(weight, "to_local") for weight in self._weights.values()):
-            raise ValueError("found parameters that are divided over ranks; sparsity needs whole ones: leave FSDP out")
+            raise ValueError(
+                "found parameters that are sharded across ranks; sparsity needs unsharded ones: do not use FSDP"
+            )
         self.rule, self.step = rule, 0
         self._model, self._state = model, rule.init_state(self._weights)
         self._is_substituted = self._has_trained = False
@@ -63,7 +66,7 @@ class SparseTraining:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Give the model the weights of this step, for forward and backward passes; step the optimizer afterwards."""
+        """Context for the forward and backward pass, with this step's sparse weights. Step the optimizer after it."""
         self._check_outside()
         self._announce_pruning()
         self._begin_round()  # some methods mix before the gradient
@@ -78,7 +81,7 @@ class SparseTraining:
 
     @contextmanager
     def deployed(self) -> Iterator[None]:
-        """Give the model the deployed weights, without gradients; a `state_dict()` taken meanwhile keeps them."""
+        """Context in which the model has the deployed weights, without gradients; a `state_dict()` keeps them."""
         self._check_outside()
         with torch.no_grad(), self._use(self.rule.deploy(self._weights)):
             yield
@@ -124,7 +127,9 @@ class SparseTraining:
 
     def _check_outside(self, *_: Any) -> None:
         if self._is_substituted:
-            raise RuntimeError("found a step or a second context within training() or deployed(); leave that one first")
+            raise RuntimeError(
+                "found a step or a second context within training() or deployed(); exit that context first"
+            )
 
     def _check_trained(self, *_: Any) -> None:
         if not self._has_trained:

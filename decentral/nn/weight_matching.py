@@ -83,7 +83,7 @@ class WeightMatching:
         return {name: permuted[first] for name, first in names.items()}
 
     def average(self, models: Iterable[Weights]) -> dict[str, Tensor]:
-        """Return the state dict of the mean of models that are matched to the first; integers are the first's.
+        """Match all models to the first, and return the state dict of their mean. Integer tensors come from the first.
 
         Raises:
             ConfigError: there is no model, or one has another architecture.
@@ -111,12 +111,13 @@ class WeightMatching:
         if not result.layers:
             raise ConfigError(
                 f"found no trained parameter {min(absent)} of shape {self._shapes[min(absent)]}, so no unit can be "
-                "permuted; make the WeightMatching from this model, and give the optimizer the parameters of its layers"
+                "permuted; create the WeightMatching from this model, and give the optimizer the parameters of its "
+                "layers"
             )
         return result
 
     def match_vector(self, x: Tensor, reference: Tensor, layout: Layout) -> Permutation:
-        """Do as `match` for flat parameters `(d,)`."""
+        """Like `match`, but for flat parameters `(d,)`."""
         return {} if x.is_meta else self.match(split_vector(x, layout), split_vector(reference, layout))
 
     def permute_vector(self, x: Tensor, permutation: Permutation, layout: Layout) -> Tensor:

@@ -1,4 +1,4 @@
-"""AdaBelief: Adam that divides by how far gradients lie from their mean.
+"""AdaBelief: Adam that divides by the deviation of the gradients from their mean.
 
     m = beta1 m + (1 - beta1) g
     s = beta2 s + (1 - beta2) (g - m)^2 + eps
@@ -22,7 +22,7 @@ class AdaBelief(AdamVariant):
     """Implements AdaBelief.
 
     Args:
-        eps: it is added under the root too, so it compares with the square of Adam's.
+        eps: also added under the square root, so it corresponds to the square of Adam's `eps`.
         weight_decouple: False adds the weight decay to the gradient instead.
         rectify: scale the first steps as RAdam does, which the authors' package does by default.
     """

@@ -15,12 +15,12 @@ from decentral.optim.options import POSITIVE, check_options
 
 
 class AdaGradNorm(DenseOptimizer):
-    """Implements AdaGradNorm; the norm is that of all groups together.
+    """Implements AdaGradNorm; the norm is taken over all parameter groups.
 
     Args:
-        lr: no step is longer than this.
+        lr: learning rate, which is also the maximum length of a step.
         initial_accumulator_value: b0^2.
-        weight_decay: is added to the gradient.
+        weight_decay: L2 penalty, which is added to the gradient.
     """
 
     def __init__(

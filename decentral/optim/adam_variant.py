@@ -34,7 +34,7 @@ class AdamVariant(DenseOptimizer):
 
     def _check(self, options: Group) -> None:
         for name in filter(options.get, _MISSING_OPTIONS):
-            raise OptionError(f"found {name}, which only the package pytorch-optimizer has; leave it out")
+            raise OptionError(f"found {name}, which only the package pytorch-optimizer has; omit it")
 
     def _update(self) -> None:
         for group in self.param_groups:

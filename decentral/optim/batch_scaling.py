@@ -1,7 +1,7 @@
-"""The learning rate follows the batch size: linearly for SGD, as its square root for Adam and its kin.
+"""Scale the learning rate with the batch size: linearly for SGD, and by the square root for Adam-like optimizers.
 
-Both rules hold only while batches are small enough for noise to limit the rate; for the second see Granziol, Zohren
-and Roberts 2022 (arXiv:2006.09092).
+Both rules apply only while batches are small enough that gradient noise limits the learning rate. For the square-root
+rule, see Granziol, Zohren and Roberts 2022 (arXiv:2006.09092).
 """
 
 from torch.optim import Optimizer
@@ -19,10 +19,11 @@ def find_scaling_rule(kind: type) -> str | None:
 
 
 def compute_lr_factor(rule: str | Optimizer, batch_size: float, reference: float) -> float:
-    """Return the factor on a learning rate that suits batches of `reference` samples.
+    """Return the factor for `batch_size` on a learning rate that was tuned for batches of `reference` samples.
 
     Args:
-        rule: `linear`, `sqrt`, or the optimizer whose rule to take; it may be one that `decentral.wrap` returned.
+        rule: `linear`, `sqrt`, or an optimizer, whose type selects the rule; it may be an optimizer that
+            `decentral.wrap` returned.
 
     Raises:
         ValueError: the rule is unknown, or a size is not positive.

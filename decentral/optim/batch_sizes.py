@@ -5,11 +5,11 @@ With g_k the gradients of n single samples, Q = sum_k ||g_k||^2 and S = ||sum_k 
     DiveBatch    delta n Q / S                              over an epoch
     norm test    ((Q - S / n) / (n - 1)) / (eta^2 S / n^2)  over one batch
 
-That is rounded up to a multiple of the first size, so that a batch is some consecutive ones of any loader. Sizes never
-fall.
+This size is rounded up to a multiple of the initial size, so that a batch can be built from consecutive batches of any
+loader. The size never decreases.
 
-Chen, Wang, Sundaram, "DiveBatch", arXiv 2509.16173; "AdAdaGrad", arXiv 2402.11215. Equations and defaults
-are those of public implementations, not read in the papers.
+Chen, Wang, Sundaram, "DiveBatch", arXiv 2509.16173; "AdAdaGrad", arXiv 2402.11215. Equations and defaults are those of
+public implementations, and were not checked against the papers.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,15 +25,15 @@ from decentral.optim.sample_gradients import sum_sample_gradients
 
 
 class BatchSizeController:
-    """Base class of the rules; by itself it asks for no other size than the first.
+    """Base class of the batch size rules. By itself, it keeps the initial batch size.
 
     Args:
-        batch_size: the first size, which is that of the loader's batches.
+        batch_size: the initial size, which must equal the loader's batch size.
         max_size: the largest size; rounded down to a multiple of `batch_size`.
 
     Attributes:
         size: samples in the next batch.
-        wanted: the size that the rule asks for, and that `step` takes.
+        wanted: the size that the rule requests, which `step` applies.
     """
 
     def __init__(self, batch_size: int, max_size: int) -> None:
@@ -48,7 +48,7 @@ class BatchSizeController:
         self._sums: tuple[Tensor, Tensor] | None = None  # of gradients (d,) and of their squared norms ()
 
     def merge(self, batches: Iterable[Sequence[Tensor]]) -> Iterator[tuple[Tensor, ...]]:
-        """Join consecutive batches, each a tuple or list of tensors, to ones of the size at that time."""
+        """Concatenate consecutive batches, each a tuple or list of tensors, into batches of the current size."""
         remaining = iter(batches)
         while parts := list(islice(remaining, self.size // self.first_size)):
             if not isinstance(parts[0], tuple | list):
@@ -58,7 +58,7 @@ class BatchSizeController:
             yield tuple(torch.cat(column) for column in zip(*parts, strict=True))
 
     def observe(self, model: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor) -> None:
-        """Update `wanted` from a batch; call it before the optimizer's step. The model and its `grad` stay as they are.
+        """Update `wanted` from a batch; call it before the optimizer's step. The model and its `grad` are unchanged.
 
         Args:
             loss: computes the mean loss from `model(inputs)` and `targets`.
@@ -82,11 +82,11 @@ class BatchSizeController:
             self._sums, self._count = None, 0
 
     def step(self, at_least: int = 0) -> None:
-        """Take the wanted size, or a larger one such as that of `decentral.agree_on_batch_size`."""
+        """Apply the `wanted` size, or a larger one, such as the result of `decentral.agree_on_batch_size`."""
         self.size = self.wanted = max(self.wanted, self._round_up(at_least))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the sizes, and the sums of a measurement that is under way."""
+        """Return the sizes, and the sums of a measurement in progress."""
         state: dict[str, Any] = {"size": self.size, "wanted": self.wanted, "batches": self._batches}
         if self._sums is not None:
             state |= {"sums.count": self._count, "sums.gradients": self._sums[0], "sums.squares": self._sums[1]}
@@ -112,11 +112,11 @@ class BatchSizeController:
 
 
 class DiveBatch(BatchSizeController):
-    """After each epoch, asks for a size in proportion to the diversity of its gradients.
+    """After each epoch, requests a batch size proportional to the gradient diversity of that epoch.
 
     Args:
         samples: number of samples in an epoch.
-        delta: share of an epoch that a batch gets if all gradients are orthogonal.
+        delta: batch size as a fraction of an epoch, if all gradients are orthogonal.
     """
 
     def __init__(self, batch_size: int, max_size: int, *, samples: int, delta: float = 0.02) -> None:
@@ -136,11 +136,11 @@ class DiveBatch(BatchSizeController):
 
 
 class NormTest(BatchSizeController):
-    """Asks for the size at which the noise of a batch's gradient is at most `eta` times its norm, as AdAdaGrad does.
+    """Requests the batch size at which a gradient's noise is at most `eta` times its norm, as AdAdaGrad does.
 
     Args:
-        eta: the smaller, the larger the batches.
-        every: only one of so many batches is tested.
+        eta: tolerated relative noise; a smaller value gives larger batches.
+        every: the test runs once every `every` batches.
     """
 
     def __init__(self, batch_size: int, max_size: int, *, eta: float = 0.5, every: int = 1) -> None:

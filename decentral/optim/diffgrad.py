@@ -2,10 +2,10 @@
 
     x -= lr sqrt(1 - beta2^t) / (1 - beta1^t) sigmoid(|g' - g|) m / (sqrt(v + 1e-15) + eps)
 
-m and v are Adam's moments, g' is the gradient before g, at first 0, and t counts the steps of the group.
+m and v are Adam's moments, g' is the previous gradient (initially 0), and t counts the steps of the group.
 
-Reference: Dubey et al. 2019 (arXiv:1909.11015); the equation is that of the authors' code, but for the 1e-15, which
-is that of the package pytorch-optimizer.
+Reference: Dubey et al. 2019 (arXiv:1909.11015); the equation is that of the authors' code, except for the 1e-15, which
+comes from the package pytorch-optimizer.
 """
 
 from math import sqrt

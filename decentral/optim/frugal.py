@@ -2,10 +2,10 @@
 
     x = (1 - lr weight_decay) x - lr (P^T adam(P g) + sign_scale sign(g - P^T P g))
 
-P has orthonormal rows. It is chosen anew after `every` steps, and Adam then starts anew too. Vectors get AdamW.
+P has orthonormal rows. It is chosen again every `every` steps, and Adam's state is then reset. Vectors get AdamW.
 
 Reference: Zmushko et al. 2024 (arXiv:2411.07837); the equation is that of the authors' code. Their default subspace is
-whole blocks of a transformer; here it is columns, which meets the density in a model of few layers too.
+whole blocks of a transformer; here it is columns, which attains the requested density even in a model with few layers.
 """
 
 from functools import cached_property
@@ -24,14 +24,16 @@ Subspace = Literal["columns", "rows", "coordinates", "blocks", "svd"]
 
 
 class FRUGAL(DenseOptimizer):
-    """Implements FRUGAL. The authors give embeddings and the output layer AdamW: put them in a group of density 1.
+    """Implements FRUGAL. To train embeddings and the output layer with AdamW, as the authors do, give them density 1.
 
     Args:
-        density: the part of each weight that gets AdamW, rounded up; with blocks, the part of a group's weights.
+        density: the fraction of each weight that gets AdamW, rounded up; with blocks, the fraction of a group's
+            weights.
         subspace: random columns, rows, coordinates or whole weights (blocks), or the gradient's first singular vectors.
         every: steps for which a subspace is kept.
         sign_scale: learning rate of signSGD, relative to lr.
-        seed: draws depend on it, the weight's place and its number of steps alone, so all nodes draw the same.
+        seed: random draws depend only on this seed, the weight's position and its step count, so all nodes draw the
+            same subspace.
     """
 
     def __init__(

@@ -1,9 +1,10 @@
-"""Lookahead: k steps of another optimizer, then a part of the way back. Multilayer Lookahead nests it.
+"""Lookahead: k steps of another optimizer, then an interpolation back toward the start. Multilayer Lookahead nests it.
 
     slow = x;  k steps of the layer below change x;  x = slow + alpha (x - slow)
 
-The slow weights are read from the model when the k steps begin, not kept from the end of the last k. Alone that is the
-same. But whatever has changed the model in between is kept whole: gossip, a server's model, or node 0's at the start.
+The slow weights are read from the model when the k steps begin, not kept from the end of the last k. On a single node,
+both are the same. But this way, any change to the model in between is fully kept, whether it comes from gossip, from a
+server, or from copying node 0's model at the start.
 
 References: Zhang et al. 2019 (arXiv:1907.08610), with the equations and defaults of the authors' code; Pushkin and
 Barba 2021 (arXiv:2110.14254), as Lookahead around Lookahead.
@@ -34,10 +35,11 @@ class MultilayerLookahead(WrappingOptimizer):
     """Implements Lookahead in layers. It shares the parameter groups of `optimizer`.
 
     Args:
-        optimizer: takes the steps.
+        optimizer: the inner optimizer, which takes the fast steps.
         k: for each layer, innermost first, how many steps of the layer below make one of its own.
-        alpha: for each layer, the part of the way that is kept.
-        inner_momentum: when the weights go back, keep the optimizer's momentum, reset it to 0, or pull it back too.
+        alpha: for each layer, the fraction of the progress that is kept.
+        inner_momentum: what happens to the inner optimizer's momentum at a slow step: it is kept, reset to 0, or
+            interpolated like the weights.
     """
 
     def __init__(
@@ -73,7 +75,7 @@ class MultilayerLookahead(WrappingOptimizer):
         self.optimizer.zero_grad(set_to_none)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Take one step of the inner optimizer, which gets the closure, and go back if a layer's steps are complete."""
+        """Take one inner step, with the closure if given, and then the slow step of each layer that is due."""
         # Steps without a gradient count too, so that all parameters go back together.
         parameters = [
             x for group in self.param_groups for x in group["params"] if x.requires_grad or x.grad is not None
@@ -112,7 +114,7 @@ class MultilayerLookahead(WrappingOptimizer):
         if self.inner_momentum != "keep" and momentum is None and x.grad is not None:
             raise OptionError(
                 f"found inner_momentum={self.inner_momentum!r}, but this {type(self.optimizer).__name__} has no "
-                "momentum_buffer or exp_avg; give it momentum, or leave inner_momentum out"
+                "momentum_buffer or exp_avg; give it momentum, or omit inner_momentum"
             )
         for layer in self._find_due_layers(x):
             x.detach().lerp_(self.state[x][f"slow_{layer}"], 1 - self.alpha[layer])
@@ -142,7 +144,7 @@ class MultilayerLookahead(WrappingOptimizer):
 
 
 class Lookahead(MultilayerLookahead):
-    """Implements Lookahead: after every `k` steps of `optimizer`, the part `alpha` of their way is kept.
+    """Implements Lookahead: after every `k` steps of `optimizer`, the fraction `alpha` of their progress is kept.
 
     It is one layer of `MultilayerLookahead`, which describes `inner_momentum`.
     """

@@ -23,10 +23,10 @@ class MFAC(DenseOptimizer):
     """Implements M-FAC, with one matrix F for all groups; parameters are float32 or float64.
 
     Args:
-        history: m; the state takes the memory of that many models. 0 gives SGD with the rate lr / damping.
-        damping: see the equations; all groups have the same, and the same history.
-        momentum: of the preconditioned direction.
-        weight_decay: is added to the gradient.
+        history: m; the state takes the memory of that many models. 0 gives SGD with the learning rate lr / damping.
+        damping: see the equations; all groups must have the same `damping` and `history`.
+        momentum: momentum of the preconditioned direction.
+        weight_decay: L2 penalty, which is added to the gradient.
     """
 
     def __init__(
@@ -46,7 +46,10 @@ class MFAC(DenseOptimizer):
         first = self.param_groups[0] if self.param_groups else options
         for name in ("history", "damping"):
             if options[name] != first[name]:
-                raise OptionError(f"found groups with {name}={first[name]} and {options[name]}; required: one for all")
+                raise OptionError(
+                    f"found groups with {name}={first[name]} and {options[name]}; required: the same value in all "
+                    "groups"
+                )
 
     def _update(self) -> None:
         gradients = {x: add_weight_decay(gradient, x, group) for group, x, gradient in self._iterate_gradients()}

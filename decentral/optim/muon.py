@@ -1,8 +1,9 @@
 """Muon for whole models: torch's Muon for the matrices and AdamW for all other parameters, with one learning rate.
 
 torch.optim.Muon accepts only matrices, not biases, norms and convolution kernels. Here its steps are scaled to the size
-of AdamW's (`match_rms_adamw`, 0.2 sqrt(max(rows, columns)) lr), so that one learning rate and schedule suits both.
-Embeddings and output layers are matrices too and get Muon, although Jordan recommends AdamW for them.
+of AdamW's (`match_rms_adamw`, 0.2 sqrt(max(rows, columns)) lr), so that one learning rate and one learning-rate
+schedule suit both. Embeddings and output layers are matrices too and get Muon, although Jordan recommends AdamW for
+them.
 
 References: Jordan et al. 2024, Muon (kellerjordan.github.io/posts/muon); Liu et al. 2025 (arXiv:2502.16982), section 2,
 for the scale; Therien et al. 2025 (arXiv:2505.23725), MuLoCo, for Muon as the inner optimizer of DiLoCo.
@@ -19,14 +20,14 @@ from decentral.patches.lazy_dynamo import take_step
 
 
 class Muon(DenseOptimizer):
-    """Steps matrices with Muon and other parameters with AdamW; a group that has both becomes two, matrices first.
+    """Updates matrices with Muon and other parameters with AdamW. A group with both is split in two, matrices first.
 
     Args:
         params: tensors or groups, with at least one matrix.
-        lr, weight_decay: of both; weight decay is decoupled.
+        lr, weight_decay: shared by Muon and AdamW; weight decay is decoupled.
         momentum: Muon's Nesterov momentum.
         ns_steps: Newton-Schulz iterations of Muon.
-        betas, eps: AdamW's.
+        betas, eps: options of AdamW.
 
     Raises:
         ValueError: no parameter is a matrix; use AdamW.
@@ -54,7 +55,7 @@ class Muon(DenseOptimizer):
         self._adamw = torch.optim.AdamW(stand_in, lr, betas, eps, weight_decay)
         super().__init__(params, {"lr": lr})
         if not any(group["params"][0].ndim == 2 for group in self.param_groups):
-            raise ValueError("found no parameter that is a matrix; Muon needs one: take torch.optim.AdamW")
+            raise ValueError("found no parameter that is a matrix; Muon needs one: use torch.optim.AdamW")
 
     def add_param_group(self, param_group: Group) -> None:
         """Add a group for the matrices, and one for the other parameters."""

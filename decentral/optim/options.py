@@ -18,8 +18,8 @@ POSITIVE = Range("a number above 0", lambda value: 0 < value < inf)
 FRACTION = Range("a number from 0 to 1", lambda value: 0 <= value <= 1)
 DECAY = Range("a number of at least 0 and below 1", lambda value: 0 <= value < 1)
 BETAS = Range("two numbers of at least 0 and below 1", lambda pair: len(pair) == 2 and all(map(DECAY.contains, pair)))
-COUNT = Range("a whole number of at least 0", lambda value: isinstance(value, Integral) and int(value) >= 0)
-PERIOD = Range("a whole number of at least 1", lambda value: COUNT.contains(value) and value >= 1)
+COUNT = Range("an integer of at least 0", lambda value: isinstance(value, Integral) and int(value) >= 0)
+PERIOD = Range("an integer of at least 1", lambda value: COUNT.contains(value) and value >= 1)
 
 
 def allow(*choices: str) -> Range:

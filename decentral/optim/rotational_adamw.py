@@ -1,4 +1,4 @@
-"""The rotational variant of AdamW; `rotational.py` has the step and its source.
+"""The rotational variant of AdamW; see `rotational.py` for the update and its reference.
 
 u is Adam's direction, and the angle is sqrt(2 lr weight_decay (1 - beta1) / (1 + beta1)).
 """
@@ -18,7 +18,7 @@ class RotationalAdamW(RotationalOptimizer):
     """Implements the rotational variant of AdamW.
 
     Args:
-        lr, weight_decay: their product sets the angle; parameters that do not turn use them as AdamW does.
+        lr, weight_decay: their product sets the angle; parameters that are not rotated use them as AdamW does.
         angle_beta: decay of the mean size of a neuron's updates; with 0, all steps have the same angle.
         center: keep the mean of each neuron's weights at 0.
     """

@@ -1,4 +1,4 @@
-"""The rotational variant of Lion; `rotational.py` has the step and its source.
+"""The rotational variant of Lion; see `rotational.py` for the update and its reference.
 
 u = sign(beta1 m + (1 - beta1) g), and then m = beta2 m + (1 - beta2) g.
 The angle is sqrt(pi lr weight_decay ((1 - beta1)^2 + beta1^2 (1 - beta2) / (1 + beta2))).
@@ -19,7 +19,7 @@ class RotationalLion(RotationalOptimizer):
     """Implements the rotational variant of Lion.
 
     Args:
-        lr, weight_decay: their product sets the angle; parameters that do not turn use them as Lion does.
+        lr, weight_decay: their product sets the angle; parameters that are not rotated use them as Lion does.
         angle_beta: decay of the mean size of a neuron's updates; with 0, all steps have the same angle.
         center: keep the mean of each neuron's weights at 0.
     """

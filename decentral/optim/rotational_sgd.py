@@ -1,4 +1,4 @@
-"""The rotational variant of SGD with momentum; `rotational.py` has the step and its source.
+"""The rotational variant of SGD with momentum; see `rotational.py` for the update and its reference.
 
 u = momentum u + g, and the angle is sqrt(2 lr weight_decay / (1 + momentum)).
 """
@@ -18,7 +18,7 @@ class RotationalSGD(RotationalOptimizer):
     """Implements the rotational variant of SGD with momentum.
 
     Args:
-        lr, weight_decay: their product sets the angle; parameters that do not turn use them as SGD does.
+        lr, weight_decay: their product sets the angle; parameters that are not rotated use them as SGD does.
         angle_beta: decay of the mean size of a neuron's updates; with 0, all steps have the same angle.
         center: keep the mean of each neuron's weights at 0.
     """

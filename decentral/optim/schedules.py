@@ -5,9 +5,9 @@ With G_t the norm of step t = 0, ..., T - 1 after a median filter of width 2 flo
     w_t   = 1 / G_t^2 of Euclidean norms, for SGD;   1 / G_t of l1 norms, for Adam
     eta_t = w_t (w_(t+1) + ... + w_(T-1)),           divided by the largest of them
 
-Constant norms give linear decay to 0, and large norms at the beginning a warm-up.
+Constant norms give linear decay to 0, and large norms at the beginning give a warm-up.
 
-Reference: Defazio et al. 2023 (arXiv:2310.07831); the equations follow notes on the authors' program.
+Reference: Defazio et al. 2023 (arXiv:2310.07831); the equations follow notes on the authors' code.
 """
 
 import math
@@ -90,7 +90,7 @@ def check_refinement(norm: str, smoothing: float) -> None:
     if norm not in POWERS:
         raise ConfigError(f"found norm {norm!r}; required: l2, for SGD, or l1, for Adam")
     if not 0 <= smoothing <= 1:
-        raise ConfigError(f"found smoothing {smoothing}; required: a share of the steps from 0 to 1, such as 0.1")
+        raise ConfigError(f"found smoothing {smoothing}; required: a fraction of the steps from 0 to 1, such as 0.1")
 
 
 def measure_gradient_norm(parameters: Iterable[Tensor], norm: Norm = "l2") -> float:
@@ -111,12 +111,12 @@ def measure_gradient_norm(parameters: Iterable[Tensor], norm: Norm = "l2") -> fl
 
 
 def refine_schedule(norms: Sequence[float], norm: Norm = "l2", smoothing: float = SMOOTHING) -> Schedule:
-    """Compute a schedule from a pilot run. Its largest factor is 1, and its last 0.
+    """Compute a learning-rate schedule from a pilot run. Its largest factor is 1, and its last factor is 0.
 
     Args:
         norms: norm of the gradient in each step.
         norm: which norms these are: l2 for SGD, l1 for Adam.
-        smoothing: width of the median filter, as a share of the steps.
+        smoothing: width of the median filter, as a fraction of the steps.
 
     Raises:
         ConfigError: there are fewer than two norms, one is not finite, or one is 0 after smoothing.
@@ -137,12 +137,17 @@ def refine_schedule(norms: Sequence[float], norm: Norm = "l2", smoothing: float 
     half = int(smoothing * len(values) / 2)
     smooth = median_filter(np.pad(values, half, mode="reflect"), 2 * half + 1)[half : half + len(values)]
     if not smooth.all():
-        raise ConfigError(f"found gradients of 0 about step {smooth.argmin()}, which give no rate; use linear decay")
+        raise ConfigError(
+            f"found gradients of 0 around step {smooth.argmin()}, from which no learning rate follows; use linear decay"
+        )
     weights = (smooth.min() / smooth) ** POWERS[norm]
     # Summed from the end: the total less a running sum would cancel, and could be negative.
     rates = weights * np.append(np.cumsum(weights[:0:-1])[::-1], 0.0)
     if 2 * rates.argmax() > len(rates):
-        text = f"the refined rate peaks only in step {rates.argmax()} of {len(rates)}, as the pilot's gradients shrink"
+        text = (
+            f"the refined learning rate peaks only in step {rates.argmax()} of {len(rates)}, as the pilot's gradients "
+            "shrink"
+        )
         warnings.warn(f"{text}; compare it with linear decay", Notice, stacklevel=2)
     return Schedule(tuple((rates / rates.max()).tolist()))
 
@@ -152,7 +157,7 @@ class RefinedLR(LambdaLR):
 
     Args:
         schedule: a schedule, or its file. As with `LambdaLR`, `state_dict` holds the position and not the factors.
-        steps: steps to which the schedule is stretched; by default one for each factor.
+        steps: steps to which the schedule is stretched; by default one step per factor.
     """
 
     def __init__(
@@ -169,8 +174,8 @@ class LinearDecayLR(LambdaLR):
     """Multiplies the learning rate of step t = 0, 1, 2, ... by (1 - t / steps) min(1, (t + 1) / warmup).
 
     Args:
-        steps: steps after which the rate is 0.
-        warmup: steps over which it rises.
+        steps: number of steps after which the learning rate is 0.
+        warmup: number of steps over which the learning rate rises.
     """
 
     def __init__(self, optimizer: Optimizer, steps: int, warmup: int = 0) -> None:

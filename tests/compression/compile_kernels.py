@@ -115,7 +115,7 @@ def fail_to_compile() -> None:
             fused.run()
             wait_for_compiler()
     assert x.tolist() == [9.0] * 8
-    assert ["(OSError: Stale file handle), so slower code" in str(notice.message) for notice in notices] == [True]
+    assert ["(OSError: Stale file handle), so a slower fallback" in str(notice.message) for notice in notices] == [True]
 
 
 def run_compressors() -> None:

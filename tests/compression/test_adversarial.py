@@ -136,19 +136,19 @@ FORGED = {
     "a NaN value": ("top-k", first_number(NAN), "not finite"),
     "an infinite number": ("none", first_number(float("inf")), "not finite"),
     "an infinite sum": ("sketch", first_number(float("inf")), "not finite"),
-    "bits behind the signs": ("sign", bytes_at(37, 0xF0), "bits behind the last sign"),  # 300 = 37 bytes and 4 bits
-    "bits behind natural's signs": ("natural", bytes_at(-1, 0xF0), "bits behind the last sign"),
+    "bits behind the signs": ("sign", bytes_at(37, 0xF0), "bits after the last sign"),  # 300 = 37 bytes and 4 bits
+    "bits behind natural's signs": ("natural", bytes_at(-1, 0xF0), "bits after the last sign"),
     "an infinite exponent": ("natural", bytes_at(3, 0xFF), "the exponent 255"),
     "a level that is none": ("int8", bytes_at(5, 0x80), "the level -128"),
     "a level that is none, of 4 bits": ("qsgd 4", bytes_at(5, 0x08), "the level -8"),
     "a level that is none, of 2 bits": ("qsgd 2", bytes_at(5, 0b00100000), "the level -2"),
     "an infinite bfloat16": ("bf16", bytes_at(0, 0x80, 0x7F), "not finite"),
     "an infinite float16": ("fp16", bytes_at(0, 0x00, 0x7C), "not finite"),
-    "an index twice": ("block-top-k 3 of 700 then qsgd", same_index, "other indices than 3 ascending ones"),
-    "an index beyond the vector": ("block-top-k 3 of 700 then qsgd", bytes_at(-2, 44, 1), "other indices"),  # 300
-    "no index": ("top-1", bytes_at(-1, 0), "other indices than 1 ascending ones below 300"),
-    "two indices": ("top-1", bytes_at(-1, 3), "other indices than 1 ascending ones below 300"),
-    "an index too large": ("top-1", bytes_at(-2, 44, 2), "other indices than 1 ascending ones below 300"),
+    "an index twice": ("block-top-k 3 of 700 then qsgd", same_index, "indices that are not 3 ascending ones"),
+    "an index past the end": ("block-top-k 3 of 700 then qsgd", bytes_at(-2, 44, 1), "indices that are not"),  # 300
+    "no index": ("top-1", bytes_at(-1, 0), "indices that are not 1 ascending ones below 300"),
+    "two indices": ("top-1", bytes_at(-1, 3), "indices that are not 1 ascending ones below 300"),
+    "an index too large": ("top-1", bytes_at(-2, 44, 2), "indices that are not 1 ascending ones below 300"),
     "a value's NaN scale": ("top-k then int8", of_values, "the scale nan"),
     "another seed": ("random-k", bytes_at(-1, 0x55), "another round or seed"),
     "another sketch": ("sketch", bytes_at(-3, 0x55), "another round or seed"),

@@ -246,7 +246,7 @@ def test_tiny_and_huge_numbers_keep_the_promise(name: str, power: int, dtype: to
 def test_what_is_not_finite_is_refused_with_node_round_and_count(name: str, where: int, wrong: float) -> None:
     compressor, x, h = made(name, SIZE), drawn(SIZE), torch.zeros(SIZE)
     x[where] = x[2000] = wrong
-    told = f"node 3 diverged in round 17: 2 of the {SIZE} numbers"
+    told = f"node 3 diverged in round 17: 2 of the {SIZE} elements"
     for encode in (
         lambda: compressor.encode(x, compressor.allocate_message(), KEY),
         lambda: compressor.encode_difference(x, h, compressor.allocate_message(), KEY),

@@ -62,7 +62,7 @@ def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float, d
     compressor = build_compressor(name, Space.of(largest))
     key = RandomKey(0, 4, 2)
     compressor.encode(largest, compressor.allocate_message(), key)
-    with pytest.raises(DivergedError, match=r"node 2 diverged in round 4: 1 of the 1 numbers .* too large to be sent"):
+    with pytest.raises(DivergedError, match=r"node 2 diverged in round 4: 1 of the 1 elements .* too large to be sent"):
         compressor.encode(torch.tensor([-beyond], dtype=dtype), compressor.allocate_message(), key)
 
 

@@ -155,7 +155,7 @@ def test_of_tensors_that_of_which_least_is_sent_decides() -> None:
         ({"name": "qsgd", "per": "tensor", "block": 64}, "found both per: tensor and block 64; give one of them"),
         (
             TOP | {"values": {"name": "qsgd", "per": "tensor"}},
-            "values with per: tensor of a top-k that selects from all tensors together; leave out per, or use",
+            "values with per: tensor of a top-k that selects from all tensors together; omit per, or use",
         ),
     ],
 )

@@ -175,7 +175,7 @@ def test_numbers_that_cannot_be_sent_are_counted(name: str) -> None:
     x[3], x[4500], x[5000] = float("nan"), float("-inf"), float("inf")
     with kernels():
         c.encode(x.to(PLACE), c.allocate_message(PLACE), KEY)
-    with pytest.raises(DivergedError, match="node 3 diverged in round 17: 3 of the 5001 numbers"):
+    with pytest.raises(DivergedError, match="node 3 diverged in round 17: 3 of the 5001 elements"):
         check_counts()
 
 
@@ -206,7 +206,7 @@ def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float) -
     with kernels():
         c.encode(below, c.allocate_message(PLACE), KEY)
         c.encode(first.to(PLACE), c.allocate_message(PLACE), KEY)
-    with pytest.raises(DivergedError, match="1 of the 2 numbers"):
+    with pytest.raises(DivergedError, match="1 of the 2 elements"):
         check_counts()
 
 

@@ -101,7 +101,7 @@ def check_fault(path, content, message):
         (None, "no such file; expected all of data_batch_1, data_batch_2"),
         (b"", "pickle exhausted before seeing STOP"),
         (pickle.dumps(Malicious()), "names builtins print, which is neither plain data nor an array, and was not run"),
-        (pickle.dumps({"data": np.array([Malicious()])}), "which are no numbers"),
+        (pickle.dumps({"data": np.array([Malicious()])}), "which is not a numeric type"),
         (pickle.dumps([1]), "holds a list; expected a mapping"),
         (pickle.dumps({"data": np.zeros((2, 9), np.uint8), "labels": [1, 2]}), "found no images of 3,072 bytes"),
         (pickle.dumps({"data": np.zeros((1, 3072), np.uint8)}), "found no list of labels"),

@@ -97,7 +97,7 @@ def test_categories_do_not_make_a_table_an_image(tmp_path):
 def test_pixels_are_reported_in_one_line(tmp_path):
     pixels = pandas.DataFrame(RNG.integers(256, size=(20, 100))).add_prefix("p").assign(label=[0, 1] * 10)
     said = load_table(tmp_path, pixels)[1].splitlines()
-    assert said[1].startswith("table.csv: 100 columns (p0, p1, p2, ..., p99): taken for pixels")
+    assert said[1].startswith("table.csv: 100 columns (p0, p1, p2, ..., p99): treated as pixels")
     assert len(said) == 3
 
 

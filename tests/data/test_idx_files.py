@@ -52,7 +52,7 @@ def test_a_damaged_gzip_file_is_refused(tmp_path, damage):
     path.write_bytes(damage(gzip.compress(idx_bytes(images_of(3)))))
     text = fault(read_idx, path, 3)
     assert text.startswith(f"{path}: ")
-    assert "fetch it again" in text
+    assert "download it again" in text
 
 
 def test_a_gzip_bomb_is_not_unpacked_beyond_what_its_header_declares(tmp_path, monkeypatch):

@@ -46,7 +46,7 @@ def test_folders_for_training_and_testing(tmp_path, train, test):
     data = load(tmp_path, "./flowers")
     assert (data.sample_shape, len(data.train_inputs), len(data.test_inputs)) == ((1, 4, 6), 6, 4)
     save(tmp_path / "flowers" / test / "lily" / "0.png", "L")
-    assert "test pictures have a class 'lily', which those for training lack" in fault(load, tmp_path, "./flowers")
+    assert "test images have a class 'lily', which the training images lack" in fault(load, tmp_path, "./flowers")
 
 
 def test_pictures_of_several_sizes_need_one(tmp_path):
@@ -59,16 +59,16 @@ def test_pictures_of_several_sizes_need_one(tmp_path):
 def test_what_is_no_picture_is_named(tmp_path):
     write_classes(tmp_path / "flowers")
     (tmp_path / "flowers" / "rose" / "notes.md").touch()
-    with pytest.warns(Notice, match=r"not used: files that are no pictures: 1, such as rose/notes\.md"):
+    with pytest.warns(Notice, match=r"not used: files that are not images: 1, such as rose/notes\.md"):
         load(tmp_path, "./flowers")
     (tmp_path / "flowers" / "tulip" / "2.png").write_bytes(b"\x89PNG\r\n\x1a\n broken")
-    with pytest.warns(Notice, match="not used: files that are no pictures"):
-        assert "tulip/2.png: no readable picture" in fault(load, tmp_path, "./flowers")
+    with pytest.warns(Notice, match="not used: files that are not images"):
+        assert "tulip/2.png: not a readable image" in fault(load, tmp_path, "./flowers")
 
 
 def test_other_folders_say_what_they_hold(tmp_path):
     save(tmp_path / "flat" / "a.png")
-    assert "found a.png; expected a folder of pictures for each class" in fault(load, tmp_path, "./flat")
+    assert "found a.png; expected a folder of images for each class" in fault(load, tmp_path, "./flat")
     assert "no such file or folder" in fault(load, tmp_path, "./none")
     (tmp_path / "set").mkdir()
     (tmp_path / "set" / "train-images-idx3-ubyte").touch()

@@ -56,7 +56,9 @@ def test_another_unit_is_reported_with_column_and_nodes(tmp_path, mean, deviatio
 def test_each_site_warns_though_it_reads_its_own_file_only(tmp_path):
     values = np.random.default_rng(0).normal(3200, 600, (3, 50))
     write_columns(tmp_path, values / [[1], [1], [1000]])
-    with pytest.warns(UnitWarning, match=r"'x0' has mean 3\.\d+ and deviation 0\.\d+ at node 2, but 3,\d+ ") as caught:
+    with pytest.warns(
+        UnitWarning, match=r"'x0' has mean 3\.\d+ and standard deviation 0\.\d+ at node 2, but 3,\d+ "
+    ) as caught:
         meet(open_sites(tmp_path))
     assert sum(warning.category is UnitWarning for warning in caught) == 3
 

@@ -132,7 +132,7 @@ def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
     assert "column 'height' has 'tall' in line 2, not a number" in refuse(tmp_path, table, label="kind")
     table["height"] = [f"person {number}" for number in range(ROWS)]
     text = refuse(tmp_path, table, label="kind")
-    assert "60 different texts in 60 rows, such as 'person 0', too many for inputs; set `exclude: [height]`" in text
+    assert "60 different strings in 60 rows, such as 'person 0', too many for inputs; set `exclude: [height]`" in text
 
 
 @for_each_row(
@@ -258,7 +258,7 @@ def test_a_false_shape_allocates_nothing(tmp_path):
 def test_files_of_other_kinds_are_named(tmp_path):
     (tmp_path / "table.xlsx").touch()
     for name in ("table.xlsx", "./table.xlsx"):
-        assert "found a file of another kind; read are a table" in fault(load, tmp_path, name)
+        assert "found an unsupported kind of file; supported are a table" in fault(load, tmp_path, name)
     assert "no such file" in fault(load, tmp_path, "none.csv")
     (tmp_path / "titanic").mkdir()
     (tmp_path / "titanic" / "train.csv").write_text("a,label\n1,2\n")

@@ -54,7 +54,7 @@ def test_a_table_is_read_whatever_saved_it(tmp_path, content, encoding):
 
 
 def test_text_of_western_europe_is_read_in_its_old_encoding(tmp_path):
-    with pytest.warns(Notice, match="read as text of Western Europe"):
+    with pytest.warns(Notice, match="read as Western European text"):
         assert read(tmp_path, "größe,art\n1,süß\n2,süß\n", "cp1252") == {"größe": [1, 2], "art": ["süß", "süß"]}
 
 
@@ -62,7 +62,7 @@ def test_other_encodings_are_given(tmp_path):
     path = tmp_path / "table.csv"
     path.write_bytes("рост;класс\n1;да\n2;нет\n".encode("cp1251"))
     assert list(read_text_table(path, "cp1251").columns) == ["рост", "класс"]
-    assert "is no text in utf-8" in fault(read_text_table, path, "utf-8")
+    assert "is not valid text in utf-8" in fault(read_text_table, path, "utf-8")
     assert "found the encoding 'cp0'" in fault(read_text_table, path, "cp0")
 
 
@@ -110,7 +110,7 @@ def test_a_header_is_told_from_a_sample(tmp_path, content, names):
         ('a,b\n"u,v",0\n"w\nz",0\n"say ""hi""",0\n', ["u,v", "w\nz", 'say "hi"']),
     ],
 )
-@ignore(".*save it without separators of thousands")
+@ignore(".*save it without thousands separators")
 def test_numbers_and_text_of_a_column(tmp_path, content, expected):
     np.testing.assert_equal(read(tmp_path, content)["a"], expected)
 
@@ -156,8 +156,8 @@ def test_a_first_sample_with_empty_fields_is_no_title(tmp_path):
         ("a,b\n1,2\n3\n4,5\n", r"line 3 ('3') has 1 of 2 fields"),
         ("sep=,\na,b\n1,2\n3,4,5\n4,5\n", r"line 4 ('3 4 5') has 3 fields instead of 2"),
         ('a,b\n1,u\n2,v\n3,"u\n4,v\n', "is never closed"),
-        (b"\x89PNG\r\n\x1a\n" + bytes(range(256)), "is no text"),
-        (gzip.compress(PLAIN.encode(), mtime=0)[:-9], "it is damaged: fetch it again"),
+        (b"\x89PNG\r\n\x1a\n" + bytes(range(256)), "is not valid text"),
+        (gzip.compress(PLAIN.encode(), mtime=0)[:-9], "it is damaged: download it again"),
     ],
 )
 def test_what_is_no_table_is_refused(tmp_path, content, message):

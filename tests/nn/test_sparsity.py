@@ -237,7 +237,7 @@ def test_a_divergence_is_not_hidden(rule: Sparsity) -> None:
 def test_mistakes_in_the_loop_are_named() -> None:
     loop = Loop(CoreSubnetwork())
     dense = loop.train(1)
-    with pytest.raises(RuntimeError, match="leave that one first"), loop.sparse.training():
+    with pytest.raises(RuntimeError, match="exit that context first"), loop.sparse.training():
         loop.optimizer.step()
     assert torch.equal(loop.train(0), dense)
     with pytest.raises(RuntimeError, match="closure"):
@@ -247,7 +247,7 @@ def test_mistakes_in_the_loop_are_named() -> None:
     with pytest.raises(ValueError, match="differs in mask"):
         loop.sparse.load_state_dict(Loop(RULES[0]).sparse.state_dict())
     for rule in (DynamicPruning, CoreSubnetwork, RankPruning):
-        with pytest.raises(ValueError, match="=90; required: a share"):
+        with pytest.raises(ValueError, match="=90; required: a fraction"):
             rule(90)
 
 

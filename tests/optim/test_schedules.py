@@ -14,7 +14,7 @@ from decentral.optim.schedules import LinearDecayLR, Norm, RefinedLR, Schedule, 
 from tests.support.combinations import for_each
 
 
-@pytest.mark.filterwarnings("ignore:the refined rate peaks")
+@pytest.mark.filterwarnings("ignore:the refined learning rate peaks")
 @for_each(norm=["l1", "l2"], smoothing=[0, 0.1, 0.35, 1], T=[2, 7, 40])
 def test_refinement_follows_its_equations(norm: Norm, smoothing: float, T: int) -> None:
     G, half = np.random.default_rng(0).uniform(1, 2, T).tolist(), int(smoothing * T / 2)

@@ -1,4 +1,4 @@
-"""Asynchronous gradient push: SGP whose nodes add what has arrived and never wait; no mass is lost on the way.
+"""Asynchronous gradient push: SGP in which nodes add the messages that have arrived, and never wait.
 
 With A a mixing matrix whose columns sum to 1, eta the learning rate, g_i(.) node i's minibatch gradient, u a sum, w its
 weight, 1 at the start, and z = u / w the model, node i repeats:
@@ -7,33 +7,36 @@ weight, 1 at the start, and z = u / w the model, node i repeats:
     push (y, w) to the neighbors, which add it to earlier pushes that they have not read yet
     u <- a_ii y + sum_j a_ij Y_j;     w <- a_ii w + sum_j a_ij W_j;     z = u / w
 
-(Y_j, W_j) is the sum of all that j has pushed since node i last polled, or 0. The sum of w over all nodes and messages
-under way stays n, that of u changes only by steps, however late messages are. `- eta g` is the optimizer's step at z.
+(Y_j, W_j) is the sum of all that j has pushed since node i last polled, or 0. However late the messages are, no
+push-sum mass is lost: the sum of w over all nodes and messages in flight stays n, and the sum of u changes only by
+gradient steps. `- eta g` is the optimizer's step at z.
 
 A node's step enters the sum with its weight w. A fast node gives away weight faster than it receives any, so each of
-its steps counts less, exactly as much as it makes more of them. Without that (`weigh` false: y = w z + z' - z, as in
-SGP), a node with little weight would move its model by eta g / w at once. If all nodes are equally fast and messages
-take no time, this is SGP to the bit: with `weigh` if rows sum to 1, and without on any graph.
+its steps counts less, by exactly the factor by which it takes more steps. Without this weighting (`weigh` false: y = w
+z + z' - z, as in SGP), a node with little weight would move its model by eta g / w at once. If all nodes are equally
+fast and messages take no time, this is SGP bit for bit: with `weigh` if rows sum to 1, and without `weigh` on any
+graph.
 
-Nearly all weight soon waits at a node that stands still, with the models of that time, and would replace all others
-once the node goes on. So weight is kept, but not its old model. If node i or j has made s > `max_slowdown` times as
-many steps as the other since j's last push:
+A stalled node soon holds nearly all the weight, together with stale models, which would replace all other models when
+the node resumes. So the weight is kept, but the stale model is discounted. If node i or j has taken s > `max_slowdown`
+times as many steps as the other since j's last push:
 
-    node i has      Y_j <- W_j (z + (Y_j / W_j - z) / s)
-    node j has      z <- Y_j / W_j; and again at j's next push, which is a recent one, before node i pushes any more
+    i is ahead      Y_j <- W_j (z + (Y_j / W_j - z) / s)
+    j is ahead      z <- Y_j / W_j; and again at j's next push, which is a recent one, before node i pushes any more
 
-Meanwhile weights would reach 0. A weight below MIN_WEIGHT is raised to it, so that the others go on mixing; without
-`max_slowdown`, the node sends nothing until something arrives. Below 1 / `max_slowdown`, steps are always weighed.
+During a stall, the other nodes' weights would reach 0. A weight below MIN_WEIGHT is raised to MIN_WEIGHT, so that these
+nodes continue to mix. Without `max_slowdown`, such a node sends nothing until a message arrives. Steps are always
+weighted if w is below 1 / `max_slowdown`.
 
-With 16 bits, pushes that are added up on the way would lose the small ones. So a push replaces earlier ones, and has
-the rounded z' and the sum of all w so far. W_j is the growth of that sum, and Y_j is W_j times the newest z': the
-sum of w is kept, that of u only nearly.
+With 16 bits, summing pushes in transit would lose the small ones. So a push replaces earlier ones, and contains the
+rounded z' and the sum of all w pushed so far. W_j is the increase of that sum, and Y_j is W_j times the newest z'. The
+sum of w is preserved exactly, and the sum of u approximately.
 
-A node that fails takes its u and w with it, and those under way to it; its neighbors then keep what they would have
-sent it. A node that comes back adds a neighbor's z with weight 1.
+If a node fails, its u and w are lost, and so are the pushes in flight to it. Its neighbors then keep what they would
+have sent it. A node that rejoins starts from a neighbor's z with weight 1.
 
 References: Assran and Rabbat 2020 (arXiv:1803.08950), Algorithm 2, for push-sum with delays and sums; Assran, Loizou,
-Ballas and Rabbat 2019 (arXiv:1811.10792) for SGP. Weighing steps by w is this project's own.
+Ballas and Rabbat 2019 (arXiv:1811.10792) for SGP. Weighting steps by w is this project's addition.
 """
 
 from collections.abc import Mapping
@@ -78,15 +81,18 @@ class AsyncGradientPush(AsynchronousMethod):
     beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
 
     weigh: bool = True
-    """Whether a step counts by the node's weight, so that fast nodes, which have less, pull no harder; if not, by 1."""
+    """Whether each step is scaled by the node's push-sum weight. Fast nodes hold less weight, so they do not dominate.
+    If false, every step has weight 1."""
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: push and poll in every tau-th of a node's own steps only."""
+    """tau: push and poll once every tau steps of the node."""
     compression: SixteenBits = "none"
-    """16 bits for each number of a model; weights keep all their bits."""
+    """Send models in 16 bits per element. Push-sum weights keep their full precision."""
 
     def __post_init__(self) -> None:
         if self.compression != "none" and not self.weigh:
-            raise ConfigError("found weigh: false with compression, whose pushes are weighed models; leave one out")
+            raise ConfigError(
+                "found weigh: false with compression, whose pushes are always weighted models; omit one of them"
+            )
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "an asynchronous method whose nodes push to all neighbors")

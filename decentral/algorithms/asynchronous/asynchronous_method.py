@@ -62,10 +62,11 @@ class StalenessLimits:
     staleness_counts: ClassVar[str | None] = "a node's own steps since it arrived"
 
     max_delay: Annotated[int | None, Field(ge=0)] = None
-    """Maximum staleness, in a node's own steps, above which the node waits for something newer; null for no bound."""
+    """Maximum staleness, in steps of the node. Beyond it, the node waits for a newer message. null means no bound."""
     max_slowdown: Annotated[int | None, Field(ge=1)] = 12
-    """A node that is more than this many times slower than the others, or pauses for as many of their steps, is left
-    behind, and what it sends late is discounted. null, or any max_delay: the paper's recursion."""
+    """Threshold for stragglers. If a node is more than this many times slower than the others, or pauses for this many
+    of their steps, they continue without it and discount its late messages. null, or any `max_delay`, gives the paper's
+    recursion."""
 
     @property
     def slowdown_limit(self) -> float:

@@ -1,4 +1,4 @@
-"""D-SGD with delays in rounds, to study under control what happens in an asynchronous run.
+"""Synchronous D-SGD with artificial delays, for controlled studies of the staleness in an asynchronous run.
 
 With W the mixing matrix, eta the learning rate, g_i^k(.) node i's gradient on the minibatch of round k, tau a delay:
 
@@ -6,17 +6,18 @@ With W the mixing matrix, eta the learning rate, g_i^k(.) node i's gradient on t
     of gradients    x_i^(k+1) = sum_j w_ij x_j^k - eta g_i^k(x_i^(k-tau))
 
 tau is fixed, or drawn for each link (models) or node (gradients) and round from a histogram of staleness, for example
-one recorded by an asynchronous run. A round k < tau uses the initial model. `- eta g` stands for the step of the local
-optimizer. With tau = 0 both are D-SGD in the order adapt-while-communicate, to the bit.
+one recorded by an asynchronous run. A round k < tau uses the initial model. `- eta g` represents the step of the local
+optimizer. With tau = 0 both are D-SGD in the order adapt-while-communicate, bit for bit.
 
-On a quadratic with largest curvature L, late gradients converge below, and diverge above, exactly
+On a quadratic with largest curvature L, the method with delayed gradients converges below, and diverges above, exactly
 
     eta L = 2 sin(pi / (2 (2 tau + 1)))
 
-which is where z^(tau+1) - z^tau + eta L has a root on the unit circle. Late models slow down gossip and do not keep the
-mean, but do not diverge by themselves.
+which is where z^(tau+1) - z^tau + eta L has a root on the unit circle. Delayed models slow down gossip and do not
+preserve the mean, but do not cause divergence by themselves.
 
-In a run that survives failures, a node's model of the rounds that it has missed is the one with which it goes on.
+With fault tolerance (`survive`), the model with which a node resumes also serves as its model for the rounds that it
+missed.
 
 References: Agarwal and Duchi 2011 (arXiv:1104.5525) and Stich and Karimireddy 2020 (arXiv:1909.05350) for delayed
 gradients; Assran et al. 2019 for delayed gossip.
@@ -47,25 +48,27 @@ class DelayedState(State):
 
 @dataclass(frozen=True, kw_only=True)
 class DelayedDSGD(Algorithm):
-    """D-SGD in rounds, with neighbors' models or gradient points that are some rounds old."""
+    """Synchronous D-SGD in which the neighbors' models, or the gradients, are several rounds stale."""
 
     allows_robust_aggregation: ClassVar[bool] = True
     limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "keeps models of earlier rounds, which would be outdated"}
     survives: ClassVar[bool] = True
 
     delay: Annotated[int | None, Field(ge=0, le=1024)] = None
-    """tau: delay in rounds; 1 unless it or a histogram is given."""
+    """tau: delay in rounds. The default is 1, unless `histogram` is given."""
     of: Literal["models", "gradients"] = "models"
-    """What is delayed: the neighbors' models, or the points of a node's own gradients."""
+    """What is delayed: the neighbors' models, or the models at which a node computes its gradients."""
     histogram: Annotated[list[Annotated[int, Field(ge=0)]], Field(max_length=1025)] = field(default_factory=list)
-    """Counts of delays of 0, 1, ... rounds, such as a run's `staleness`, from which each link or node draws in every
-    round."""
+    """Counts of the delays 0, 1, ... in rounds, such as a run's `staleness`. In every round, each link or node draws
+    its delay from this histogram."""
 
     def __post_init__(self) -> None:
         if self.histogram and self.delay is not None:
-            raise ConfigError("found a fixed delay and a histogram of delays; leave one of them out")
+            raise ConfigError("found a fixed delay and a histogram of delays; omit one of them")
         if self.histogram and not sum(self.histogram):
-            raise ConfigError("found a histogram that counts no delay; required: how often each delay occurs, 0 first")
+            raise ConfigError(
+                "found a histogram without any counts; required: the count of each delay, starting with delay 0"
+            )
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -7,25 +7,25 @@ i has received from its neighbor j, node i repeats without waiting:
     in every tau-th step            x_i+ = w_ii x_i + sum_j w_ij x_j' - eta g
     in the others                   x_i+ = x_i - eta g
 
-`- eta g` stands for the step of the local optimizer. The weight of a neighbor that has sent nothing yet is added to
+`- eta g` represents the step of the local optimizer. The weight of a neighbor that has sent nothing yet is added to
 that of x_i. If all nodes are equally fast and messages take no time, x_j' is x_j of the same step, and this is D-SGD in
-the order adapt-while-communicate, to the bit.
+the order adapt-while-communicate, bit for bit.
 
-With `memory`, x_j' is used until a newer one arrives; without, only once: slow neighbors pull less, and no copies are
-kept. The model of a neighbor that has failed is used no longer. With 16 bits, x_j' is its rounding plus what rounding
-leaves of x_i.
+With `memory`, x_j' is reused until a newer one arrives. Without it, x_j' is used once, so slow neighbors have less
+influence and no copies are kept. The model of a failed neighbor is dropped. With 16 bits, x_j' is the rounded model of
+j plus the rounding error of x_i.
 
-A model that is used for ever holds its neighbors where it is. So with S = `max_slowdown`, x_j' expires after S steps of
-node i, or S times the steps that both made between j's last two pushes, which slow links and tau make more than 1. If
-one of them made s > S times as many of those steps as the other:
+A stale model that is reused forever would anchor the nodes that use it. So with S = `max_slowdown`, x_j' expires after
+S steps of node i, or after S times the number of steps that both nodes took between j's last two pushes. Slow links and
+tau make that number greater than 1. If one node took s > S times as many steps as the other in that time:
 
-    node i did      x_j' <- x_i + (x_j' - x_i) / s, which is used once
-    node j did      x_i <- x_j', and node i drops the models of neighbors that are not as far ahead
+    i is ahead      x_j' <- x_i + (x_j' - x_i) / s, which is used once
+    j is ahead      x_i <- x_j', and node i drops the models of neighbors that are not as far ahead
 
-A node that steps twice as often also averages twice as often, so each of its steps lasts half as long: with `memory`
-and a symmetric W, all losses count equally in the long run, if none is more than S times slower. With
-`weights: ccs`, W is built so that node i's loss counts as p_i, its influence. If p_i are the nodes' shares of all
-steps, the mean of all models is kept in expectation too (`topology.influence_weights`).
+A node that steps twice as often also averages twice as often, so each of its steps persists half as long. With `memory`
+and a symmetric W, all losses count equally in the long run, if no node is more than S times slower. With
+`weights: ccs`, W is built so that node i's loss counts as p_i, its influence. If p_i is node i's fraction of all steps,
+the mean of all models is also preserved in expectation (`topology.influence_weights`).
 
 Reference: Bornstein, Rabbani, Wang, Bedi and Huang 2023 (ICLR, arXiv:2210.14026), Algorithms 1 and 2.
 """
@@ -50,9 +50,9 @@ class Swift(NewestValueOptions, Gossip, AsynchronousMethod):
     beyond_paper: ClassVar[tuple[str, ...]] = ("compression",)
 
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: average in every tau-th of a node's own steps only."""
+    """tau: average once every tau steps of the node."""
     compression: CompressorSpec = "none"
-    """bf16 or fp16: 16 bits for each number of a message; rounding errors stay at their node."""
+    """Send messages in 16 bits per element (bf16 or fp16). The rounding error stays with the sender."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -22,7 +22,7 @@ class AveragingMethod(Algorithm):
     averages_gradients: ClassVar[bool] = False  # as torch's DDP does, during the backward pass
 
     compression: SixteenBits = "none"
-    """16 bits for each number of the all-reduce."""
+    """Run the all-reduce in 16 bits per element."""
 
     async def average(self, x: Tensor, peer: Peer) -> Tensor:
         """Return the mean of `x: (d,)` over all nodes."""

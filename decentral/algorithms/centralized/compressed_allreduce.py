@@ -44,9 +44,10 @@ class CompressedAllReduce(Algorithm):
     compression: CompressorSpec = "top-k"
     """Compressor of the vectors that nodes send."""
     through: Collective = "auto"
-    """gather: every node sends its message to all others. all-reduce: the backend sums up messages, and each node sends
-    2 (n-1)/n of one; for linear compressors only: random-k and sketch with a shared seed, and none. auto: all-reduce if
-    all messages are linear, otherwise gather."""
+    """Collective that carries the messages. `gather`: every node sends its message to all others. `all-reduce`: the
+    backend sums the messages, and each node sends 2 (n-1)/n times the size of one message. This requires a linear
+    compressor: `none`, or `random-k` or `sketch` with a shared seed. `auto`: all-reduce if all messages are linear,
+    otherwise gather."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,16 +107,16 @@ class CompressedMean:
         """Return omega; raise ConfigError if C is biased."""
         if self.compressor.variance is None:
             raise ConfigError(
-                f"found {self._description}, which is biased; {method} has no error feedback for it, so what it leaves "
-                "out would be lost; use int8, qsgd, natural, or random-k or sketch with unbiased: true, or a method "
-                "with error feedback (ef14, ef21)",
+                f"found {self._description}, which is biased; {method} has no error feedback for it, so its "
+                "compression error would be lost; use int8, qsgd, natural, or random-k or sketch with unbiased: "
+                "true, or a method with error feedback (ef14, ef21)",
                 self._config_path,
             )
         return self.compressor.variance
 
     @property
     def _description(self) -> str:
-        return f"{self.section.name} of {self.compressor.space.size} numbers"
+        return f"{self.section.name} of {self.compressor.space.size} elements"
 
     @property
     def _config_path(self) -> tuple[str | int, ...] | None:

@@ -1,14 +1,15 @@
 """DIANA: nodes send quantized differences between their gradients and shifts that they learn from past messages.
 
-With Q an unbiased compressor, eta the learning rate, alpha the shifts' rate and g_i node i's gradient at the common x:
+With Q an unbiased compressor, eta the learning rate, alpha the shifts' learning rate and g_i node i's gradient at the
+common x:
 
     d_i  = Q(g_i - h_i)                          h = 0 before the first round
     x+   = x - eta (h + (1/n) sum_i d_i)
     h_i+ = h_i + alpha d_i;    h+ = h + alpha (1/n) sum_i d_i
 
 h_i approaches node i's gradient at the optimum. There the quantized differences vanish, and with them the noise that
-unequal data cause in D-QSGD. alpha is at most 1 / (1 + omega). `- eta` stands for the step of the local optimizer, the
-same at all nodes; the shifts are in units of gradients, so eta may change.
+non-IID data causes in D-QSGD. alpha is at most 1 / (1 + omega). `- eta` represents the step of the local optimizer,
+which is the same at all nodes. The shifts are in units of gradients, so eta may change.
 
 Reference: Mishchenko, Gorbunov, Takac and Richtarik 2019 (arXiv:1901.09269), Algorithm 1, without its momentum.
 """
@@ -42,9 +43,9 @@ class DIANA(CompressedAllReduce):
     """DIANA (Mishchenko et al. 2019): quantized differences between gradients and learned shifts."""
 
     compression: CompressorSpec = TERNARY
-    """Unbiased compressor of the difference; 2 bits in blocks, as in the paper."""
+    """Unbiased compressor of the difference. The default is 2 bits in blocks, as in the paper."""
     shift_rate: Annotated[float | None, Field(gt=0, le=1)] = None
-    """alpha: share of each message that a shift takes on; unless given 1 / (1 + omega), the most that theory allows."""
+    """alpha: learning rate of the shifts. The default is 1 / (1 + omega), the largest value that the theory allows."""
 
     def init(self, x: Tensor, peer: Peer) -> DIANAState:
         shift = buffer(x)

@@ -6,9 +6,9 @@ With z the model at the last outer step, x_i node i's model after H local steps,
     every H-th      Delta = z - (1/n) sum_j x_j
                     m+ = beta m + Delta;   z+ = z - gamma (Delta + beta m+);   x_i = z+        m = 0 at first
 
-`- eta g` stands for the step of the local optimizer, AdamW in the paper, whose buffers each node keeps across outer
-steps. gamma = 1 with beta = 0 is local SGD (`fedavg`). The mean is an all-reduce over all nodes: a centralized
-baseline. All nodes have the same z and m, up to the rounding of that sum.
+`- eta g` represents the step of the local optimizer, which is AdamW in the paper. Each node keeps the optimizer's state
+across outer steps. gamma = 1 with beta = 0 is local SGD (`fedavg`). The mean is an all-reduce over all nodes, so this
+is a centralized baseline. All nodes have the same z and m, up to the rounding of that sum.
 
 Reference: Douillard et al. 2023 (arXiv:2311.08105), Algorithm 1, whose gamma and beta are the defaults.
 """
@@ -35,7 +35,7 @@ class DiLoCoState(State):
 
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(AveragingMethod):
-    """Centralized baseline: DiLoCo (Douillard et al. 2023): many local steps, then Nesterov along their mean."""
+    """Centralized baseline: DiLoCo (Douillard et al. 2023), many local steps and then an outer Nesterov step."""
 
     follows_resets: ClassVar[bool] = True
     takes_common_steps: ClassVar[bool] = False
@@ -43,7 +43,7 @@ class DiLoCo(AveragingMethod):
     every: Annotated[int, Field(ge=1)] = 50
     """H: rounds between outer steps; each outer step is an all-reduce of the models."""
     outer_lr: Annotated[float, Field(gt=0)] = 0.7
-    """gamma: size of the outer steps; 1 with outer_momentum 0 is plain averaging."""
+    """gamma: learning rate of the outer step. 1 with `outer_momentum: 0` is plain averaging."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: Nesterov momentum of the outer steps."""
 

@@ -1,7 +1,7 @@
 """EC-SGD-DIANA: EF14 on gradients minus learned shifts, so that the compression error vanishes at the optimum.
 
-With C a contractive and Q an unbiased compressor, eta the learning rate, alpha the shifts' rate, n nodes that all hold
-the same x and ghat_i node i's minibatch gradient there:
+With C a contractive and Q an unbiased compressor, eta the learning rate, alpha the shifts' learning rate, n nodes that
+all hold the same x and ghat_i node i's minibatch gradient there:
 
     g_i  = ghat_i - h_i + h                      h = e = 0 before the first round
     v_i  = C(e_i + eta g_i);    e_i+ = e_i + eta g_i - v_i
@@ -9,8 +9,8 @@ the same x and ghat_i node i's minibatch gradient there:
     d_i  = Q(ghat_i - h_i)
     h_i+ = h_i + alpha d_i;    h+ = h + alpha (1/n) sum_i d_i
 
-The mean of all g_i is that of all ghat_i, since h is the mean of all h_i. Both messages are sent together. As in EF14,
-`- eta g` is the local optimizer's step, and e is in units of parameters; shifts are in units of gradients.
+The mean of all g_i equals the mean of all ghat_i, since h is the mean of all h_i. Both messages are sent together. As
+in EF14, `- eta g` is the local optimizer's step, and e is in units of parameters; shifts are in units of gradients.
 
 Reference: Gorbunov, Kovalev, Makarenko and Richtarik 2020 (arXiv:2010.12292), EC-SGD-DIANA; the bias correction of
 Stich 2020 (arXiv:2009.02388) is of this kind.
@@ -49,7 +49,7 @@ class ECSGDDIANA(CompressedAllReduce):
     shift_compression: CompressorSpec = SAMPLED
     """Unbiased compressor of the difference between gradient and shift."""
     shift_rate: Annotated[float | None, Field(gt=0, le=1)] = None
-    """alpha: learning rate of the shifts; unless given 1 / (1 + omega), the most that theory allows."""
+    """alpha: learning rate of the shifts. The default is 1 / (1 + omega), the largest value that the theory allows."""
 
     def _build_all_reduces(self, like: Tensor, peer: Peer) -> tuple[CompressedMean, CompressedMean]:
         return (

@@ -1,4 +1,4 @@
-"""EControl: EF21's estimates and EF14's error in one message, with a weight that keeps the error from oscillating.
+"""EControl: EF21's estimate and EF14's error in one message, weighted so that the error does not oscillate.
 
 With C a contractive compressor, eta the learning rate, kappa the control, n nodes that all hold the same x and g_i node
 i's minibatch gradient there, weight decay included:
@@ -9,8 +9,9 @@ i's minibatch gradient there, weight decay included:
     x+   = x - eta h+
 
 So x - (1/n) sum_i e_i follows uncompressed SGD, as in EF14, and h_i tracks the gradient, as in EF21 (kappa = 0). The
-paper's e is this one divided by eta: in units of parameters, e stays valid when eta changes. But e / eta would grow
-without bound as eta nears 0, and stay in h for a later, larger eta. So c_i takes the largest eta so far.
+paper's e is this e divided by eta. Here e is in units of parameters, so it stays valid when eta changes. But e / eta
+would grow without bound as eta approaches 0, and would remain in h when eta rises again. So c_i uses the largest eta so
+far.
 
 Reference: Gao, Islamov and Stich 2024 (arXiv:2311.05645), whose eta is kappa and whose gamma is eta.
 """
@@ -43,10 +44,10 @@ class EControl(CompressedAllReduce):
     replaces_optimizer: ClassVar[bool] = True
 
     control: Annotated[float | None, Field(ge=0, le=1)] = None
-    """kappa: weight of the error in a message; the compressor's delta unless given; 0 is EF21."""
+    """kappa: weight of the error in a message. The default is the compressor's delta. 0 gives EF21."""
     by_peak_rate: bool = True
-    """Whether the error is divided by the largest learning rate so far. false: by that of the round, which can diverge
-    if the rate comes back from near 0."""
+    """Whether the error is divided by the largest learning rate so far. If false, it is divided by the current learning
+    rate, which can diverge if the learning rate rises again from near 0."""
 
     def init(self, x: Tensor, peer: Peer) -> EControlState:
         return EControlState(

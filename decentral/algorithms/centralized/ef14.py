@@ -1,4 +1,4 @@
-"""EF14, distributed SGD with error feedback (D-EF-SGD): what a message leaves out is kept, and sent later.
+"""EF14, distributed SGD with error feedback (D-EF-SGD): the compression error is kept, and sent later.
 
 With C a contractive compressor, eta the learning rate and g_i node i's minibatch gradient at the common x:
 
@@ -7,16 +7,17 @@ With C a contractive compressor, eta the learning rate and g_i node i's minibatc
     e_i+ = p_i - m_i
     x+   = x - (1/n) sum_i m_i
 
-So x - (1/n) sum_i e_i follows uncompressed SGD with the same gradients. `- eta g` stands for the step of the local
+So x - (1/n) sum_i e_i follows uncompressed SGD with the same gradients. `- eta g` represents the step of the local
 optimizer: each node takes it from x, with its own momentum (Zheng et al. 2019), and compresses the change. e is in
 units of parameters, so a delayed change is applied with the learning rate of its own round.
 
-With unequal data and a C that is not linear, EF14 does not reach the optimum: the g_i are not zero there, and each
-node's C leaves out different numbers. EF21 compresses what is zero there; and a linear C (random-k or sketch with a
-shared seed) leaves out the same numbers at all nodes, whose sum is zero (`compressed_allreduce`).
+With non-IID data and a C that is not linear, EF14 does not reach the optimum: the g_i are not zero there, and each
+node's C drops different elements. EF21 instead compresses a difference that is zero at the optimum. A linear C
+(random-k or sketch with a shared seed) drops the same elements at all nodes, and their sum is zero
+(`compressed_allreduce`).
 
 References: Seide, Fu, Droppo, Li and Yu 2014 (Interspeech); Karimireddy, Rebjock, Stich and Jaggi 2019
-(arXiv:1901.09847), Algorithm 2; Stich 2020 (arXiv:2009.02388) for unequal data; Zheng, Huang and Kwok 2019
+(arXiv:1901.09847), Algorithm 2; Stich 2020 (arXiv:2009.02388) for non-IID data; Zheng, Huang and Kwok 2019
 (arXiv:1905.10936) for momentum.
 """
 
@@ -39,7 +40,7 @@ class EF14State(State):
 
 @dataclass(frozen=True, kw_only=True)
 class EF14(CompressedAllReduce):
-    """EF14, or D-EF-SGD: compressed steps with error feedback. What is left out of a message is sent later."""
+    """EF14, or D-EF-SGD: compressed steps with error feedback, which adds the compression error to the next message."""
 
     def init(self, x: Tensor, peer: Peer) -> EF14State:
         residual = buffer(x)

@@ -1,4 +1,4 @@
-"""EF21: each node keeps an estimate of its own gradient, and sends the compressed difference to the true one.
+"""EF21: each node keeps an estimate of its own gradient, and sends the compressed difference to the true gradient.
 
 With C a contractive compressor, eta the learning rate and grad_i node i's gradient at the common x:
 
@@ -7,10 +7,10 @@ With C a contractive compressor, eta the learning rate and grad_i node i's gradi
     g+   = g + (1/n) sum_i c_i
     x+   = x - eta g+
 
-This is the paper's loop, which begins with the last line. The differences vanish as x converges, and with them the
-compression error: EF21 reaches the optimum at a fixed learning rate with unequal data, where EF14 does not. With
-stochastic gradients they do not vanish: use ef21-sgdm, or large batches. `- eta g+` stands for the step of the local
-optimizer, the same at all nodes. Both estimates are in units of gradients, so eta may change.
+This is the paper's loop, which begins there with the last equation. The differences vanish as x converges, and with
+them the compression error: EF21 reaches the optimum at a fixed learning rate with non-IID data, where EF14 does not.
+With stochastic gradients the differences do not vanish: use ef21-sgdm, or large batches. `- eta g+` represents the step
+of the local optimizer, which is the same at all nodes. Both estimates are in units of gradients, so eta may change.
 
 Reference: Richtarik, Sokolov and Fatkhullin 2021 (arXiv:2106.05203), Algorithm 2.
 """
@@ -36,7 +36,7 @@ class EF21State(State):
 
 @dataclass(frozen=True, kw_only=True)
 class EF21(CompressedAllReduce):
-    """EF21 (Richtarik et al. 2021): compressed differences to an estimate of the own gradient, for large batches."""
+    """EF21 (Richtarik et al. 2021): compressed differences to an estimate of each local gradient, for large batches."""
 
     def init(self, x: Tensor, peer: Peer) -> EF21State:
         return EF21State(

@@ -8,9 +8,10 @@ With C a contractive compressor, eta the learning rate, beta the momentum and gr
     g_i+ = g_i + c_i;    g+ = g + (1/n) sum_i c_i
     x+   = x - eta g+
 
-With small batches, EF21 would follow gradient noise that never vanishes, and what C leaves out would never be sent. The
-average has less noise. The paper's eta is 1 - beta, its gamma our eta. beta = 0 is EF21. `- eta g+` stands for the step
-of the local optimizer, whose momentum, if any, is of the mean. Buffers have units of gradients: eta may change.
+With small batches, EF21 would follow gradient noise that never vanishes, and the elements that C drops would never be
+sent. The average has less noise. The paper's eta is 1 - beta, its gamma our eta. beta = 0 is EF21. `- eta g+`
+represents the step of the local optimizer, whose momentum, if any, applies to the mean. The buffers are in units of
+gradients, so eta may change.
 
 Reference: Fatkhullin, Tyurin and Richtarik 2023 (arXiv:2305.15155), Algorithm 1, and its double momentum.
 """
@@ -40,7 +41,7 @@ class EF21SGDM(CompressedAllReduce):
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: decay of the average per round; the paper's eta is 1 - beta."""
     double: bool = False
-    """Whether the average is averaged again (EF21-SGD2M)."""
+    """Whether to use double momentum (EF21-SGD2M), a running average of the running average."""
 
     def init(self, x: Tensor, peer: Peer) -> EF21SGDMState:
         return EF21SGDMState(

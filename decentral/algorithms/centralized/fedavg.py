@@ -5,12 +5,12 @@ With eta the learning rate, g_i(.) node i's minibatch gradient, n_j the training
     every round      x_i+ = x_i - eta g_i(x_i)
     every tau-th     x_i+ = sum_j (n_j / N) x_j
 
-`- eta g` stands for the step of the local optimizer, whose buffers each node keeps to itself. The mean is an all-reduce
-over all nodes: a centralized baseline. `dsgd` with `every` is the same over a graph. With `participation`, an
+`- eta g` represents the step of the local optimizer, whose state is not averaged. The mean is an all-reduce over all
+nodes, so this is a centralized baseline. `dsgd` with `every` is its counterpart on a graph. With `participation`, an
 experiment runs `federated.served_fedavg` in its place.
 
 References: McMahan, Moore, Ramage, Hampson and Arcas 2017 (arXiv:1602.05629), Algorithm 1, without sampling of nodes
-and with equally many local steps at all; Stich 2019 (arXiv:1805.09767), Algorithm 1.
+and with the same number of local steps at all nodes; Stich 2019 (arXiv:1805.09767), Algorithm 1.
 """
 
 from dataclasses import dataclass
@@ -35,7 +35,7 @@ CompressedFedAvgState = FedAvgState  # the name in checkpoints of earlier releas
 
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(AveragingMethod):
-    """Centralized baseline: local SGD, or FedAvg: local steps, and regularly the mean of the present nodes' models."""
+    """Centralized baseline: local SGD, or FedAvg: local steps, with periodic averaging over the participating nodes."""
 
     needs_equal_models: ClassVar[bool] = False  # it averages the models
     has_server_if_absent: ClassVar[bool] = True
@@ -43,7 +43,8 @@ class FedAvg(AveragingMethod):
     weighs_samples: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
-    """tau: rounds between averages; each is an all-reduce of the models, or with participation a mean at node 0."""
+    """tau: rounds between averages. Each average is an all-reduce of the models; with `participation`, node 0 computes
+    it."""
 
     @property
     def needs_common_init(self) -> bool:

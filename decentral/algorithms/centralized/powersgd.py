@@ -1,4 +1,4 @@
-"""PowerSGD: all-reduce SGD in which each matrix of the gradient travels as two thin factors, with error feedback.
+"""PowerSGD: all-reduce SGD in which each matrix of the gradient is sent as two thin factors, with error feedback.
 
 With g_i a matrix of node i's gradient, the mean over its last `every` minibatches:
 
@@ -7,9 +7,10 @@ With g_i a matrix of node i's gradient, the mean over its last `every` minibatch
     Q+  = (1/n) sum_i M_i^T P
     e_i+ = M_i - P P^T M_i;   x+ = x - eta P Q+^T
 
-Both means are all-reduces, and the first also carries the tensors that are no matrices, or too small for factors.
-`- eta` stands for the step of the local optimizer. `ddp` with `compression: low-rank` is torch's own program of this,
-which needs real processes. In virtual time both all-reduces travel during the backward pass, as they do there.
+Both means are all-reduces. The first also carries the tensors that are not matrices, or are too small to factorize.
+`- eta` represents the step of the local optimizer. `ddp` with `compression: low-rank` is torch's own implementation of
+PowerSGD, and needs real processes. In virtual time, both all-reduces overlap with the backward pass, as they do in
+torch.
 
 Reference: Vogels, Karimireddy and Jaggi 2019 (arXiv:1905.13727), Algorithms 1 and 2.
 """
@@ -50,7 +51,7 @@ class PowerSGD(AveragingMethod):
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
     """r: rank of the factors of each matrix."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Minibatches for each step, whose gradients a node adds up before it communicates."""
+    """Number of minibatches per step. A node accumulates their gradients before it communicates."""
 
     @property
     def needs_whole_model(self) -> bool:

@@ -1,12 +1,19 @@
-"""All-reduce SGD over the edges of any connected graph, in a few bits for each element.
+"""Tree all-reduce: DDP with a quantized all-reduce of the gradients, over the edges of any connected graph.
+
+Use it on equal links if the communication ratio is 1 or more, or if traffic must stay on the edges of a given graph. It
+is an all-reduce, not gossip: all nodes apply the same mean gradient, and the optimizer is unchanged. In a DDP script,
+`decentral.tree_hook` runs the same all-reduce. It does not support `survive`.
+
+With n nodes, g a node's gradient, eta the learning rate and Q an unbiased quantizer:
 
     x+ = x - eta Q(g_root + sum over children of Q(g_child + ...)) / n
 
-The gradient is cut into parts, and each part is summed toward the root of its own spanning tree. Q is an unbiased
-quantizer, applied at each hop. The root's message travels back down unchanged, so all nodes get the same bits, and
-`- eta` stands for the step of any optimizer. `compression/trees/` has the arithmetic, and `topology/trees/` the trees.
+The gradient is split into parts, and each part is summed toward the root of its own spanning tree. Q is applied at each
+hop. The root's message is sent back down unchanged, so the result is bitwise identical on all nodes. `- eta` represents
+the step of any optimizer.
 
-On real ranks the hook of `runtime/trees/` runs the same stages within torch's DDP. `step` is for the simulator.
+On real processes, the method runs as a communication hook of torch's DDP (`runtime/trees/`). The simulator runs the
+same stages. The arithmetic is in `compression/trees/`, and the choice of spanning trees in `topology/trees/`.
 
 References: Vargaftik et al. 2022 (arXiv:2108.08842) for Q; Zhao et al. 2024 (arXiv:2402.06787) for packed trees.
 """
@@ -43,18 +50,20 @@ class TreeAllReduceState(PlainState):
 
 @dataclass(frozen=True, kw_only=True)
 class TreeAllReduce(PlainStep):
-    """Centralized baseline: DDP whose gradients are summed along spanning trees of the graph, in a few bits."""
+    """Centralized baseline: DDP whose gradients are quantized, and summed along spanning trees of the graph."""
 
     uses_torch_ddp: ClassVar[bool] = True
     sums_along_trees: ClassVar[bool] = True
     limits: ClassVar[Limits] = DDP.limits
 
     bits: Bits = 4
-    """Bits for each element of a message. Below 4 there is error feedback; 16 and 32 are bfloat16 and float32."""
+    """Bits per gradient element. Below 4 bits, error feedback is used. 16 sends bfloat16, and 32 sends float32."""
     every: Annotated[int, Field(ge=1)] = 1
-    """Minibatches for each step, whose gradients a rank adds up before it communicates (torch's no_sync)."""
+    """Number of minibatches per step. A rank accumulates their gradients before it communicates, as with DDP's
+    `no_sync`."""
     bucket_mb: Annotated[float, Field(gt=0)] = 25.0
-    """Size of the buckets of gradients that real ranks send while the backward pass goes on; it changes no result."""
+    """Size of DDP's gradient buckets, in MB. Real processes send each bucket while the backward pass continues. The
+    size does not affect the result."""
     routes: Internal[Routes | None] = None
     max_grad_norm: Internal[float | None] = None
 

@@ -6,17 +6,17 @@ compressor and gamma the consensus step, stacked by nodes:
     X^(k+1) = X^k + gamma (W - I) H^k - eta V^k;    V^(k+1) = V^k + gamma (W - I) G^k + G'_(k+1) - G'_k
     H^(k+1) = H^k + C(X^(k+1) - H^k);               G^(k+1) = G^k + C(V^(k+1) - G^k)
 
-`- eta V` stands for the step of the local optimizer, so V is in units of gradients and a change of eta leaves it valid.
+`- eta V` represents the step of the local optimizer, so V is in units of gradients and a change of eta leaves it valid.
 The mean of V is the mean gradient in every round.
 
-The start is V^0 = G'_0, H^0 = X^0, which all nodes have, and G^0 = C(V^0), as in all later rounds. The authors' code
-has H^0 = G^0 = 0, so its first rounds differ. From this start, without compression and with gamma = 1, BEER is gradient
-tracking in the order adapt-while-communicate. As there, the message of round k is known before its gradient, which
-hides the exchange: the changes of H and G by X^k and V^(k-1).
+The initial values are V^0 = G'_0, H^0 = X^0, which all nodes have, and G^0 = C(V^0), as in all later rounds. The
+authors' code has H^0 = G^0 = 0, so its first rounds differ. With our initial values, no compression and gamma = 1, BEER
+is gradient tracking in the order adapt-while-communicate. The message of round k holds the changes of H and G due to
+X^k and V^(k-1). It is known before the gradient of round k, so the exchange overlaps with the gradient computation.
 
-In a run that survives failures, each edge has its own H and G. If it is lost, they are dropped, and each end takes back
-what the edge has added to V, so the mean of V stays the mean gradient of those who are left. If it comes back, they
-start from X^0 and 0 again. This takes five vectors for each neighbor.
+With fault tolerance (`survive`), each edge has its own H and G. If an edge is lost, its H and G are dropped, and each
+end subtracts what the edge has added to V. So the mean of V stays the mean gradient of the remaining nodes. If the edge
+is restored, H and G start from X^0 and 0 again. This takes the memory of five vectors per neighbor.
 
 Reference: Zhao, Li, Li, Richtarik and Chi 2022 (arXiv:2201.13320), Algorithm 1.
 """
@@ -60,9 +60,10 @@ class BEER(CompressedMethod):
     streams: ClassVar[tuple[int, ...]] = (0, 1)
 
     compression: CompressorSpec
-    """Compressor of each of the two differences sent in a round; any contractive one."""
+    """Compressor of each of the two differences sent in a round. It must be contractive."""
     consensus_step: ConsensusStep = "auto"
-    """gamma: how far mixing moves to neighbors' copies; smaller if less is sent. auto: by a search, as in choco."""
+    """gamma: step size toward the neighbors' public copies. Stronger compression needs a smaller value. `auto` searches
+    for it, as in `choco`."""
 
     def init(self, x: Tensor, peer: Peer) -> BEERState:
         return BEERState(**self._build_state_fields(x, peer))

@@ -7,13 +7,14 @@ the consensus step, and h_i, s_i the public copy and the sum of copies (`public_
     adapt-while-communicate   q_i = C(x_i - h_i);        x_i+ = x_i - eta g_i(x_i) + gamma (s_i+ - h_i+)
 
 both with h_i+ = h_i + q_i and s_i+ = s_i + sum_j w_ij q_j. Without compression and with gamma = 1 they are D-SGD in the
-order of the same name. `- eta g` stands for the step of the local optimizer.
+order of the same name. `- eta g` represents the step of the local optimizer.
 
-In the second, the message is known before the gradient, which hides the exchange. It is the recursion of the 2020
-paper, whose round ends at the gradient: messages and numbers are the same. The paper starts with h = 0, this code with
-h = x^0, which needs no message, since all nodes start from the same model.
+In the second order, the message is known before the gradient, so the exchange overlaps with the gradient computation.
+It is the recursion of the 2020 paper, whose round ends at the gradient: the messages and the values are the same. The
+paper starts with h = 0, this code with h = x^0, which needs no message, since all nodes start from the same model.
 
-gamma must be small if C leaves out much: on a ring of 9, top-1 % converges with .04 and diverges with .16.
+gamma must be small if the compression is strong: on a ring of 9 nodes, top-1 % converges with .04 and diverges with
+.16.
 
 References: Koloskova, Stich and Jaggi 2019 (arXiv:1902.00340), Algorithm 2, for adapt-then-combine; Koloskova, Lin,
 Stich and Jaggi 2020 (arXiv:1907.09356), Algorithm 1, for adapt-while-communicate.
@@ -39,16 +40,17 @@ class Choco(Gossip):
     beyond_paper: ClassVar[tuple[str, ...]] = ("overlap",)
 
     compression: CompressorSpec
-    """Compressor of the difference between a model and its public copy; any contractive one."""
+    """Compressor of the difference between a model and its public copy. It must be contractive."""
     consensus_step: ConsensusStep = "auto"
-    """gamma: how far a model moves to its neighbors' copies; the less is sent, the smaller it must be. auto: by an
-    offline search of a second or two on the run's own graph and compressor."""
+    """gamma: step size toward the neighbors' public copies. Stronger compression needs a smaller value. `auto` runs an
+    offline search of a second or two on the run's graph and compressor."""
     order: OrderAfterGradient = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation."""
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: mix in every tau-th round only, and take local steps in between."""
+    """tau: mix once every tau rounds, and take local steps in between."""
     overlap: OverlapSteps = 0
-    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""
+    """Number of local steps that overlap with an exchange, at most `every`. 1 equals `adapt-while-communicate`."""
     start: Literal["model", "zero"] = "model"
     """Initial public copies: the model from which all nodes start, or zeros, as in the 2020 paper."""
 

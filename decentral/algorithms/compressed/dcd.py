@@ -1,19 +1,19 @@
-"""DCD-PSGD: nodes compress each round's change of their models, and the models themselves take only what was sent.
+"""DCD-PSGD: nodes compress each round's change of their models, and apply only the compressed change.
 
 With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradient and C a compressor:
 
     h_i  = sum_j w_ij x_j - eta g_i(x_i)
     x_i+ = x_i + C(h_i - x_i)
 
-So each neighbor's copy of x_i is x_i itself, and no error is kept to be sent later. There is no gamma to reduce: if an
-unbiased C's error is more than W corrects, models diverge, as they do with 2 bits or with a random quarter of the
-numbers. With a biased C, the mean of all models does not follow the mean gradient. It is here as a baseline. `- eta g`
-stands for the step of the local optimizer. All nodes must start from the same model.
+So each neighbor's copy of x_i is x_i itself, and no error is kept to be sent later. There is no gamma to reduce: if the
+error of an unbiased C exceeds what W corrects, models diverge, as they do with 2 bits or with a random quarter of the
+elements. With a biased C, the mean of all models does not follow the mean gradient. The method is included as a
+baseline. `- eta g` represents the step of the local optimizer. All nodes must start from the same model.
 
-In a run that survives failures, each edge has its own copies c_ij of x_i and c_ji of x_j. Node i sends C(h_i - c_ij),
+With fault tolerance (`survive`), each edge has its own copies c_ij of x_i and c_ji of x_j. Node i sends C(h_i - c_ij),
 and mixing adds sum_j w_ij (c_ji - c_ij), which is the same while c_ij = x_i. The copies of a lost edge are dropped. If
-it comes back, they start from x^0 and approach the models as in `choco`, provided that C's error is smaller than the
-vector. This takes two vectors for each neighbor.
+the edge is restored, they start from x^0 and approach the models as in `choco`, provided that C's error is smaller than
+the vector. This takes the memory of two vectors per neighbor.
 
 Reference: Tang, Gan, Zhang, Zhang and Liu 2018 (arXiv:1803.06443), Algorithm 1.
 """
@@ -44,7 +44,7 @@ class DCD(CompressedMethod):
     published_as: ClassVar[str] = "DCD-PSGD"
 
     compression: CompressorSpec
-    """Compressor of a round's change of the model; the model itself takes the compressed change."""
+    """Compressor of the model's change in a round. The node itself also applies the compressed change."""
 
     def init(self, x: Tensor, peer: Peer) -> DCDState:
         compressor = build_compiled_compressor(self.compression, x, peer)

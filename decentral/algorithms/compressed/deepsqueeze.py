@@ -1,4 +1,4 @@
-"""DeepSqueeze: compressed models are sent, and what the compression leaves out is kept and sent later.
+"""DeepSqueeze: compressed models are sent, and the compression error is kept and sent later.
 
 With W the mixing matrix, eta the learning rate, g_i(.) node i's gradient, C a compressor, gamma the consensus step:
 
@@ -6,7 +6,7 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's gradient, C a c
     e_i+ = v_i - c_i                                                  e = 0 before the first round
     x_i+ = h_i + gamma sum_j (w_ij - [i = j]) c_j
 
-`- eta g` stands for the step of the local optimizer. e is in units of parameters. Nodes keep nothing about neighbors,
+`- eta g` represents the step of the local optimizer. e is in units of parameters. Nodes keep no state about neighbors,
 so W may change. But whole models are compressed, not changes: the error does not vanish, and gamma must be small.
 
 Reference: Tang et al. 2019 (arXiv:1907.07346), Algorithm 1.
@@ -64,6 +64,6 @@ class DeepSqueeze(Gossip):
     mixer_class: ClassVar[type[Mixer]] = Squeezed
 
     compression: CompressorSpec
-    """Compressor of the model plus what earlier messages left out; any contractive one."""
+    """Compressor of the model plus the error of earlier messages. It must be contractive."""
     consensus_step: Annotated[float, Field(gt=0, le=1)]
-    """gamma: how far a model moves to its neighbors' messages; the less is sent, the smaller it must be."""
+    """gamma: step size toward the neighbors' messages. Stronger compression needs a smaller value."""

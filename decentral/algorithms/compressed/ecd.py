@@ -6,14 +6,14 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradi
     z_i   = (1 - t/2) x_i + t/2 x_i+
     xt_i+ = (1 - 2/t) xt_i + 2/t C(z_i)
 
-If nothing is lost, xt = x. The weights 2/t average an unbiased C's errors; but each error is a share of z, which is as
-large as the model, however little it changes. So errors do not tend to 0: they are small with 8 bits and as large as
-the model with 2, and those of a biased C are not averaged at all. ECD-PSGD is here as a baseline. `- eta g` stands for
-the step of the local optimizer. All nodes must start from the same model, xt = x.
+Without compression, xt = x. The weights 2/t average the errors of an unbiased C. But each error is proportional to z,
+which is as large as the model, however little the model changes. So errors do not tend to 0: they are small with 8 bits
+and as large as the model with 2, and those of a biased C are not averaged at all. ECD-PSGD is included as a baseline.
+`- eta g` represents the step of the local optimizer. All nodes must start from the same model, xt = x.
 
-In a run that survives failures, a node keeps each xt_j apart, one vector for each neighbor, and each edge counts its
-own t. The estimate of a lost edge is dropped. An edge that comes back starts at t = 2, where xt+ = C(x+) whatever xt
-was, and so does a returning node's estimate of itself; in that round the node's own model stands in for xt.
+With fault tolerance (`survive`), a node stores each xt_j separately, one vector per neighbor, and each edge counts its
+own t. The estimate of a lost edge is dropped. A restored edge starts at t = 2, where xt+ = C(x+) whatever xt was. So
+does a rejoining node's estimate of itself. In that round, the node's own model replaces xt.
 
 Reference: Tang, Gan, Zhang, Zhang and Liu 2018 (arXiv:1803.06443), Algorithm 2.
 """

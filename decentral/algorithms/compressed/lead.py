@@ -1,4 +1,4 @@
-"""LEAD: a primal-dual method that sends compressed differences and still reaches the optimum of unequal data.
+"""LEAD: a primal-dual method that sends compressed differences and still reaches the optimum with non-IID data.
 
 With W the mixing matrix, eta the learning rate, g_i node i's minibatch gradient at x_i, weight decay included, and C an
 unbiased compressor, stacked by nodes:
@@ -13,14 +13,14 @@ D approaches minus each node's own gradient at the optimum, so Y - H tends to 0 
 in units of gradients: it stays valid if eta falls, and is scaled down if eta rises (`rising_rate`). H starts from x^0,
 which all nodes have. Without compression and with gamma = alpha = 1, LEAD is Exact Diffusion.
 
-The State holds H_w - H, so Yhat_w - Yhat is that plus (W - I) Q. The larger C's variance, the smaller alpha and gamma
-must be. The paper's alpha = 0.5 and gamma = 1 are for five values a number (0, 1/2 and 1 with signs), which it calls 2
-bits. They also work for the fifteen values of 4 bits. With the three values that 2 bits have here, an MLP on digits
-diverges; it learns with alpha = 0.1 and gamma = 0.2.
+The state holds H_w - H, and Yhat_w - Yhat is this difference plus (W - I) Q. The larger C's variance, the smaller alpha
+and gamma must be. The paper's alpha = 0.5 and gamma = 1 are for five values per element (0, 1/2 and 1 with signs),
+which it calls 2 bits. They also work for the fifteen values of 4 bits. With the three values that 2 bits have here, an
+MLP on digits diverges; it learns with alpha = 0.1 and gamma = 0.2.
 
-In a run that survives failures, each edge has its own H. If it is lost, each end takes back what the edge has added to
-D, which so still sums to 0 over those who are left. If it comes back, its H starts from x^0 again. This takes three
-vectors for each neighbor.
+With fault tolerance (`survive`), each edge has its own H. If an edge is lost, each end subtracts what the edge has
+added to D, so D still sums to 0 over the remaining nodes. If the edge is restored, its H starts from x^0 again. This
+takes the memory of three vectors per neighbor.
 
 Reference: Liu, Li, Wang, Tang and Yan 2021 (arXiv:2007.00232), Algorithm 1.
 """
@@ -61,22 +61,22 @@ class LEADState(State):
 
 @dataclass(frozen=True, kw_only=True)
 class LEAD(Rescaling, CompressedMethod):
-    """LEAD (Liu et al. 2021): primal-dual, exact with unequal data, over unbiased compression such as 4 bits a number.
+    """LEAD (Liu et al. 2021): a primal-dual method with unbiased compression, exact with non-IID data.
 
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
 
-    limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
+    limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, Guarantee.OWN_RATES: "needs the same learning rate at all nodes"}
     mixing: ClassVar[MatrixKind] = "symmetric"
     replaces_optimizer: ClassVar[bool] = True
     published_as: ClassVar[str] = "LEAD"
 
     compression: CompressorSpec = FOUR_BITS
-    """Compressor of the difference between a model and its public copy; any unbiased one."""
+    """Compressor of the difference between a model and its public copy. It must be unbiased; the default has 4 bits."""
     consensus_step: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """gamma: how far the correction moves to neighbors' copies; use 0.2 with 2 bits a number."""
+    """gamma: step size of the correction toward the neighbors' public copies. Use 0.2 with 2 bits per element."""
     copy_step: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """alpha: how far a public copy moves to what was sent; use 0.1 with 2 bits a number."""
+    """alpha: step size of a public copy toward what was sent. Use 0.1 with 2 bits per element."""
 
     def init(self, x: Tensor, peer: Peer) -> LEADState:
         kind = EdgeLaplacian if peer.survives else PublicLaplacian

@@ -1,11 +1,11 @@
-"""LEAD with loopless SVRG: a linear rate on strongly convex problems, with minibatches and compressed messages.
+"""LEAD with loopless SVRG: linear convergence on strongly convex problems, with minibatches and compressed messages.
 
-Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697) claim such a rate for compressed messages. Their
-equations were not at hand. This iteration is derived from the claim, so it need not be theirs, and their constants do
-not apply.
+Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697) claim linear convergence with compressed
+messages. Their equations were not available to us. This iteration is derived from the claim, so it may differ from
+theirs, and their constants do not apply.
 
-For a linear rate at a constant learning rate eta, the optimum must be a fixed point at which no noise is left. With W
-the mixing matrix and C an unbiased compressor, stacked by nodes:
+For linear convergence at a constant learning rate eta, the optimum must be a fixed point at which no noise is left.
+With W the mixing matrix and C an unbiased compressor, stacked by nodes:
 
 1. The nodes' own gradients are not 0 there. A dual variable D of the constraint (I - W) X = 0 cancels them:
 
@@ -15,7 +15,7 @@ the mixing matrix and C an unbiased compressor, stacked by nodes:
 
        Yhat = H + C(Y - H);    H+ = H + alpha (Yhat - H)
 
-3. The gradient g of a minibatch differs from that of all samples, F'. The same difference at an anchor A cancels this:
+3. The gradient g of a minibatch differs from the full gradient F'. The same difference at an anchor A cancels this:
 
        A = X at first, and then with probability p;    G = g(X) - g(A) + F'(A)
 
@@ -45,7 +45,7 @@ class AnchoredState(LEADState):
 
 @dataclass(frozen=True, kw_only=True)
 class LEADLSVRG(LEAD):
-    """LEAD with loopless SVRG: exact with unequal data, unbiased compression and minibatches, at a constant rate.
+    """LEAD with loopless SVRG: exact with non-IID data, unbiased compression, minibatches and a constant `lr`.
 
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
@@ -53,7 +53,8 @@ class LEADLSVRG(LEAD):
     needs_samples: ClassVar[bool] = True
 
     refresh: Annotated[float, Field(gt=0, le=1)] = 0.05
-    """p: probability that a round computes the gradient of all samples; use about batch_size / samples of a node."""
+    """p: probability that a round computes the full gradient. Use about `batch_size` divided by the number of samples
+    per node."""
 
     def init(self, x: Tensor, peer: Peer) -> AnchoredState:
         lead = super().init(x, peer)

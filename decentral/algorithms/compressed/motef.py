@@ -8,8 +8,8 @@ With G'_k the minibatch gradients of round k at X^k, and H, G, C, W, gamma and e
 
 The mean of V is the mean of M in every round. The start is that of `beer`, with V^0 = M^0; lambda = 1 is BEER.
 
-If nodes fail, H, G and V are treated as in `beer`. M holds nothing of neighbors; at a node that returns it starts from
-0.
+If nodes fail, H, G and V are treated as in `beer`. M does not depend on the neighbors, and starts from 0 at a node that
+rejoins.
 
 Reference: Islamov, Gao and Stich 2024 (arXiv:2405.20114), Algorithm 1.
 """

@@ -7,19 +7,19 @@ both ends have the same thin Q (n, r), but neither knows D = M_j - M_i:
                        M_i += s w_ij P Q^T;    M_j -= s w_ij P Q^T
     odd iterations     the same for M^T, with the P of the last iteration: Q = D^T P
 
-So D loses 2 s w_ij D Q Q^T, and Q turns towards its largest singular vectors from round to round. One end adds what the
-other subtracts, so the mean of all models stays, whatever P and Q are. Two iterations remove a D of rank r or less
-between two nodes with w = 1/2. Iterations count over all rounds. Both ends of an edge draw the same first Q, and redraw
-a column that vanishes, as it does if the nodes agree. Per edge and iteration, a node sends r (m + n) / 2 numbers of a
-matrix on average.
+So D loses 2 s w_ij D Q Q^T, and Q turns toward its largest singular vectors from round to round. One end adds what the
+other subtracts, so the mean of all models is preserved, whatever P and Q are. Two iterations remove a D of rank r or
+less between two nodes with w = 1/2. Iterations are numbered consecutively across rounds. Both ends of an edge draw the
+same first Q, and redraw a column that vanishes, as it does if the nodes agree. Per edge and iteration, a node sends r
+(m + n) / 2 elements of a matrix on average.
 
-Tensors of more than two dimensions are matrices by their first one. Tensors of fewer dimensions, and matrices that
-factors do not make smaller, are mixed as they are: x_i += s sum_j w_ij (x_j - x_i). The best s for a graph is that of
-`topology.scaling: optimal`; use only one of the two.
+Tensors of more than two dimensions are reshaped to matrices that keep the first dimension. Tensors of fewer dimensions,
+and matrices that factors do not make smaller, are mixed uncompressed: x_i += s sum_j w_ij (x_j - x_i). The best s for a
+graph is the factor that `topology.scaling: optimal` applies; use only one of the two.
 
-With adapt-while-communicate, the order of the authors' program, the iterations take the models from before the local
-step, and the step follows them, with the gradient of before. Only a round's first message is hidden behind the
-gradient. The first round does not gossip, since all nodes start from the same model.
+With adapt-while-communicate, the order of the authors' code, the iterations use the models from before the local step.
+The step follows the iterations, with the gradient computed before them. Only the first message of a round overlaps with
+the gradient computation. The first round does not gossip, since all nodes start from the same model.
 
 Reference: Vogels, Karimireddy and Jaggi 2020 (arXiv:2008.01425), Algorithms 1 and 2.
 """
@@ -168,14 +168,15 @@ class PowerGossip(Gossip):
     mixer_class: ClassVar[type[Mixer]] = PowerIteration
 
     order: OrderAfterGradient = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed, as the
-    authors' program does, and like it mixes tensors that are no matrices without s."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation, as the authors' code does. Like that code, it mixes tensors that are not matrices without the factor
+    s."""
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
     """r: rank of the factors of each matrix."""
     iterations: Annotated[int, Field(ge=1, le=64)] = 1
-    """Power iterations per round, each a message of one factor; an even number if the graph changes."""
+    """Power iterations per round. Each sends one factor. The number must be even if the graph changes over time."""
     diffusion: Annotated[float, Field(gt=0, le=2)] = 1.0
-    """s: factor of the mixing weights; leave it at 1 if `topology.scaling` is set."""
+    """s: factor on the mixing weights. Keep it at 1 if `topology.scaling` is set."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -6,31 +6,32 @@ u a sum, w its weight, 1 before the first round, and z = u / w the model:
     y_i    = u_i - eta g_i(z_i)
     u_i+   = a_ii y_i + sum_{j != i} a_ij y_j;    w_i+ = a_ii w_i + sum_{j != i} a_ij w_j;    z_i+ = u_i+ / w_i+
 
-If rows do not sum to 1, u deviates from the mean by a factor, and w by the same; if they do, w stays 1 and this is
-D-SGD, adapt-then-combine. `- eta g` stands for the step of the local optimizer, taken at z, with its momentum, and with
-weight decay of z. The sum of u over all nodes changes by the sum of their steps alone.
+If rows do not sum to 1, u deviates from the mean by a factor, and w by the same factor. If they do, w stays 1 and this
+is D-SGD, adapt-then-combine. `- eta g` represents the step of the local optimizer, taken at z, with its momentum, and
+with weight decay of z. The sum of u over all nodes changes by the sum of their steps alone.
 
 `state.x` is z, the model that gradients, evaluations, checkpoints and users see; u = w z is computed in the step.
 
-The order adapt-while-communicate is that of the authors' program with overlap: a node sends u and w before its
-gradient, and adds its step to what it then receives, so every message is of the same round:
+The order adapt-while-communicate follows the authors' code with overlap: a node sends u and w before its gradient, and
+adds its step to what it then receives, so every message is of the same round:
 
     u_i+ = a_ii u_i + sum_{j != i} a_ij u_j - eta g_i(z_i);    w_i+ and z_i+ as above
 
-Algorithm 2 is another recursion. With delay = tau, a node uses its neighbors' a_ij, y_j and w_j of round k - tau in
+Algorithm 2 is a different recursion. With delay = tau, a node uses its neighbors' a_ij, y_j and w_j of round k - tau in
 round k, but its own a_ii y_i of round k. The sender keeps the message and posts it before the gradient of the round in
-which it is due, which hides the exchange for every tau >= 1; a greater tau hides no more, and shows what staleness
-costs. So no message is under way between rounds: the sum of u over nodes and kept messages is the invariant, and a
-checkpoint contains both. The paper's tau bounds a varying delay; here each message is exactly tau rounds late, so runs
-are reproducible bit for bit.
+which it is due. So the exchange overlaps with the gradient computation for every tau >= 1. A larger tau overlaps no
+more, and only shows the cost of staleness. No message is in flight between rounds: the sum of u over nodes and kept
+messages is the invariant, and a checkpoint contains both. The paper's tau bounds a varying delay; here each message is
+exactly tau rounds late, so runs are reproducible bit for bit.
 
-w is float64 whatever the dtype of x: its relative error affects all numbers of z at once, it may fall far below 1 at
+w is float64 whatever the dtype of x: its relative error affects all elements of z at once, it may fall far below 1 at
 nodes that receive little, and it adds only 8 bytes to a message.
 
-In a run that survives failures, a node keeps the share of a lost receiver; with a delay, it takes that share back when
-the message is due. After skipped rounds it takes back all messages that it has kept, and sends zeros in their place. So
-the sums of u and w lose only what a failed node holds, and a node that returns adds its model with w = 1.
-What is left must be strongly connected: where nodes send and hear nothing back, w tends to 0 and z diverges.
+With fault tolerance (`survive`), a node keeps the mass that it would have sent to an evicted receiver. With a delay, it
+takes that mass back when the message is due. After skipped rounds it takes back all messages that it has kept, and
+sends zeros in their place. So the sums of u and w lose only what a failed node holds, and a node that rejoins adds its
+model with w = 1. The remaining graph must be strongly connected: at nodes that send but receive nothing, w tends to 0
+and z diverges.
 
 Reference: Assran, Loizou, Ballas and Rabbat 2019 (arXiv:1811.10792), Algorithms 1 (SGP) and 2 (overlap SGP).
 """
@@ -72,25 +73,26 @@ class StochasticGradientPush(Algorithm):
 
     limits: ClassVar[Limits] = {
         **dict.fromkeys(
-            (Guarantee.EXTRA_GOSSIP, Guarantee.WHOLE_MODELS), "divides two sums, which must be mixed alike"
+            (Guarantee.EXTRA_GOSSIP, Guarantee.WHOLE_MODELS),
+            "divides two sums, which must be mixed with the same weights",
         ),
-        Guarantee.ABSENCE: "has delayed messages, which would be due at absent nodes; leave delay out",
+        Guarantee.ABSENCE: "has delayed messages, which would be due at absent nodes; omit delay",
     }
     mixing: ClassVar[MatrixKind] = "column-stochastic"
     survives: ClassVar[bool] = True
 
     order: Literal["adapt-then-combine", "adapt-while-communicate"] = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed, as the
-    authors' program does with overlap."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation, as the authors' code does with overlap."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
-    """tau: delay of neighbors' messages in rounds (the paper's overlap SGP). 1 hides them behind the gradient; more
-    hides no more, and costs the memory of a model per round."""
+    """tau: delay of the neighbors' messages, in rounds (the paper's overlap SGP). 1 overlaps the messages with the
+    gradient computation. A larger delay overlaps no more, and costs the memory of one model per round."""
 
     def __post_init__(self) -> None:
         if self.delay and self.order == "adapt-while-communicate":
             raise ConfigError(
-                f"found both order: adapt-while-communicate and delay {self.delay}; either hides the messages behind "
-                "the gradient: leave one of them out"
+                f"found both order: adapt-while-communicate and delay {self.delay}; either one overlaps the messages "
+                "with the gradient computation; omit one of them"
             )
 
     @property

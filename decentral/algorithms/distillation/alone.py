@@ -4,7 +4,7 @@ With eta the learning rate and g_i(.) node i's minibatch gradient:
 
     x_i+ = x_i - eta g_i(x_i)
 
-`- eta g` stands for the step of the local optimizer.
+`- eta g` represents the step of the local optimizer.
 """
 
 from dataclasses import dataclass

@@ -27,7 +27,7 @@ class DistillationMethod(SeparateModelsMethod):
     every: Annotated[int, Field(ge=1)] = 50
     """tau: rounds between exchanges of predictions."""
     batch_size: Annotated[int, Field(ge=1)] = 128
-    """Unlabeled samples in a gradient; all of them if there are fewer."""
+    """Number of unlabeled samples per gradient. If there are fewer, all are used."""
     shape: Internal[tuple[int, ...]] = ()  # (M, ..., classes), of a node's predictions
     groups: Internal[tuple[tuple[int, ...], ...]] = ()  # for each model, the nodes that have it
 
@@ -43,7 +43,7 @@ class DistillationMethod(SeparateModelsMethod):
                 "samples aside, such as unlabeled: 500"
             )
         if (first := self.first_teaching_round) > data.rounds:
-            text = f"{name} learns from others from round {first} on, and the run has {data.rounds}"
+            text = f"{name} learns from other nodes from round {first} on, but the run has only {data.rounds}"
             warnings.warn(text, Notice, stacklevel=2)
         return replace(self, shape=data.prediction_shape, groups=data.model_groups)
 

@@ -1,4 +1,4 @@
-"""FedDF: local steps; then nodes with the same model average it, and teach it what the ensemble of all nodes predicts.
+"""FedDF: local steps; then nodes with the same model average it, and distill the ensemble of all nodes into it.
 
 With z(x, u) the logits of a model for the unlabeled sample u, T the temperature, n_j the training samples of node j,
 and G the nodes that have the same model as node i:
@@ -8,12 +8,12 @@ and G the nodes that have the same model as node i:
                     y = sum_{j in G} n_j x_j / sum_{j in G} n_j
                     x_i+ = y after K steps of a new Adam on mean_u KL(q(u) || softmax(z(y, u) / T))
 
-Adam's rate falls to 0 along a cosine, and its gradients are clipped to norm 5. There is no server: both means are
-all-reduces, and all nodes of G take the same K steps.
+Adam's learning rate decays to 0 on a cosine schedule, and its gradients are clipped to norm 5. There is no server: both
+means are all-reduces, and all nodes of G take the same K steps.
 
 Reference: Lin, Kong, Stich and Jaggi 2020 (arXiv:2006.07242). The equations are those of the authors' code, not checked
-against the paper. That code samples nodes, and stops early by labeled validation samples; here all nodes take part, and
-the K steps are undone unless they lower the divergence over all unlabeled samples.
+against the paper. That code samples nodes, and stops early based on labeled validation samples. Here all nodes take
+part, and the K steps are undone unless they lower the divergence over all unlabeled samples.
 """
 
 from dataclasses import dataclass
@@ -47,11 +47,12 @@ class FedDF(DistillationMethod):
     has_averaged_model: ClassVar[bool] = True
 
     steps: Annotated[int, Field(ge=0)] = 50
-    """K: steps of Adam on unlabeled samples after each average; 0 leaves FedAvg among nodes with the same model."""
+    """K: number of Adam steps on unlabeled samples after each average. 0 gives FedAvg among nodes with the same
+    model."""
     lr: Annotated[float, Field(gt=0)] = 1e-3
-    """Learning rate of the first of these steps."""
+    """Initial learning rate of the distillation steps."""
     temperature: Annotated[float, Field(gt=0)] = 1.0
-    """T: divides the logits of teachers and student."""
+    """T: temperature, which divides the logits of the teachers and the student."""
     ensemble: Literal["logits", "probabilities"] = "logits"
     """What is averaged over the nodes."""
 

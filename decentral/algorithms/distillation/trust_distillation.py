@@ -1,4 +1,4 @@
-"""Trust-weighted distillation: a node learns from its neighbors' predictions, the more the closer they are to its own.
+"""Trust-weighted distillation: a node learns from its neighbors' predictions, weighted by their similarity to its own.
 
 With p_i(u) the class probabilities of node i's model for the unlabeled sample u, H their entropy, and j running over i
 and the nodes that it receives from:
@@ -7,11 +7,12 @@ and the nodes that it receives from:
     every tau-th    s_ij = mean_u cos(p_i(u), p_j(u)) / (1 + H(p_i(u)))
                     psi_i = sum_j s_ij p_j / sum_j s_ij
 
-Until the first exchange there are no pseudo-labels psi_i, and nodes train alone. `- eta (...)` stands for the step of
+Until the first exchange there are no pseudo-labels psi_i, and nodes train alone. `- eta (...)` represents the step of
 the local optimizer.
 
 Reference: Fan, Mendler-Duenner and Jaggi 2023 (arXiv:2305.18497). The equations are those of the authors' code, not
-checked against the paper. There the graph is complete, and each epoch takes only the first unlabeled minibatches.
+checked against the paper. In that code the graph is complete, and each epoch takes only the first unlabeled
+minibatches.
 """
 
 from collections.abc import Mapping
@@ -42,11 +43,12 @@ class TrustDistillation(DistillationMethod):
     mixing: ClassVar[MatrixKind] = "column-stochastic"
 
     trust: Literal["dynamic", "static", "uniform"] = "dynamic"
-    """dynamic: computed at every exchange. static: at the first with each neighbor. uniform: the same for all."""
+    """How the trust weights are set. `dynamic`: recomputed at every exchange. `static`: computed at the first exchange
+    with each neighbor. `uniform`: equal for all nodes."""
     strength: Annotated[float, Field(ge=0)] = 0.5
-    """lambda: weight of the loss on unlabeled samples, beside that on the node's own."""
+    """lambda: weight of the loss on unlabeled samples, relative to the loss on the node's own samples."""
     warmup: Annotated[int, Field(ge=0)] = 0
-    """Further rounds of training alone: the first exchange follows warmup + every rounds."""
+    """Additional rounds of local training at the start. The first exchange follows `warmup` + `every` rounds."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

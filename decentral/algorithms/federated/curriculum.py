@@ -1,16 +1,16 @@
-"""FedAvg with curricula: samples, or clients, are ordered by their loss and admitted little by little.
+"""FedAvg with curricula: samples, or clients, are ordered by their loss and admitted gradually.
 
 Of N items, the first N (b + (1 - b) p(min(u, 1))) are admitted, for a pacing function p (`pacing`):
 
-    samples     each client orders its own at the start of a job; local step k of K has u = k / (a K)
-    clients     the present ones tell the server their mean loss at x; the job that begins in round t has u = t / T
+    samples     each client orders its samples at the start of a job; local step k of K has u = k / (a K)
+    clients     participating ones tell the server their mean loss at x; the job that begins in round t has u = t / T
 
-A minibatch is drawn from the admitted samples. Clients that are not admitted skip the job. The order `random` has the
-same numbers, and is the control. Only present clients are scored: for an order of all, as in the paper, leave
-`participation` out and give `max_clients`.
+A minibatch is drawn from the admitted samples. Clients that are not admitted skip the job. The order `random` admits
+the same number of items, and serves as the control. Only participating clients are scored. To order all clients, as in
+the paper, omit `participation` and set `max_clients`.
 
-Reference: Vahidian et al. 2023 (arXiv:2212.12712); pacing functions and defaults of the authors' program. Its scores by
-a separately trained expert are left out.
+Reference: Vahidian et al. 2023 (arXiv:2212.12712); pacing functions and defaults of the authors' code. Scores from a
+separately trained expert model are not implemented.
 """
 
 from dataclasses import dataclass, replace
@@ -45,19 +45,22 @@ class Curriculum(ServerMethod):
     weighs_samples: ClassVar[bool] = True
 
     sample_order: Order = "easy-first"
-    """Order in which a client admits its samples during each job; all: no curriculum of samples."""
+    """Order in which a client admits its samples during each job. `all` disables the curriculum of samples."""
     client_order: Order = "all"
-    """Order in which the server admits the present clients during the run; all: no curriculum of clients."""
+    """Order in which the server admits the participating clients during the run. `all` disables the curriculum of
+    clients."""
     pacing: Pacing = "linear"
-    """p: how the admitted share grows."""
+    """p: pacing function, by which the admitted fraction grows."""
     start: Annotated[float, Field(gt=0, le=1)] = 0.2
-    """b: share that is admitted at first."""
+    """b: fraction that is admitted initially."""
     horizon: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """a: share of a job's local steps after which all samples are admitted."""
+    """a: fraction of a job's local steps after which all samples are admitted."""
     score: Literal["global", "local", "both"] = "global"
-    """Model whose loss orders samples: the server's, the client's own after its last job, or the sum of both losses."""
+    """Model whose loss orders the samples: the server's model, the client's model after its last job, or both, with
+    their losses summed."""
     client_rounds: Annotated[int | None, Field(ge=1)] = None
-    """T: rounds after which all clients are admitted, such as 0.8 of the run's; required with a client_order."""
+    """T: number of rounds after which all clients are admitted, such as 0.8 times the rounds of the run. Required with
+    `client_order`."""
     max_clients: Annotated[int | None, Field(ge=1)] = None
     """Number of clients that are drawn for a job among the admitted ones; all of them by default."""
 
@@ -65,12 +68,14 @@ class Curriculum(ServerMethod):
         if self.sample_order == self.client_order == "all":
             raise ConfigError("found sample_order and client_order: all, which is fedavg; give one of them an order")
         if self.client_order != "all" and self.client_rounds is None:
-            raise ConfigError("found a client_order without client_rounds; give the round from which all are admitted")
+            raise ConfigError(
+                "found a client_order without client_rounds; set it to the round from which all clients are admitted"
+            )
         unused = {"all": ["horizon", "score"], "random": ["score"]}.get(self.sample_order, [])
         for option in unused + (["client_rounds", "max_clients"] if self.client_order == "all" else []):
             if getattr(self, option) != getattr(Curriculum, option):
                 orders = f"sample_order: {self.sample_order} and client_order: {self.client_order}"
-                raise ConfigError(f"found {option}, which changes nothing with {orders}; leave it out")
+                raise ConfigError(f"found {option}, which changes nothing with {orders}; omit it")
 
     def list_limits(self) -> Limits:
         order = {} if self.sample_order == "all" else {Guarantee.SAMPLE_ORDER: "orders samples by its sample_order"}

@@ -6,12 +6,13 @@ With the symbols of `server_method`, and m_i = 0 at first:
     d = the shortest vector in the convex hull of all u_i = m_i+ / ||m_i+||,     so that <d, u_i> >= ||d||^2
     x+ = x - gamma d,     or with `project`     x+ = x - gamma d <d, mean_S (x - y_i)> / ||d||^2
 
-The length of d does not follow the learning rate: at a rate near 0 the server would go on along old directions. So
-without `project`, gamma is multiplied by the job's mean of eta / eta_0, where eta_0 is the rate without its schedule
-and no quotient is above 1. The server keeps one vector for each client.
+The length of d does not depend on the learning rate, so at a learning rate near 0 the server would keep moving along
+old directions. Without `project`, gamma is therefore multiplied by the job's mean of eta / eta_0. Here eta_0 is the
+base learning rate, before its schedule is applied, and each quotient is capped at 1. The server keeps one vector for
+each client.
 
-Reference: Zeng et al. 2023 (arXiv:2310.02702), as the authors' program has it, with two differences. That program
-begins with a job for all clients; here the hull is of those that have taken part so far. And it approximates d by
+Reference: Zeng et al. 2023 (arXiv:2310.02702), following the authors' code, with two differences. That code begins with
+a job for all clients; here the hull covers the clients that have taken part so far. And it approximates d by
 Frank-Wolfe steps; here nonnegative least squares find it exactly.
 """
 
@@ -39,14 +40,15 @@ class FedAwareState(ClientState):
 
 @dataclass(frozen=True, kw_only=True)
 class FedAware(ServerMethod):
-    """FedAWARE (Zeng et al. 2023): the server steps along the shortest mean of all clients' directions."""
+    """FedAWARE (Zeng et al. 2023): the server steps along the shortest weighted mean of the clients' directions."""
 
     alpha: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Weight of a client's newest change in its direction."""
     project: bool = False
-    """Whether the step is the clients' mean change, projected on the shortest mean, and not that mean itself."""
+    """Whether the server steps along the projection of the clients' mean change onto d, instead of along d itself."""
     scheduled: bool = True
-    """Whether the step follows the schedule of the learning rate, as it does with project; false: the paper's."""
+    """Whether the server's step follows the learning-rate schedule, as it does with `project`. false gives the paper's
+    step."""
 
     def init(self, x: Tensor, peer: Peer) -> FedAwareState:
         y = clone_vector(x, peer.layout)

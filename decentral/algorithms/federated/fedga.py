@@ -1,13 +1,13 @@
 """FedGA and GradAlign: clients start from displaced models, which aligns their gradients.
 
-With the symbols of `server_method`, and eta_0 the learning rate without its schedule:
+With the symbols of `server_method`, and eta_0 the base learning rate, before its schedule is applied:
 
     first round     c = mean_S grad f_i(x);     y_i = x - beta (eta / eta_0) (c - grad f_i(x))
 
-The rest is FedAvg with equal weights. The displacements sum to 0. To first order in beta they add the gradient of
-beta R, R = mean_S ||grad f_i - c||^2 / 2, to that of the loss. GradAlign is K = 1. A job takes two round trips.
+The rest is FedAvg with equal weights. The displacements sum to 0. To first order in beta they add the gradient of beta
+R, R = mean_S ||grad f_i - c||^2 / 2, to the gradient of the loss. GradAlign is K = 1. A job takes two round trips.
 
-Reference: Dandi, Barba and Jaggi 2022 (arXiv:2106.13897), as the authors' program has it.
+Reference: Dandi, Barba and Jaggi 2022 (arXiv:2106.13897), following the authors' code.
 """
 
 from dataclasses import dataclass
@@ -34,10 +34,11 @@ class FedGA(ServerMethod):
     """FedGA (Dandi et al. 2022): local steps from a model that is displaced by the client's own gradient."""
 
     needs_samples: ClassVar[bool] = True
-    limits: ClassVar[Limits] = {**ServerMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
+    limits: ClassVar[Limits] = {**ServerMethod.limits, Guarantee.OWN_RATES: "needs the same learning rate at all nodes"}
 
     displacement: Annotated[float, Field(ge=0)] = 0.05
-    """beta: factor of the difference between a client's gradient and the mean; it follows the rate's schedule."""
+    """beta: factor on the difference between a client's gradient and the mean gradient. It follows the learning-rate
+    schedule."""
 
     def init(self, x: Tensor, peer: Peer) -> FedGAState:
         plain = super().init(x, peer)

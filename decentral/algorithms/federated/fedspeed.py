@@ -6,11 +6,11 @@ With the symbols of `server_method`, n the number of all clients, h_i = 0 at fir
                     y_i+ = y_i - eta (q + lambda (y_i - x + h_i))
     last round      h_i+ = h_i + y_i - x;     x+ = x + gamma (mean_S (y_i - x) + (1/n) sum_all h_i+)
 
-Each client keeps its h_i and the server their mean, so that one vector travels each way. With lambda = 0 there is no
+Each client keeps its h_i and the server keeps their mean, so one vector is sent each way. With lambda = 0 there is no
 dual variable: h stays 0, and rho = 0 then gives FedAvg with equal weights.
 
 Reference: Sun et al. 2023 (arXiv:2302.10429), with the signs and defaults of the authors' FL-Simulator, whose lambda is
-the paper's 1 / lambda. Unlike that program, this does not clip gradients.
+the paper's 1 / lambda. Unlike that code, this does not clip gradients.
 """
 
 from dataclasses import dataclass
@@ -42,7 +42,8 @@ class FedSpeed(ServerMethod):
     alpha: Annotated[float, Field(gt=0, le=1)] = 1.0
     """Weight of the second gradient."""
     proximal: Annotated[float, Field(ge=0)] = 0.1
-    """lambda: strength of the pull to the server's model; 0 for neither pull nor correction."""
+    """lambda: strength of the proximal term, which pulls toward the server's model. 0 disables this term and its
+    correction."""
 
     @property
     def needs_samples(self) -> bool:

@@ -5,7 +5,7 @@ With W the mixing matrix, eta the learning rate, and g_i(.) node i's gradient ov
     every round      x_i+ = x_i - eta g_i(x_i)
     every tau-th     x_i+ = sum_j w_ij x_j
 
-`- eta g` stands for the step of the local optimizer. With minibatches this is `dsgd` with `every`, and on a complete
+`- eta g` represents the step of the local optimizer. With minibatches this is `dsgd` with `every`, and on a complete
 graph local SGD. The analysis needs a bound on the diversity of gradients, which evaluations measure.
 
 Reference: Haddadpour and Mahdavi 2019 (arXiv:1910.14425).

@@ -1,4 +1,4 @@
-"""Mime: MimeLite with the correction of SVRG, so that local steps follow the gradient of all present clients.
+"""Mime: MimeLite with the correction of SVRG, so that local steps follow the gradient of all participating clients.
 
 With the symbols of `mime_lite`, and both g_i on the same minibatch:
 
@@ -7,7 +7,7 @@ With the symbols of `mime_lite`, and both g_i on the same minibatch:
 
 With K = 1 this is the base optimizer on c, whatever the minibatches are.
 
-Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it, but for the form of the momentum.
+Reference: Karimireddy et al. 2020 (arXiv:2008.03606), following google/fedjax, except for the form of the momentum.
 """
 
 from dataclasses import dataclass
@@ -28,7 +28,7 @@ class CorrectedMimeState(MimeState):
 
 @dataclass(frozen=True, kw_only=True)
 class Mime(MimeLite):
-    """Mime (Karimireddy et al. 2020): MimeLite whose gradients are corrected by a second one at the server's model."""
+    """Mime (Karimireddy et al. 2020): MimeLite whose gradients are corrected by a gradient at the server's model."""
 
     def init(self, x: Tensor, peer: Peer) -> CorrectedMimeState:
         lite = super().init(x, peer)

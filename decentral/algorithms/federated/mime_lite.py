@@ -10,7 +10,7 @@ V is the optimizer's update of its statistics, and U the direction in which it w
     sgd     V: m+ = beta m + (1 - beta) g                                   U = m+
     adam    V: the same, v+ = beta2 v + (1 - beta2) g^2, t+ = t + 1         U = mhat+ / (sqrt(vhat+) + epsilon)
 
-Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it, but for the form of the momentum.
+Reference: Karimireddy et al. 2020 (arXiv:2008.03606), following google/fedjax, except for the form of the momentum.
 """
 
 from dataclasses import dataclass
@@ -46,13 +46,13 @@ class MimeLite(ServerMethod):
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: decay of the mean gradient from job to job."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.99
-    """Decay of the mean squared gradient, with base: adam."""
+    """Decay of the mean squared gradient, with `base: adam`."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-3
-    """Added to its root, with base: adam."""
+    """Added to the square root of the mean squared gradient, with `base: adam`."""
 
     def __post_init__(self) -> None:
         if self.base == "sgd" and (self.beta2, self.epsilon) != (MimeLite.beta2, MimeLite.epsilon):
-            raise ConfigError("found beta2 or epsilon with base: sgd; set base: adam, or leave them out")
+            raise ConfigError("found beta2 or epsilon with base: sgd; set base: adam, or omit them")
 
     def init(self, x: Tensor, peer: Peer) -> MimeState:
         y = clone_vector(x, peer.layout)

@@ -1,4 +1,4 @@
-"""SCAFFOLD: control variates replace what is particular to a client's gradient by the mean over all clients.
+"""SCAFFOLD: control variates replace the client-specific part of a gradient with the mean over all clients.
 
 With the symbols of `server_method`, n the number of all clients, and c = c_i = 0 at first:
 
@@ -6,8 +6,8 @@ With the symbols of `server_method`, n the number of all clients, and c = c_i = 
     last round      c_i+ = the mean of the job's K gradients g_i(y_i)     (option II),   or grad f_i(x)     (option I)
                     x+ = x + gamma mean_S (y_i - x);     c+ = c + (1/n) sum_S (c_i+ - c_i)
 
-The paper writes option II as c_i - c + (x - y_i) / (K eta). That is the same for plain SGD at a constant rate, and the
-mean of gradients holds for any local optimizer. Two vectors travel each way.
+The paper writes option II as c_i - c + (x - y_i) / (K eta). Both forms are equal for plain SGD at a constant learning
+rate, but the mean of the gradients is valid for any local optimizer. Two vectors are sent each way.
 
 Reference: Karimireddy et al. 2020 (arXiv:1910.06378), Algorithm 1.
 """
@@ -36,8 +36,8 @@ class Scaffold(ServerMethod):
     """SCAFFOLD (Karimireddy et al. 2020): local steps that control variates keep from drifting."""
 
     variate: Literal["steps", "full"] = "steps"
-    """A client's next control variate. steps: the mean gradient of its local steps; full: its gradient over all of its
-    samples at the server's model."""
+    """How a client computes its next control variate. `steps`: the mean gradient of its local steps. `full`: its full
+    gradient at the server's model."""
 
     @property
     def needs_samples(self) -> bool:

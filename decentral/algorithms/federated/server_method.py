@@ -1,14 +1,14 @@
-"""Base of the methods in which a server gives the present clients a job of K local steps, and waits for all of them.
+"""In these methods, a server gives each participating client a job of K local steps, and waits for all results.
 
-Node 0 keeps the model x, and is also a client like any other, so that data and draws are those of gossip methods.
-With S the clients of a job, which takes K rounds, and g_i(.) client i's minibatch gradient:
+Node 0 keeps the model x, and is also a client like any other, so that the data and the random draws are the same as in
+gossip methods. With S the clients of a job, which takes K rounds, and g_i(.) client i's minibatch gradient:
 
     first round     the server sends x to S;   y_i = x
     every round     y_i+ = y_i - eta g_i(y_i)
     last round      x+ = x + gamma mean_{i in S} (y_i - x)
 
-`- eta g` stands for the step of the local optimizer, whose buffers each client keeps to itself. A method overrides the
-parts in which it differs. A client's `state.x` is the x that it has received last.
+`- eta g` represents the step of the local optimizer, whose state stays at each client. A method overrides the parts in
+which it differs. A client's `state.x` is the x that it received last.
 """
 
 from dataclasses import dataclass, replace
@@ -41,13 +41,13 @@ class ServerMethod(Algorithm):
 
     has_server: ClassVar[bool] = True
     allows_absence: ClassVar[bool] = True
-    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "has clients that talk to a server alone"}
+    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "has clients that communicate only with a server"}
     centralized: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
     """K: local steps of a job, one in each round."""
     server_lr: Annotated[float, Field(gt=0)] = 1.0
-    """gamma: size of the server's step."""
+    """gamma: learning rate of the server."""
     participation: Internal[ParticipationSchedule | None] = None
     samples: Internal[tuple[int, ...]] = ()  # by node, if the method weighs them
 

@@ -28,11 +28,12 @@ class GossipWithAnyMixer(Gossip):
     beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression")
 
     mixer: Annotated[str | Mapping[str, Any] | Section | None, InFile(config.Mixer | None)] = None
-    """How models are mixed. By default exact; rounded for bf16 and fp16; public-copies for other compression."""
+    """Gossip operator. The default is `exact` without compression, `rounded` for bf16 and fp16, and `public-copies` for
+    any other compression."""
     compression: CompressorSpec = "none"
     """Compression of the messages: bf16 or fp16, which halve the bytes, or any contractive compressor."""
     consensus_step: ConsensusStep | None = None
-    """gamma of public copies: how far a model moves to its neighbors'; by default found by a search, as in choco."""
+    """gamma: step size toward the neighbors' public copies. By default it is found by a search, as in `choco`."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -41,7 +42,7 @@ class GossipWithAnyMixer(Gossip):
             object.__setattr__(self, "consensus_step", step)
         elif self.consensus_step is not None and type(self).consensus_step is None:  # not a subclass's own option
             raise ConfigError(
-                f"found consensus_step: {self.consensus_step}, which only public copies have; leave it out, or give a "
+                f"found consensus_step: {self.consensus_step}, which only public copies have; omit it, or give a "
                 "compression such as sign"
             )
 
@@ -77,8 +78,9 @@ class GossipWithAnyTiming(GossipWithAnyMixer):
     beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression", "order", "every", "overlap")
 
     order: OrderAfterGradient = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation."""
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: mix in every tau-th round only, and take local steps in between."""
+    """tau: mix once every tau rounds, and take local steps in between."""
     overlap: OverlapSteps = 0
-    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""
+    """Number of local steps that overlap with an exchange, at most `every`. 1 equals `adapt-while-communicate`."""

@@ -1,4 +1,4 @@
-"""Consensus control: extra gossip steps after each round of a gossip method, which keep the nodes within a target.
+"""Consensus control: extra gossip steps after each round of a gossip method, to bound the consensus distance.
 
 Xi with Xi^2 = 1/n sum_i ||x_i - xbar||^2 is the consensus distance and Gamma its target. S is a symmetric mixing matrix
 on the links (`topology.extra_gossip`), l_2 its second eigenvalue and rho = max(|l_2|, |l_n|). x is the models after the
@@ -13,19 +13,20 @@ method's round, and eta ||g_i|| the length of node i's gradient step in it:
             x   = S^ceil(k/3) x                        the first step uses the models that were exchanged
     until   k = 1, or max_steps are taken
 
-Then Xi <= Gamma, and the mean of all models is the method's own. rho^k is the worst case of k steps, and B is at best
-Xi. The first steps usually do better, so B is computed again after a third of them; this costs nothing extra, since the
-next step uses the same exchange. On the quadratics of the tests (ring of 16, 30 rounds), the rule takes 274 steps and
-computes B 68 times; the exact distance would need 259 steps, one B per round 663, and one B per step 270.
+Then Xi <= Gamma, and the mean of all models is unchanged by the extra steps. rho^k is the worst case of k steps, and B
+is at best Xi. The first steps usually do better, so B is computed again after a third of them; this costs nothing
+extra, since the next step uses the same exchange. On the quadratics of the tests (ring of 16, 30 rounds), the rule
+takes 274 steps and computes B 68 times; the exact distance would need 259 steps, one B per round 663, and one B per
+step 270.
 
 All nodes must take the same k, otherwise an exchange would have only one end. So all pairs (d_i, (eta ||g_i||)^2) are
 flooded: after as many exchanges with neighbors as the diameter, every node has all n pairs, sums them in the order of
-nodes, and gets the same k to the bit, without a root or a collective. The alternatives are worse. A maximum is only one
-number, but exceeds the mean by up to n, on a star by n/2. A k from previous rounds guarantees nothing in a round in
-which the nodes drift apart. Agreement per edge bounds edges only.
+nodes, and gets the same k bit for bit, without a root or a collective. The alternatives are worse. A maximum takes only
+one number, but exceeds the mean by a factor of up to n, and of n/2 on a star. A k from previous rounds guarantees
+nothing in a round in which the nodes drift apart. Agreement per edge bounds edges only.
 
-It does not survive failures. Flooding is an agreement of all nodes, which a failure in its midst splits, and l_2, rho
-and the diameter are those of the whole graph.
+The method does not support `survive`. Flooding requires all nodes to agree, and a failure during the flooding breaks
+that agreement. Also, l_2, rho and the diameter are those of the whole graph.
 
 Reference: Kong, Lin, Koloskova, Jaggi and Stich 2021 (arXiv:2102.04828), for what is controlled and why in phases; the
 bound, the choice of k and the agreement are this project's.
@@ -112,13 +113,14 @@ class ConsensusControl(Wrapper):
     """Controlled method: dsgd, qg-dsgdm, qg-dadam, decentlam, gradient-tracking, momentum-tracking, slowmo, sparta,
     gt-hsgd, local-descent."""
     target: Annotated[float | None, Field(gt=0)]
-    """Upper bound of the consensus distance after every round; null for no control except in phases."""
+    """Upper bound on the consensus distance after every round. null disables the control, except in `phases`."""
     relative: bool = False
     """Whether the target is a multiple of the length of gradient steps, lr ||g||, averaged over nodes and rounds."""
     phases: Annotated[Sequence[tuple[int, float | None]], InFile(list[ControlPhase])] = ()
     """Other targets from given rounds on: `[{start: 150, target: null}]` controls the first 150 rounds only."""
     max_steps: Annotated[int, Field(ge=1)] = 100
-    """Maximum number of extra steps after a round; if they do not suffice, the bound reached is recorded."""
+    """Maximum number of extra gossip steps after a round. If they do not reach the target, the bound that they reach is
+    recorded."""
     gossip: Internal[ExtraGossip | None] = None
     """Mixing matrix of the extra steps, set by `for_topology`."""
 
@@ -156,9 +158,10 @@ class ConsensusControl(Wrapper):
     def describe_traffic(self, nodes: int) -> str:
         assert self.gossip is not None
         return (
-            "the bytes are the method's own and those to measure the consensus distance: in each controlled round a "
-            f"model to each neighbor, and {self.gossip.hops} times {16 * nodes} bytes; not included are extra gossip "
-            f"steps, up to {self.max_steps} per round, each of which but the first sends a model to each neighbor"
+            "the bytes include the method's own traffic and the measurement of the consensus distance, which in each "
+            f"controlled round sends a model to each neighbor, and {self.gossip.hops} times {16 * nodes} bytes; they "
+            f"exclude the extra gossip steps, up to {self.max_steps} per round, of which all but the first send a "
+            "model to each neighbor"
         )
 
     def weighted_model(self, state: ControlState, peer: Peer) -> tuple[Tensor, float] | None:

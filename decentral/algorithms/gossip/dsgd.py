@@ -6,10 +6,10 @@ With W the mixing matrix, eta the learning rate and g_i(.) node i's minibatch gr
     combine-then-adapt        z_i = sum_j w_ij x_j;   x_i+ = z_i - eta g_i(z_i)
     adapt-while-communicate   x_i+ = sum_j w_ij x_j - eta g_i(x_i)
 
-The first is ATC diffusion, the second CTA, the third D-PSGD. `- eta g` stands for the step of the local optimizer:
+The first is ATC diffusion, the second CTA, the third D-PSGD. `- eta g` represents the step of the local optimizer:
 torch.optim.SGD with momentum gives DSGDm, with nesterov DSGDm-N, and torch.optim.Adam or AdamW decentralized Adam, each
 node with its own buffers. With `every = tau` only the rounds k with (k + 1) mod tau = 0 mix; the others have W = I
-(cooperative SGD). With a compressor C, which rounds each number, mixing is x_i + sum_j w_ij (C(x_j) - C(x_i)).
+(cooperative SGD). With a compressor C, which rounds each element, mixing is x_i + sum_j w_ij (C(x_j) - C(x_i)).
 
 References: Lian et al. 2017 (arXiv:1705.09056), Algorithm 1, for adapt-while-communicate; Cattivelli and Sayed 2010
 (IEEE TSP 58(3)) for the other two; Wang and Joshi 2018 (arXiv:1808.07576), section 3, for local steps.
@@ -32,11 +32,12 @@ class DSGD(GossipWithAnyMixer):
     """Decentralized (gossip) SGD, Lian et al. 2017, in one of its three orders."""
 
     order: Order = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation."""
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: mix in every tau-th round only, and take local steps in between (PA-SGD)."""
+    """tau: mix once every tau rounds, and take local steps in between (PA-SGD)."""
     overlap: OverlapSteps = 0
-    """Local steps during which an exchange travels, at most `every`; 1 is adapt-while-communicate."""
+    """Number of local steps that overlap with an exchange, at most `every`. 1 equals `adapt-while-communicate`."""
     compression: CompressorSpec = "none"
     """Compression of the models sent: none, or values rounded to 16 bits (bf16, fp16), which halves the bytes."""
 

@@ -4,13 +4,14 @@ With eta the learning rate, g_i(.) node i's minibatch gradient and R_i the nodes
 
     y_i = x_i - eta g_i(x_i);    x_i+ = (y_i + sum_(j in R_i) y_j) / (1 + |R_i|)
 
-`- eta g` stands for the step of the local optimizer. If every node draws its own recipients (EL-Local), R_i has s nodes
-on average. The weights 1 / (1 + |R_i|) then make rows sum to 1, but columns only on average: the mean of all models
-stays only in expectation. With a balanced draw (EL-Oracle), |R_i| = s: adapt-then-combine D-SGD.
+`- eta g` represents the step of the local optimizer. If every node draws its own recipients (EL-Local), R_i has s nodes
+on average. The weights 1 / (1 + |R_i|) then make rows sum to 1, but columns only on average: the mean of all models is
+preserved only in expectation. With a balanced draw (EL-Oracle), |R_i| = s: adapt-then-combine D-SGD.
 
-The draws are the schedule of topology epidemic. Repeating links are refused, as the mean would drift to some nodes.
+`topology: epidemic` draws the recipients. Graph schedules that repeat their links are rejected, since the mean would
+drift toward some nodes.
 
-Reference: de Vos et al. 2023 (arXiv:2310.01972), Algorithm 1, with one local step a round.
+Reference: de Vos et al. 2023 (arXiv:2310.01972), Algorithm 1, with one local step per round.
 """
 
 from dataclasses import dataclass
@@ -32,8 +33,10 @@ from decentral.topology.topology import Topology
 class PlainMean(Exact):
     guarantees: ClassVar[Guarantee] = Exact.guarantees & ~(Guarantee.KEPT_MEAN | Guarantee.EXTRA_GOSSIP)
     limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "does not keep the mean, and its random links give no bound",
-        Guarantee.NEW_NEIGHBORS: "draws its links anew in each round",
+        Guarantee.EXTRA_GOSSIP: (
+            "does not preserve the mean, and its random links give no bound on the consensus distance"
+        ),
+        Guarantee.NEW_NEIGHBORS: "draws new links in each round",
     }
     mixing: ClassVar[MatrixKind] = "column-stochastic"
 

@@ -7,19 +7,20 @@ and x_i the same after H local steps:
     every H-th      y_i+ = z_i + lr (x_i - z_i)
                     z_i+ = sum_j w_ij y_j+ + gamma (y_i+ - y_i);   x_i = z_i+                  y = z before the first
 
-`- eta g` stands for the step of the local optimizer, whose buffers each node keeps across outer steps. With
+`- eta g` represents the step of the local optimizer, whose state each node keeps across outer steps. With
 `momentum_of: mixed`, momentum applies to the mixed models: u_i+ = sum_j w_ij y_j+ and z_i+ = u_i+ + gamma (u_i+ - u_i).
 
-On the complete graph, W = J, the mean of all z is DiLoCo's with outer_lr = lr and outer_momentum = gamma: both are
-Nesterov's y+ + gamma (y+ - y). With the paper's own momentum, nodes still differ by gamma (y_i+ - y_i), so their
-gradients are taken at different points; with `mixed` every node is DiLoCo. gamma = 0, lr = 1 is local-step D-SGD.
+On the complete graph, W = J, the mean of all z equals DiLoCo's model with outer_lr = lr and outer_momentum = gamma:
+both are Nesterov's y+ + gamma (y+ - y). With `momentum_of: own`, as in the paper, nodes still differ by gamma
+(y_i+ - y_i), so their gradients are taken at different points; with `mixed`, every node's model equals DiLoCo's.
+gamma = 0, lr = 1 is local-step D-SGD.
 
-`mixed` diverges if W has an eigenvalue l_n < -1 / (1 + 2 gamma): disagreement along it obeys r^2 - (1 + gamma) l r +
-gamma l = 0, whose smallest root is -1 at that bound. The paper's own has |r| < 1 for all l in (-1, 1). If W changes
-from turn to turn, neither is safe: on random pairs of 32 nodes, gossip alone multiplies disagreement per turn by 0.88
-with gamma = 0.5, by 0.99 with 0.7, by 1.03 with 0.8 and by 1.08 with 0.9.
+`mixed` diverges if W has an eigenvalue l_n < -1 / (1 + 2 gamma): disagreement along it obeys r^2 - (1 + gamma) l
+r + gamma l = 0, whose smallest root is -1 at that bound. `own` has |r| < 1 for all l in (-1, 1). If W changes from turn
+to turn, neither is safe: on random pairs of 32 nodes, gossip alone multiplies disagreement per turn by 0.88 with
+gamma = 0.5, by 0.99 with 0.7, by 1.03 with 0.8 and by 1.08 with 0.9.
 
-A node that returns after a failure starts z and y from the model that it has taken.
+A node that rejoins after a failure starts z and y from the model that it receives.
 
 Reference: Cagnasso, Belilovsky and Oyallon 2026 (arXiv:2606.11081).
 """
@@ -88,12 +89,12 @@ class GASLoC(GossipWithAnyMixer):
     every: Annotated[int, Field(ge=1)] = 50
     """H: rounds between outer steps; each outer step exchanges the models."""
     outer_lr: Annotated[float, Field(gt=0)] = 0.7
-    """lr: share of the local steps' change that an outer step takes."""
+    """lr: learning rate of the outer step, which scales the change made by the local steps."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """gamma: momentum of the outer steps; at most 0.6 if links change from round to round, as in random pairs."""
     momentum_of: Literal["own", "mixed"] = "own"
-    """own: momentum of each node's own model, as in the paper; on the complete graph the mean of all nodes is DiLoCo.
-    mixed: momentum of the mixed models; on the complete graph every node is DiLoCo."""
+    """What the momentum applies to. `own`: each node's own model, as in the paper; on the complete graph, the averaged
+    model equals DiLoCo's. `mixed`: the mixed models; on the complete graph, every node's model equals DiLoCo's."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         graph, warning = super().adapt_topology(graph)
@@ -102,17 +103,17 @@ class GASLoC(GossipWithAnyMixer):
             if last <= bound + EIGENVALUE_TOLERANCE:
                 raise ConfigError(
                     f"the mixing matrix of {graph.name} has the eigenvalue {last:.4f}, and GASLoC with momentum_of: "
-                    f"mixed and outer_momentum {self.outer_momentum:g} needs all above {bound:.4f}; take "
+                    f"mixed and outer_momentum {self.outer_momentum:g} needs all above {bound:.4f}; use "
                     "topology.scaling: lazy, which is (I+W)/2, or momentum_of: own"
                 )
         if graph.schedule.period != 1 and self.outer_momentum > SAFE_MOMENTUM:
             return graph, (
                 f"{graph.name} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
-                f"apart, as it does on random pairs from 0.8 on; take {SAFE_MOMENTUM:g} or less"
+                f"apart, as it does on random pairs from 0.8 on; use {SAFE_MOMENTUM:g} or less"
             )
         if self.parts[1].has_memory and self.outer_momentum > SAFE_MOMENTUM:
             return graph, (
-                "a mixer with a memory, such as public copies, may lag behind the models, so outer_momentum "
-                f"{self.outer_momentum:g} may drive nodes apart; take {SAFE_MOMENTUM:g} or less"
+                "a gossip operator with state, such as public copies, may lag behind the models, so outer_momentum "
+                f"{self.outer_momentum:g} may drive nodes apart; use {SAFE_MOMENTUM:g} or less"
             )
         return graph, warning

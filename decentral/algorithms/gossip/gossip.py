@@ -102,7 +102,7 @@ class Gossip(Algorithm):
 
     def __post_init__(self) -> None:
         rule, mixer = self.parts
-        remedy = "use bf16 or fp16 where the mixer rounds, or a method with public copies, such as choco"
+        remedy = "use bf16 or fp16 with a gossip operator that rounds, or a method with public copies, such as choco"
         section = to_section(getattr(self, "compression", "none"))
         needs = Guarantee.ROUNDING if section.name in DTYPES else Guarantee.ERROR_FEEDBACK
         check_parts(

@@ -6,26 +6,28 @@ With N groups of k members, W the (N, N) mixing matrix of the groups, and g_m(.)
     x_G+   = sum_H w_GH (x_H - eta g_H(x_H))                   between, adapt-then-combine; the other orders as in dsgd
 
 All members of a group hold the same model, so this is D-SGD on the graph of groups with each group's mean gradient. It
-is made for hosts of k GPUs each, whose traffic inside a group stays on the host. Node n is member n mod k of group n
-div k, as launchers number the ranks of hosts. Traffic between groups, for d numbers and degree D:
+is designed for hosts with k GPUs each, so that the traffic within a group stays on the host. Node n is member n mod k
+of group n div k, as launchers number the ranks of hosts. Traffic between groups, for d elements and degree D:
 
-    leaders   member 0 exchanges its model with the other leaders, D d, and spreads the result inside by an all-reduce
+    leaders   member 0 exchanges its model with the other leaders, D d, and broadcasts the result by an all-reduce
               to which the others add zeros
-    ranks     each member exchanges with the members of the same index, D d each and k D d in all; nothing is spread
+    ranks     each member exchanges with the members of the same index, D d each and k D d in all; no broadcast
     slices    each exchanges its k-th part with the members of the same index, D d / k each and D d in all; an
               all-reduce, to which each adds zeros outside its part, joins the parts
 
-Spreading is exact whatever the order of the sum, since all but one of its terms are 0; if k is no power of two, the
-mean rounds once. With adapt-while-communicate, the drift is spread in place of the model. Any mixer may
-take the place of W. With an asynchronous one, members still wait for each other, but no group for another: only leaders
-mix, and the all-reduce of a step's gradients also spreads the leader's model. So the others' gradients are taken before
-the last change by mixing, and steps that they take after the leader's last one are lost.
+The broadcast is exact in any order of summation, since all terms but one are 0. If k is not a power of two, the mean is
+rounded once. With adapt-while-communicate, the change due to mixing is broadcast instead of the model.
 
-No all-reduce outlives a member. So in a run that survives failures, members are linked to each other and average the
-living ones' gradients over these links; groups exchange as `ranks`, and their members then average their models, which
-a failure may have left different. Asynchronous groups exchange as `ranks` too, so that none depends on a leader; in
-each step a member averages gradients and models with those to which it has a link. One that comes back may take a few
-steps before it has them all.
+Any gossip operator (`mixer`) can replace W. With an asynchronous one, members still wait for each other, but groups do
+not. Only the leaders mix, and the all-reduce of a step's gradients also broadcasts the leader's model. So the other
+members compute their gradients before the latest mixing, and any steps that they take after the leader's last step are
+lost.
+
+An all-reduce fails if a member dies. So with fault tolerance (`survive`), members are linked to each other, and average
+the gradients of the live members over these links. Groups exchange as with `ranks`, and their members then average
+their models, which may differ after a failure. Asynchronous groups also exchange as with `ranks`, so that no group
+depends on a leader. In each step, a member averages gradients and models with the members to which it has a link. A
+member that rejoins may take a few steps before all its links are restored.
 
 Reference: Lin, Stich, Patel and Jaggi 2020 (arXiv:1808.07217), whose hierarchical local SGD averages inside a host more
 often than between hosts; there all hosts average, here they gossip.
@@ -52,7 +54,7 @@ from decentral.topology.topology import Topology
 
 @dataclass(frozen=True, kw_only=True)
 class Hierarchical(GossipWithAnyMixer):
-    """Gossip between groups of nodes that average by all-reduce inside; `topology` is the graph of the groups."""
+    """Gossip between groups of nodes, with an all-reduce within each group. `topology` is the graph of the groups."""
 
     mixer_class: ClassVar[type[Mixer]] = Grouped
     takes_common_steps: ClassVar[bool] = True
@@ -60,12 +62,13 @@ class Hierarchical(GossipWithAnyMixer):
     group: Annotated[int, Field(ge=1), REQUIRED] = 1
     """Number of nodes per group, for example the GPUs of a host; it must divide `nodes`."""
     between: GroupExchange = "leaders"
-    """How groups exchange models. leaders: one rank per group; ranks: every rank, with the ranks of the same index;
-    slices: as ranks, but a slice each. leaders and slices send one model per group and neighbor, ranks one per rank."""
+    """How groups exchange models. `leaders`: one rank per group. `ranks`: every rank, with the ranks of the same index.
+    `slices`: like `ranks`, but each rank sends one shard. `leaders` and `slices` send one model per group and neighbor;
+    `ranks` sends one per rank and neighbor."""
     order: Order = "adapt-then-combine"
     """Order of the local step and the mixing between groups, as in dsgd."""
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: groups mix in every tau-th round only; inside a group, gradients are averaged in every round."""
+    """tau: groups mix once every tau rounds. Within a group, gradients are averaged in every round."""
     survive: Internal[bool] = False
     """Whether members are linked, and all of them exchange; set by `for_survival`."""
 
@@ -88,7 +91,7 @@ class Hierarchical(GossipWithAnyMixer):
         if self.between != "leaders":
             raise ConfigError(
                 f"found `between: {self.between}` with {self.name_mixer()}; a member in an all-reduce cannot answer "
-                "another group, so only leaders mix asynchronously: leave `between` out"
+                "another group, so only leaders mix asynchronously: omit `between`"
             )
         return AsynchronousGroups(inner=inner, group=self.group)
 

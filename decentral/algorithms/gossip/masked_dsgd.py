@@ -63,7 +63,7 @@ class MaskedDSGD(DSGD):
 
     def build_mixer(self) -> Mixer:
         if self.mixer is not None:
-            raise ConfigError("found a mixer for masked messages, which have their own; leave it out")
+            raise ConfigError("found a mixer for masked messages, which have their own; omit it")
         return self.build_part(Masked)
 
 

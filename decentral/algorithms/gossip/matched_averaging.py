@@ -93,7 +93,7 @@ def add_matching(method: Algorithm, matching: WeightMatching, name: str, remedy:
     elif (type(method) is not DSGD and type(method) is not FedAvg) or getattr(method, "mixer", None):
         problem = "as the method; only plain dsgd and fedavg match the models that they average: use one of them"
     elif to_section(method.compression).name != "none":
-        problem = "with compression, which adds up differences, and matching needs whole models; leave it out"
+        problem = "with compression, which sends differences, but matching needs whole models; omit it"
     else:
         options = {field.name: getattr(method, field.name) for field in fields(method)}
         return (MatchedDSGD if type(method) is DSGD else MatchedFedAvg)(**options, matching=matching)

@@ -27,7 +27,7 @@ from decentral.interface.resets import ResetPhase
 OverlapSteps = Annotated[int, Field(ge=0)]
 OVERLAP_LIMITS: Limits = dict.fromkeys(
     (Guarantee.SURVIVAL, Guarantee.ABSENCE, Guarantee.EXTRA_GOSSIP),
-    "keeps an exchange under way between rounds, unless `overlap` is at most 1",
+    "keeps an exchange in flight between rounds, unless `overlap` is at most 1",
 )
 
 
@@ -53,9 +53,9 @@ def check_overlap(overlap: int, every: int, order: str, mixer: Mixer, mixer_name
             "more, or a smaller `overlap`"
         )
     if order == "combine-then-adapt":
-        raise ConfigError(f"{found} `order: {order}`, which waits before the gradient; leave `order` out")
+        raise ConfigError(f"{found} `order: {order}`, which waits before the gradient; omit `order`")
     if mixer.is_asynchronous or not mixer.sends_whole_model:
-        raise ConfigError(f"{found} {mixer_name}, which has a timing of its own; leave `overlap` out")
+        raise ConfigError(f"{found} {mixer_name}, which has a timing of its own; omit `overlap`")
 
 
 async def begin_exchange(state: OverlapState, mixer: Mixer, peer: Peer, turn: int, last_round: int) -> None:

@@ -1,4 +1,4 @@
-"""QG-DAdam: Adam whose two moments are those of the models' total change in a round, mixing included.
+"""QG-DAdam: Adam whose two moments track the model's total change in a round, including mixing.
 
 With W the mixing matrix, eta the learning rate, t = 1, 2, ... the round and g_i node i's minibatch gradient at x_i,
 weight decay included; products, roots and quotients are elementwise:
@@ -16,11 +16,11 @@ This is variant `paper`. The authors' code has three files that differ from it a
                          that of its column, which is an input
     local                decentralized_qg_adam_v2.py: m is kept and not replaced by mhat, so it is the node's own
 
-`normalized` takes the output channels of matrices too, which are their rows. No published program does. With
-AdamW as the optimizer, g has no weight decay, and x_j is multiplied by 1 - eta weight_decay before its step.
+`normalized` uses the output channels of matrices too, which are their rows. No published code does this. With AdamW as
+the optimizer, g has no weight decay, and x_j is multiplied by 1 - eta weight_decay before its step.
 
-In `paper`, mhat makes the step, and the step is scaled to length 1 and added to mhat. So mhat does not decay, and
-outweighs gradients of a norm near 1 or less. That variant may hardly learn, and a notice advises `sum`.
+In `paper`, mhat determines the step, and the step is scaled to length 1 and added to mhat. So mhat does not decay, and
+outweighs gradients of a norm near 1 or less. That variant may hardly learn, and a notice recommends `sum`.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 2.
 """
@@ -41,22 +41,23 @@ Variant = Literal["paper", "sum", "normalized", "normalized-columns", "local"]
 
 @dataclass(frozen=True, kw_only=True)
 class QuasiGlobalAdam(GossipWithAnyTiming):
-    """QG-DAdam (Lin et al. 2021): Adam whose two moments are those of the difference of mixed models."""
+    """QG-DAdam (Lin et al. 2021): Adam whose two moments track the difference between mixed models."""
 
     rule_class: ClassVar[type[UpdateRule]] = AdamRule
     steps_like_adam: ClassVar[bool] = True
 
     beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """Decay of the first moment. An optimizer Adam or AdamW sets this, `beta2` and `epsilon`."""
+    """Decay of the first moment. If the optimizer is Adam or AdamW, it sets this option, `beta2` and `epsilon`."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999
     """Decay of the second moment."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
-    """Added to the root of the second moment."""
+    """Added to the square root of the second moment."""
     variant: Variant = "paper"
-    """paper: Algorithm 2, where the gradient enters the first moment with weight 1 - beta1. sum: with weight 1, as in
-    the authors' decentralized_qg_adam.py. normalized-columns: as paper, after dividing the gradient of each output
-    channel, or column of a matrix, by its norm, as in their _v1.py; normalized takes rows of matrices. local: the first
-    moment is the node's own, as in their _v2.py."""
+    """Which recursion to run. `paper`: Algorithm 2, in which the gradient enters the first moment with weight
+    1 - beta1. `sum`: it enters with weight 1, as in the authors' decentralized_qg_adam.py. `normalized-columns`: like
+    `paper`, but the gradient of each output channel, or column of a matrix, is first divided by its norm, as in their
+    _v1.py. `normalized`: the same with the rows of matrices. `local`: the first moment is local to the node, as in
+    their _v2.py."""
 
     @property
     def needs_whole_model(self) -> bool:
@@ -67,7 +68,7 @@ class QuasiGlobalAdam(GossipWithAnyTiming):
         if self.variant != "paper":
             return taken
         advice = (
-            f"{name} with `variant: paper`, the default, may hardly learn, since its momentum feeds on its own steps "
-            "and outweighs the gradient; set `variant: sum`, and 0.3 times the learning rate that suits Adam"
+            f"{name} with `variant: paper`, the default, may hardly learn, since its momentum is driven by its own "
+            "steps and outweighs the gradient; set `variant: sum`, and 0.3 times the learning rate that suits Adam"
         )
         return f"{taken}. {advice}" if taken else advice

@@ -8,9 +8,9 @@ With W the mixing matrix, eta the learning rate, g_i node i's minibatch gradient
     x_i+  = sum_j w_ij (x_j - eta d_j)
     mhat+ = mu mhat + (1 - mu) (x - x+) / eta                 mhat = 0 before the first round
 
-x - x+ contains the neighbors' steps, so mhat points where all nodes go. It is in units of gradients: the difference is
-divided by the learning rate of its round, so it stays valid if eta falls; if eta rises, it is scaled down
-(`rising_rate`). mu = 1 is D-SGD.
+x - x+ contains the neighbors' steps, so mhat approximates the global direction of descent. It is in units of gradients:
+the difference is divided by the learning rate of its round, so it stays valid if eta falls; if eta rises, it is scaled
+down (`rising_rate`). mu = 1 is D-SGD.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 1.
 """
@@ -30,12 +30,12 @@ from decentral.algorithms.updates.update_rule import UpdateRule
 
 @dataclass(frozen=True, kw_only=True)
 class QuasiGlobalMomentum(Rescaling, GossipWithAnyTiming):
-    """QG-DSGDm (Lin et al. 2021): momentum from the difference of mixed models, which points where all nodes go."""
+    """QG-DSGDm (Lin et al. 2021): momentum from the difference of mixed models, an estimate of the global direction."""
 
     rule_class: ClassVar[type[UpdateRule]] = MomentumRule
 
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """beta: weight of the buffer in a step. An optimizer with `momentum` sets this and `nesterov`."""
+    """beta: weight of the buffer in a step. If the optimizer has `momentum`, it sets this option and `nesterov`."""
     mu: Annotated[float, Field(ge=0, le=1)] = 0.9
     """Decay of the buffer per round."""
     nesterov: bool = True

@@ -9,24 +9,25 @@ m = 0, c = 0 before the first round:
 
 The second line uses m_ki and c_ki of the previous round, the third those of this round. So x_i+ is the mean of all
 nodes' h, each as old as its distance in links, and the count is n after as many rounds as the tree's diameter. Until
-then, something else may stand for the p = n - 1 - sum_j c_ji missing models:
+then, other values may replace the p = n - 1 - sum_j c_ji missing models:
 
     x_i+   = (h_i + sum_j m_ji + p h_i) / n            own
     x_i+   = (h_i + sum_j m_ji + p x^0) / n            start
     x_i+   = x_i + (u_i + sum_j m_ji) / n              updates: RelaySGD/Grad, with u = h - x relayed instead of h
 
-`- eta g` stands for the step of the local optimizer. If models are relayed, all nodes agree on the fixed point, so
-unequal data leave no bias. If updates are relayed, every node takes every step, but at different times: nodes differ by
-the updates on their way, a bias of O(eta), and rounding errors are never corrected.
+`- eta g` represents the step of the local optimizer. If models are relayed, all nodes agree on the fixed point, so
+non-IID data leaves no bias. If updates are relayed, every node takes every step, but at different times: nodes differ
+by the updates in flight, a bias of O(eta), and rounding errors are never corrected.
 
-With several trees, which are turns of the topology's schedule, each relays its own part of x. In a binary tree, some
-nodes send three models. With two, the inner nodes of each being leaves of the other, none sends more than four halves.
+With several trees, one per turn of the graph schedule, each tree relays its own part of x. In a single binary tree,
+some nodes send three models. With two trees, in which the inner nodes of one are the leaves of the other, no node sends
+more than four half models.
 
-If an edge is lost, both ends drop its m and c, and each part of the tree counts its own models. If it comes back, they
-start from 0.
+If an edge is lost, both ends drop its m and c, and each part of the tree counts its own models. If the edge is
+restored, m and c start from 0.
 
-Reference: Vogels, He, Koloskova, Karimireddy, Lin, Stich and Jaggi 2021 (arXiv:2110.04175), Algorithm 1, which is
-arrived; start is the authors' code for deep learning, own that of their README.
+Reference: Vogels, He, Koloskova, Karimireddy, Lin, Stich and Jaggi 2021 (arXiv:2110.04175), Algorithm 1, which is the
+form `arrived`. The form `start` follows the authors' code for deep learning, and `own` follows their README.
 """
 
 from collections.abc import Mapping, Sequence
@@ -81,28 +82,28 @@ class RelayState(State):
 
 @dataclass(frozen=True, kw_only=True)
 class RelaySGD(Algorithm):
-    """RelaySGD (Vogels et al. 2021): models relayed along a tree, so that all count equally, late but without bias.
+    """RelaySGD (Vogels et al. 2021): models relayed along a tree, delayed but with equal weights and no bias.
 
-    The tree is the topology's; its weights are not used. In the authors' scripts for CIFAR-10, its best learning rates
-    are 1.5 to 20 times those of D-SGD on a ring.
+    The topology provides the tree; its weights are not used. In the authors' scripts for CIFAR-10, RelaySGD's best
+    learning rates are 1.5 to 20 times those of D-SGD on a ring.
     """
 
     limits: ClassVar[Limits] = {
-        Guarantee.NEW_NEIGHBORS: "keeps to its trees",
+        Guarantee.NEW_NEIGHBORS: "needs fixed trees",
         Guarantee.EXTRA_GOSSIP: "relays sums with models of earlier rounds, which would be outdated",
-        Guarantee.WHOLE_MODELS: "relays sums, in which no rule can tell a lie from the rest",
+        Guarantee.WHOLE_MODELS: "relays sums, in which no aggregation rule can isolate a Byzantine model",
     }
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # any
     uses_weights: ClassVar[bool] = False
     survives: ClassVar[bool] = True
 
     form: Form = "arrived"
-    """What a node averages until all models have arrived, which takes as many rounds as the tree's diameter. arrived:
-    the models that have, whose number is sent along. own, start: the node's own or the initial model replaces missing
-    ones. updates: steps are relayed instead of models (RelaySGD/Grad)."""
+    """What a node averages until all models have arrived, which takes as many rounds as the tree's diameter. `arrived`:
+    only the models that have arrived, whose count is sent with them. `own`, `start`: the node's own model, or the
+    initial model, replaces the missing ones. `updates`: steps are relayed instead of models (RelaySGD/Grad)."""
     trees: Annotated[int, Field(ge=1)] = 1
-    """Number of the topology's trees, one per turn of its schedule; each relays its part of the model. With 2, and
-    topology double_binary_trees with apart: true, no node sends more than four halves."""
+    """Number of trees in the topology, one per turn of its graph schedule. Each tree relays its own part of the model.
+    With 2, and the topology `double_binary_trees` with `apart: true`, no node sends more than four half models."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_relay_sum(graph, self.trees)

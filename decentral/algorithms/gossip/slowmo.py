@@ -7,7 +7,7 @@ last slow step and J x the mean of all models:
     every tau-th    u+ = beta u + (z - J x) / eta
                     z+ = z - alpha eta u+;   x = z+            u = 0 and z = x before the first round
 
-`- eta g` stands for the step of the local optimizer, which keeps its own momentum across slow steps. u is in units of
+`- eta g` represents the step of the local optimizer, which keeps its own momentum across slow steps. u is in units of
 gradients, and scaled down if eta has risen since the last slow step (`rising_rate`). beta = 0 with alpha = 1 averages
 all models every tau rounds. The mean J x is an all-reduce over all nodes, the one exception among gossip methods;
 `average: none` uses x instead, and only gossip is sent.
@@ -81,10 +81,13 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
 
     rule_class: ClassVar[type[UpdateRule]] = SlowRule
     limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "has a slow model at each node with average: none, which would not change",
-        Guarantee.WHOLE_MODELS: "takes them only with gossip: true and average: none; one liar decides an all-reduce",
+        Guarantee.EXTRA_GOSSIP: "has a slow model at each node with average: none, which extra gossip would not update",
+        Guarantee.WHOLE_MODELS: (
+            "uses such means only with gossip: true and average: none, since one Byzantine node can control an "
+            "all-reduce"
+        ),
         Guarantee.SURVIVAL: "needs every node for its all-reduce, unless it has average: none",
-        Guarantee.OWN_RATES: "needs the same rate at all nodes",
+        Guarantee.OWN_RATES: "needs the same learning rate at all nodes",
     }
 
     every: Annotated[int, Field(ge=1)] = 48
@@ -92,7 +95,7 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
     slow_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.5
     """beta: momentum of slow steps; fairscale advises 0.2 for 4 nodes, 0.5 for 8, 0.6 for 16."""
     slow_lr: Annotated[float, Field(gt=0)] = 1.0
-    """alpha: size of slow steps; 1 with slow_momentum 0 is plain averaging."""
+    """alpha: learning rate of the slow step. 1 with `slow_momentum: 0` is plain averaging."""
     gossip: bool = True
     """Whether models mix in every round; if not, nodes take only local steps between slow steps."""
     average: Literal["exact", "none"] = "exact"
@@ -102,7 +105,7 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not self.gossip and (unused := self.list_additions(self)):
-            raise ConfigError(f"found {unused[0]}, which changes nothing with gossip: false; leave it out")
+            raise ConfigError(f"found {unused[0]}, which changes nothing with gossip: false; omit it")
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

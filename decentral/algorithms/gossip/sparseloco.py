@@ -8,19 +8,19 @@ local steps, and h_i, s_i the public copy of z_i and the sum of copies (`public_
                     q_i = C(z_i - h_i);   h_i+ = h_i + q_i;   s_i+ = s_i + sum_j w_ij q_j       h = z at first
                     z_i+ = z_i - alpha sum_j w_ij D_j + gamma (s_i+ - h_i+);   x_i = z_i+
 
-`- eta g` stands for the step of the local optimizer, AdamW in the paper, whose buffers each node keeps across outer
-steps. e is error feedback and replaces outer momentum.
+`- eta g` represents the step of the local optimizer, which is AdamW in the paper. Each node keeps the optimizer's state
+across outer steps. e is error feedback and replaces outer momentum.
 
 The paper averages D over all nodes, so that all have one z: h = z = s, and the third term is 0. On a graph, each node
-receives different D_j, and nothing would bring the models together again. The third term does, by CHOCO's public
-copies, at the cost of a second message of the same size. With W = J in every round, it is not sent. Without
-compression and with gamma = 1 it is z+ = W (z + alpha (x - z)): GASLoC without momentum.
+receives different D_j, and nothing would bring the models together again. The third term does so, with CHOCO's public
+copies, at the cost of a second message of the same size. With W = J in every round, it is not sent. Without compression
+and with gamma = 1 it is z+ = W (z + alpha (x - z)): GASLoC without momentum.
 
-`by_senders` divides each number of sum_j w_ij D_j by the weights of those j that have sent it, as the authors' program
+`by_senders` divides each element of sum_j w_ij D_j by the weights of those j that have sent it, as the authors' code
 does.
 
-A node that returns after a failure starts z from the model that it has taken, and e from 0. The copies of a lost edge
-are dropped, and start from the initial model if it comes back.
+A node that rejoins after a failure starts z from the model that it receives, and e from 0. The copies of a lost edge
+are dropped, and start from the initial model if the edge is restored.
 
 Reference: Sarfi, Therien, Lidin and Belilovsky 2025 (arXiv:2508.15706), Algorithm 1; for h and s, `choco`.
 """
@@ -74,18 +74,21 @@ class SparseLoCo(Algorithm):
     survives: ClassVar[bool] = True
 
     compression: CompressorSpec
-    """Compressor of the changes and of the differences to public copies; any contractive one. The paper's is nearly
-    `{name: block-top-k, block: 4096, keep: 64, values: {name: qsgd, bits: 2, norm: inf, unbiased: false}}`."""
+    """Compressor of the changes and of the differences to public copies. It must be contractive. The paper's compressor
+    is close to `{name: block-top-k, block: 4096, keep: 64, values: {name: qsgd, bits: 2, norm: inf, unbiased:
+    false}}`."""
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps; each exchanges two compressed vectors, or one if all nodes average all."""
+    """H: rounds between outer steps. Each outer step exchanges two compressed vectors, or one if every node averages
+    with all others."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
-    """alpha: size of the outer steps."""
+    """alpha: learning rate of the outer step."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.95
-    """beta: share of the unsent part that is kept for the next outer step."""
+    """beta: fraction of the compression error that is kept for the next outer step."""
     consensus_step: ConsensusStep = "auto"
-    """gamma: how far a model moves to its neighbors' copies. auto: by a search, as in choco."""
+    """gamma: step size toward the neighbors' public copies. `auto` searches for it, as in `choco`."""
     by_senders: bool = False
-    """Take the mean of each number over the nodes that have sent it, not over all; so rare numbers count more."""
+    """Average each element over the nodes that sent it, instead of over all nodes. Rarely sent elements then count
+    more."""
     averages_all: Internal[bool] = False
     """Whether W = J, set by `for_topology`."""
 

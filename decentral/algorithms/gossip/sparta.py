@@ -5,12 +5,12 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradi
     adapt-then-combine        y_i = x_i - eta g_i(x_i);   x_i+ = y_i outside S_k, sum_j w_ij y_j on it
     adapt-while-communicate   x_i+ = x_i - eta g_i(x_i) + (sum_j w_ij x_j - x_i) on S_k
 
-`- eta g` stands for the step of the local optimizer. S_k has each index with probability p, by the run's seed and k, so
-no index is sent. With p = 1 this is D-SGD in the order of the same name. Only numbers at S_k are read, sent and
-written.
+`- eta g` represents the step of the local optimizer. S_k contains each index with probability p. It is drawn from the
+run's seed and k, so no indices are sent. With p = 1 this is D-SGD in the order of the same name. Only the elements in
+S_k are read, sent and written.
 
 Reference: Beton et al. 2025, SPARTA (Sparse Parameter Averaging for Reduced-communication Training, MCDC workshop at
-ICLR), with the mean over neighbors in place of that over all nodes.
+ICLR), with the mean over neighbors instead of the mean over all nodes.
 """
 
 from dataclasses import dataclass
@@ -73,6 +73,7 @@ class Sparta(Gossip):
     mixer_class: ClassVar[type[Mixer]] = RandomPart
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 0.005
-    """p: share of the model that is mixed in a round. All nodes draw the same indices, so none are sent."""
+    """p: fraction of the model that is mixed in a round. All nodes draw the same indices, so none are sent."""
     order: OrderAfterGradient = "adapt-then-combine"
-    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
+    """Order of the local step and the mixing. `adapt-while-communicate` overlaps communication with the gradient
+    computation."""

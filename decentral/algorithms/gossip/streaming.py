@@ -1,19 +1,31 @@
-"""Streaming: groups of neighbors average the model fragment by fragment, while training goes on.
+"""Streaming: groups of neighbors average the model one fragment at a time, while training continues.
 
-A stream is a group of k nodes that are all neighbors. It walks through the model as fast as its links carry it. For a
-fragment f, with Q a quantizer, r the stream's last mean of f (0 at 16 bits), and u_i the outer step:
+Use it with `topology: auto` for very slow or unequal links, several sites, or stragglers. It is asynchronous by
+default: no node waits for another, and each group syncs the model as often as its bandwidth allows. Add `survive` if
+machines can fail. By default the method changes the optimizer's momentum and learning rate (see `keep_optimizer`).
 
-    each member takes a snapshot, and trains on     s_i = x_i[f];   q_i = Q(s_i + u_i - r)
-    the owner of f, whose q is exact, replies       m = Q((1/k) sum_i q_i)
-    between two steps, once that has come           x_i[f] += u_i + m - q_i;   r += m
+With a sync schedule (`schedule`), the method is synchronous and also runs over NCCL. On equal links with up to 16
+nodes, `topology: auto` forms one group, so a sync is an all-reduce of models. `schedule: auto` does not support
+`survive`, and is less sample-efficient than DDP on some recipes and in runs of under 100 steps. For a DDP script on
+equal links, try `tree-allreduce` first.
 
-The owner adds u and minus the sum of the others' m - q_i, so averaging keeps the mean of all models, and the steps made
-meanwhile. What Q loses stays in x - r, as error feedback. u_i is quasi-global Nesterov momentum on the node's way since
-its last snapshot of f (`outer_momentum`), and takes the place of the optimizer's (`inner_step`).
+A stream is a group of k nodes that are all neighbors of each other. The model is split into fragments, and each
+fragment has one owner in each stream. For a fragment f, let Q be the quantizer, r the stream's previous mean of f (0 at
+16 bits), and u_i the outer step of node i:
 
-No paper has the whole, and no proof covers it. References for the parts: Lian et al. 2018 (arXiv:1710.06952) for pairs
-in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups; Douillard et al. 2025 (arXiv:2501.18512) for
-fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
+    each member sends a snapshot and keeps training    s_i = x_i[f];   q_i = Q(s_i + u_i - r)
+    the owner, whose q is not quantized, replies       m = Q((1/k) sum_i q_i)
+    each member applies the reply between two steps    x_i[f] += u_i + m - q_i;   r += m
+
+The owner instead adds its own u, and subtracts the sum of the other members' m - q_i. So averaging preserves the mean
+of all models, and the steps taken while the fragment was in flight. The quantization error stays in x - r, as error
+feedback. u_i is quasi-global Nesterov momentum (`outer_momentum`) on the node's progress since its last snapshot of f.
+It replaces the optimizer's own momentum (`updates/inner_step.py`).
+
+No paper describes the method as a whole, and there is no convergence proof. References for its parts: Lian et al. 2018
+(arXiv:1710.06952) for pairwise averaging in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups;
+Douillard et al. 2025 (arXiv:2501.18512) for fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed
+differences.
 """
 
 # This file chooses the parts: the update rule is `updates/inner_step.py`, and the mixers are in `mixers/streams/`.
@@ -40,16 +52,18 @@ from decentral.interface.optimizer import list_joined_optimizers
 
 @dataclass(frozen=True, kw_only=True)
 class Streaming(StreamingMethod):
-    """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
+    """Groups of neighbors average the model in fragments during training, each group as fast as its links allow."""
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
-    """mu: Nesterov's momentum on a fragment's change between two averages; at most k / (k + 3) in the k-th.
-    By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum. With
-    `schedule: auto` or `pass_steps`, 0.9 for Adam or AdamW, and 0.5 for a model with Muon. On a schedule, at most
-    Adam's beta1. 0 for other optimizers, and with `keep_optimizer`."""
+    """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages. It replaces the
+    momentum of SGD, Adam and AdamW. The default is 0.88 for SGD, and 0.8 for Adam or AdamW. With `schedule: auto` or
+    `pass_steps`, it is 0.9 for Adam or AdamW, and 0.5 if Muon is used. With any sync schedule, the default is at most
+    Adam's beta1. It is 0 for other optimizers, and with `keep_optimizer`. The momentum warms up: a fragment's k-th
+    outer step uses at most k / (k + 3)."""
     outer_lr: Internal[float] = 1.0  # hides the inherited option, since the growing momentum is meant for a rate of 1
     keep_optimizer: bool = False
-    """Leave the optimizer's momentum and learning rate, and the clipping, as they are."""
+    """Whether to leave the optimizer's momentum, its learning rate and the gradient clipping unchanged. By default
+    `streaming` adapts them to the outer momentum. If true, `outer_momentum` defaults to 0."""
 
     @property
     def _default_momenta(self) -> dict[str, float]:
@@ -108,15 +122,16 @@ class Streaming(StreamingMethod):
             factor = " or ".join(sorted({f"{factor:.3g}" for factor in factors}))
             momentum = "with less momentum" if any(map(rule.compute_rest, groups)) else "without momentum"
             return (
-                f"{name} steps {kind} {momentum} and at {factor} times its learning rate, below an outer "
-                f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone. That has matched "
-                "DDP only on IID images and characters, in runs of 100 steps or more from scratch, with an average of "
-                "all nodes after each step; elsewhere use `tree-allreduce` for DDP's result"
+                f"{name} steps {kind} {momentum} and at {factor} times its learning rate, and adds an outer momentum "
+                f"of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer unchanged. The adapted optimizer "
+                "has matched DDP only on IID images and character-level text, in runs of 100 steps or more from "
+                "scratch, with an average of all nodes after each step; in other cases use `tree-allreduce` for "
+                "DDP's result"
             )
         if self.keep_optimizer or self.outer_momentum is not None:
             return ""
         return (
-            f"{name} knows no learning rate for {kind} below an outer momentum, so it has none, and learns less than "
-            "DDP from each sample; use `tree-allreduce` for DDP's result, or try `outer_momentum: 0.8` with a smaller "
-            "learning rate"
+            f"{name} cannot adapt the learning rate of {kind} to an outer momentum, so it uses no outer momentum, and "
+            "is less sample-efficient than DDP; use `tree-allreduce` for DDP's result, or try `outer_momentum: 0.8` "
+            "with a smaller learning rate"
         )

@@ -49,9 +49,10 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     ends_with_merge: ClassVar[bool] = True
 
     schedule: Annotated[Mapping[str, Any] | Schedule | None, InFile(Schedule | None)] = None
-    """With a schedule, nodes step in rounds, on every transport, NCCL included. auto chooses bits, pace and delay from
-    the first steps. A fixed one, such as `{pass_steps: 1}` or `{fragments_per_step: 2, delay: 4}`, repeats bit for bit.
-    By default each stream runs as fast as its links."""
+    """Sync schedule. Omit it for asynchronous training, in which each stream runs as fast as its links allow. With a
+    sync schedule, training is synchronous and runs on every transport, including NCCL. `auto` times the first steps,
+    and then chooses the bits, the sync interval and the delay; it does not support `survive`. A fixed schedule, such as
+    `{pass_steps: 1}` or `{fragments_per_step: 2, delay: 4}`, is reproducible bit for bit."""
 
     def build_mixer(self, **options: Any) -> Mixer:
         """Build free-running streams, or scheduled ones if `schedule` is given. `options` override the method's own."""
@@ -59,7 +60,10 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
             return self.build_part(self.mixer_class, **options)
         for option in fields(PacingOptions):
             if getattr(self, option.name) != option.default:
-                raise ConfigError(f"found `{option.name}` with `schedule`, which sets the pace; leave one of them out")
+                raise ConfigError(
+                    f"found `{option.name}` with `schedule`, but that option applies only to asynchronous streams; "
+                    "omit one of them"
+                )
         schedule = _SCHEDULES.validate_python(self.schedule)
         pace = dict(schedule) if isinstance(schedule, FragmentSchedule) else {"passes": schedule}
         return self.build_part(ScheduledStreams, **pace, **options)
@@ -67,8 +71,8 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     def for_survival(self) -> Self:
         if self.schedule == "auto":
             raise ConfigError(
-                "found `schedule: auto` with `survive`, but its choice needs all nodes; give the fixed schedule that a "
-                "run without `survive` prints, such as `{pass_steps: 1}`, or leave `schedule` out"
+                "found `schedule: auto` with `survive`, but choosing a sync schedule needs all nodes; give the fixed "
+                "schedule that a run without `survive` prints, such as `{pass_steps: 1}`, or omit `schedule`"
             )
         return self
 

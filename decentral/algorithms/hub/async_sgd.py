@@ -1,4 +1,4 @@
-"""Asynchronous SGD at a hub: each gradient changes the model as soon as it arrives, however old its point is.
+"""Asynchronous SGD at a parameter server: each gradient is applied as soon as it arrives, however stale it is.
 
 With tau_k the delay of the k-th update's gradient, C the number of jobs (`hub_method`) and eta the learning rate:
 
@@ -8,14 +8,14 @@ With tau_k the delay of the k-th update's gradient, C the number of jobs (`hub_m
     mishchenko    eta_k = eta C / max(C, tau_k)
     koloskova     eta_k = eta if tau_k <= C, else eta / tau_k
 
-The last satisfies the condition of Theorem 8, eta_k <= min(eta, 1 / (4 L tau_k)), for every eta <= 1 / (4 L) that the
-theorem allows. These rules keep one very late gradient from undoing progress; they do not make a greater eta stable.
-With C equally fast nodes every tau_k is C - 1, and on a quadratic of curvature L all of them converge below, and
-diverge above, exactly eta L = 2 sin(pi / (2 (2 (C - 1) + 1))).
+The last rule satisfies the condition of Theorem 8, eta_k <= min(eta, 1 / (4 L tau_k)), for every eta <= 1 / (4 L) that
+the theorem allows. These rules keep one very stale gradient from undoing progress; they do not make a greater eta
+stable. With C equally fast nodes every tau_k is C - 1, and on a quadratic of curvature L all three rules converge
+below, and diverge above, exactly eta L = 2 sin(pi / (2 (2 (C - 1) + 1))).
 
-If nodes hold different data, any weighting by delay biases the model towards fast nodes.
+With non-IID data, any weighting by delay biases the model toward fast nodes.
 
-The hub takes the step itself. With one node beside it this is SGD, to the bit.
+The server takes the step itself. With one worker node, this is SGD, bit for bit.
 
 References: Mishchenko et al. 2022 (arXiv:2206.07638), whose code has these steps; Koloskova et al. 2022
 (arXiv:2206.08307), Theorem 8.
@@ -33,13 +33,16 @@ from decentral.interface.peer import Peer
 
 @dataclass(frozen=True, kw_only=True)
 class AsyncSGD(HubMethod):
-    """Asynchronous SGD at a hub, with steps that may depend on the delay (Mishchenko et al., Koloskova et al. 2022)."""
+    """Asynchronous SGD at a parameter server, with delay-adaptive steps (Mishchenko et al., Koloskova et al. 2022)."""
 
-    limits: ClassVar[Limits] = {Guarantee.OWN_RATES: "takes the steps at its hub, which does not know the sizes"}
+    limits: ClassVar[Limits] = {
+        Guarantee.OWN_RATES: ("takes the steps at its parameter server, which does not know the batch sizes")
+    }
     replaces_optimizer: ClassVar[bool] = True
 
     rule: Literal["constant", "mishchenko", "koloskova"] = "constant"
-    """Step size after a delay of tau: lr; lr C / max(C, tau); or lr if tau <= C, and lr / tau beyond."""
+    """Learning rate for a gradient with delay tau. `constant`: lr. `mishchenko`: lr C / max(C, tau). `koloskova`: lr if
+    tau <= C, otherwise lr / tau."""
 
     def describe_speed_bias(self) -> str:
         return super().describe_speed_bias() or (f"rule: {self.rule}" if self.rule != "constant" else "")

@@ -1,4 +1,4 @@
-"""DC-ASGD: asynchronous SGD at a hub that corrects late gradients for the change of the model since their points.
+"""DC-ASGD: asynchronous SGD at a parameter server that corrects stale gradients for the change of the model.
 
 With g the gradient at x' = x_{k-tau_k}, eta the learning rate, and elementwise products, quotients and roots:
 
@@ -7,11 +7,11 @@ With g the gradient at x' = x_{k-tau_k}, eta the learning rate, and elementwise 
     constant    lambda_k = lambda
     adaptive    lambda_k = lambda / sqrt(s_k + 1e-7),    s_k = m s_{k-1} + (1 - m) g g,    s_{-1} = 0
 
-g g approximates the diagonal of the Hessian. In expectation it equals it for a model that has learned the distribution
-of its labels, such as a softmax under cross-entropy; for a squared loss it is only a guess. Weight decay is added to g
-first. The hub keeps x' of each outstanding job: C vectors.
+g g approximates the diagonal of the Hessian. In expectation it equals that diagonal for a model that has learned the
+distribution of its labels, such as a softmax under cross-entropy; for a squared loss it is only a guess. Weight decay
+is added to g first. The server keeps x' of each outstanding job: C vectors.
 
-Reference: Zheng et al. 2017 (arXiv:1609.08326); the default strength is MXNet's 0.04 if it is constant.
+Reference: Zheng et al. 2017 (arXiv:1609.08326); the default of a constant lambda, 0.04, is MXNet's.
 """
 
 from dataclasses import dataclass, fields
@@ -34,17 +34,17 @@ class CompensatedState(HubState):
 
 @dataclass(frozen=True, kw_only=True)
 class DCASGD(AsyncSGD):
-    """DC-ASGD (Zheng et al. 2017): asynchronous SGD at a hub that corrects late gradients by g g (x - x')."""
+    """DC-ASGD (Zheng et al. 2017): asynchronous SGD at a parameter server, with a correction for stale gradients."""
 
     keeps_start_models: ClassVar[bool] = True
 
     rule: Internal[Literal["constant"]] = "constant"
     strength: Annotated[float | None, Field(ge=0)] = None
-    """lambda; unless given 0.04, or 2 if adaptive."""
+    """lambda: strength of the correction. The default is 0.04, or 2 with `adaptive`."""
     adaptive: bool = False
     """Whether lambda is divided by the root of a running mean of squared gradients, elementwise."""
     decay: Annotated[float, Field(ge=0, lt=1)] = 0.95
-    """m: decay of that running mean."""
+    """m: decay of the running mean of squared gradients."""
 
     def init(self, x: Tensor, peer: Peer) -> CompensatedState:
         plain = super().init(x, peer)

@@ -1,17 +1,17 @@
-"""FedAsync: the hub mixes each returned model into its own, with less weight the later it arrives.
+"""FedAsync: a parameter server mixes each returned model into its own, with less weight for staler models.
 
-With x the hub's model, y what a node makes of the received model x' by tau local steps, s the number of updates of x
-since x' was sent (`hub_method`), eta the learning rate and g(.) the node's minibatch gradient:
+With x the server's model, y a node's model after tau local steps from the received model x', s the number of updates of
+x since x' was sent (`hub_method`), eta the learning rate and g(.) the node's minibatch gradient:
 
-    at a node     y <- y - eta (g(y) + rho (y - x'))    tau times, from y = x'
-    at the hub    x+ = (1 - a_s) x + a_s y,    a_s = a w(s)
+    at a node       y <- y - eta (g(y) + rho (y - x'))    tau times, from y = x'
+    at the server   x+ = (1 - a_s) x + a_s y,    a_s = a w(s)
 
     constant      w(s) = 1
     polynomial    w(s) = (1 + s)^-p
     hinge         w(s) = 1 if s <= b, else 1 / (1 + c (s - b))
 
-`- eta (...)` stands for the step of the local optimizer, along the gradient of f(y) + rho/2 |y - x'|^2. If nodes hold
-different data, w biases the model towards fast nodes.
+`- eta (...)` represents the step of the local optimizer, along the gradient of f(y) + rho/2 |y - x'|^2. With non-IID
+data, w biases the model toward fast nodes.
 
 Reference: Xie, Koyejo and Gupta 2019 (arXiv:1903.03934), Algorithm 1.
 """
@@ -30,18 +30,19 @@ from decentral.interface.peer import Peer
 
 @dataclass(frozen=True, kw_only=True)
 class FedAsync(FederatedMethod):
-    """FedAsync (Xie et al. 2019): the hub mixes each returned model into its own, with less weight if it is late."""
+    """FedAsync (Xie et al. 2019): a parameter server mixes in each returned model, with less weight if it is stale."""
 
     mix: Annotated[float, Field(gt=0, le=1)] = 0.6
     """a: weight of a model that returns without delay."""
     weigh: Literal["constant", "polynomial", "hinge"] = "polynomial"
-    """Factor for a model that is s updates late: (1+s)^-exponent, or 1/(1 + hinge_slope max(s - hinge_after, 0))."""
+    """Weight factor for a model with staleness s. `constant`: 1. `polynomial`: (1+s)^-exponent. `hinge`:
+    1/(1 + hinge_slope max(s - hinge_after, 0))."""
     exponent: Annotated[float, Field(ge=0)] = 0.5
-    """p: exponent of polynomial."""
+    """p: exponent of `weigh: polynomial`."""
     hinge_after: Annotated[int, Field(ge=0)] = 4
-    """b: largest delay at which hinge gives full weight."""
+    """b: largest staleness at which `weigh: hinge` gives full weight."""
     hinge_slope: Annotated[float, Field(ge=0)] = 10.0
-    """c: how fast hinge reduces the weight after that."""
+    """c: how fast `weigh: hinge` reduces the weight beyond `hinge_after`."""
     proximal: Annotated[float, Field(ge=0)] = 0.0
     """rho: strength of the term rho/2 |x - x'|^2 in the loss, which keeps local steps near the job's initial model."""
 

@@ -1,17 +1,17 @@
-"""FedBuff: the hub collects the changes of K jobs, then takes one step along their mean; no node waits for it.
+"""FedBuff: a parameter server buffers the changes of K jobs, then steps along their mean; no node waits for it.
 
-With x the hub's model, Delta_j the change that tau local steps make to a model sent to a node, s_j the number of
+With x the server's model, Delta_j the change that tau local steps make to a model sent to a node, s_j the number of
 updates of x since it was sent (`hub_method`):
 
     x+ = x + gamma (1/K) sum_j w(s_j) Delta_j     over the K results,     w(s) = (1 + s)^-1/2, or 1
 
-A node receives the current x at once, whether or not an update is near. All results that have arrived when the hub
-reads its messages count, so there may be more than K; K is then their number. With K = M, equally fast nodes and gamma
-= 1 this is `fedavg`. With `max_delay` the hub postpones its update until no outstanding job would exceed that delay
-after it. If nodes hold different data, w biases the model towards fast nodes.
+A node receives the current x at once, even if an update is about to happen. All results that have arrived when the
+server reads its messages count, so there may be more than K; K is then their number. With K equal to the number of
+workers, equally fast nodes and gamma = 1 this is `fedavg`. With `max_delay` the server postpones its update until no
+outstanding job would exceed that delay after it. With non-IID data, w biases the model toward fast nodes.
 
-Reference: Nguyen et al. 2022 (arXiv:2106.06639), Algorithm 1; facebookresearch/FLSim for w, divided there by that of
-the mean delay.
+Reference: Nguyen et al. 2022 (arXiv:2106.06639), Algorithm 1; facebookresearch/FLSim for w, which FLSim divides by the
+w of the mean delay.
 """
 
 from dataclasses import dataclass
@@ -26,20 +26,20 @@ from decentral.interface.peer import Peer
 
 @dataclass(frozen=True, kw_only=True)
 class FedBuff(FederatedMethod):
-    """FedBuff (Nguyen et al. 2022): the hub takes one step along the mean change of every K jobs."""
+    """FedBuff (Nguyen et al. 2022): a parameter server takes one step along the mean change of every K jobs."""
 
     batches_results: ClassVar[bool] = True
 
     buffer: Annotated[int, Field(ge=1)] = 10
-    """K: number of results for an update."""
+    """K: number of results per update."""
     server_lr: Annotated[float, Field(gt=0)] = 1.0
-    """gamma: size of the hub's step along the mean change."""
+    """gamma: learning rate of the server, which scales the mean change."""
     discount: bool = True
-    """Whether a change that is s updates late has weight (1+s)^-1/2."""
+    """Whether a change with staleness s gets the weight (1+s)^-1/2."""
 
     def describe_speed_bias(self) -> str:
         return super().describe_speed_bias() or (
-            "discount: true, by which late changes count less" if self.discount else ""
+            "discount: true, by which stale changes count less" if self.discount else ""
         )
 
     def select_results(self, state: HubState) -> list[Result]:

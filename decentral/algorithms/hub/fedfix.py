@@ -1,7 +1,7 @@
-"""FedFix: the hub updates its model at fixed times, along all results since the last update, and so is unbiased.
+"""FedFix: a parameter server applies all new results at fixed times, with weights that make the update unbiased.
 
-With x the hub's model, p_i the importance of node i, Delta_i the change that tau local steps make to the model sent to
-node i at update k_i, updates being at the times D, 2 D, 3 D, ...:
+With x the server's model, p_i the importance of node i, Delta_i the change that tau local steps make to the model sent
+to node i at update k_i, updates being at the times D, 2 D, 3 D, ...:
 
     x+ = x + sum_i d_i Delta_i    over the results since update k - 1
 
@@ -10,12 +10,13 @@ node i at update k_i, updates being at the times D, 2 D, 3 D, ...:
 
 A node whose result was used receives the new x. So node i takes part in every ceil(tau_i / D)-th update, and these
 weights give it p_i per update on average: the fixed point is that of sum_i p_i f_i, however fast nodes are. With
-identical weights it is that of sum_i (p_i / ceil(tau_i / D)) f_i, biased towards fast nodes. Here tau_i is the time
-that each job took. Staleness is k - k_i - 1, the number of updates in between.
+identical weights it is that of sum_i (p_i / ceil(tau_i / D)) f_i, biased toward fast nodes. Here tau_i is the time that
+each job took. Staleness is k - k_i - 1, the number of updates in between.
 
-After a pause of a node or of the hub, k - k_i would multiply one old change many times over. So if it is more than
-`max_slowdown` times the least k - k_i so far, that least one takes its place. First jobs include the start-up of
-their processes, so one that spans more than `max_slowdown` updates sets no standard; until another job does, that is 1.
+After a pause of a node or of the server, k - k_i would multiply one old change many times over. So if k - k_i exceeds
+`max_slowdown` times its smallest value so far, that smallest value is used instead. A node's first job includes the
+start-up of its process. So a first job that spans more than `max_slowdown` updates does not count toward the smallest
+value, which is 1 until another job sets it.
 
 Reference: Fraboni, Vidal, Kameni and Lorenzi 2023 (JMLR, arXiv:2206.10189).
 """
@@ -47,15 +48,15 @@ class TimedState(HubState):
 
 @dataclass(frozen=True, kw_only=True)
 class FedFix(FederatedMethod):
-    """FedFix (Fraboni et al. 2023): the hub updates its model at fixed times, unbiased however fast nodes are."""
+    """FedFix (Fraboni et al. 2023): a parameter server updates at fixed times, unbiased at any speeds of the nodes."""
 
     every_s: Annotated[float, Field(gt=0)]
-    """D: seconds between updates of the hub's model."""
+    """D: seconds between updates of the server's model."""
     max_delay: Internal[int | None] = None
     weights: Literal["unbiased", "identical"] = "unbiased"
     """Factor of a node's change. unbiased: the number of updates since the node received its model; identical: 1."""
     importance: list[Annotated[float, Field(gt=0)]] = field(default_factory=list)
-    """p_i of nodes 1, 2, ..., up to a common factor; equal unless given."""
+    """p_i of nodes 1, 2, ..., up to a common factor. By default all are equal."""
 
     def describe_speed_bias(self) -> str:
         return "weights: identical" if self.weights == "identical" else ""
@@ -63,8 +64,8 @@ class FedFix(FederatedMethod):
     def for_topology(self, graph: Topology) -> Self:
         if self.importance and len(self.importance) != graph.nodes - 1:
             raise ConfigError(
-                f"found {len(self.importance)} numbers of importance; required: one for each of the {graph.nodes - 1} "
-                "nodes 1, 2, ..., since node 0 is the hub"
+                f"found {len(self.importance)} values in `importance`; required: one for each of the "
+                f"{graph.nodes - 1} nodes 1, 2, ..., since node 0 is the parameter server"
             )
         return super().for_topology(graph)
 

@@ -62,23 +62,26 @@ class HubMethod(AsynchronousMethod):
     works_on_request: ClassVar[bool] = True
     never_waits: ClassVar[bool] = False
     uses_weights: ClassVar[bool] = False
-    staleness_counts: ClassVar[str] = "updates of the hub's model since it handed out the job"
+    staleness_counts: ClassVar[str] = "updates of the parameter server's model since it assigned the job"
     keeps_start_models: ClassVar[bool] = False
     """Whether the hub keeps the initial model of each outstanding job."""
     batches_results: ClassVar[bool] = False
     """Whether the hub reads all messages before an update, and each result frees its node for the next job at once."""
 
     assign: Literal["ready", "random", "shuffled"] = "ready"
-    """Which node gets the next job. ready: the one that returned one, so fast nodes do more; random: any node;
-    shuffled: each node once in random order, and so on. A job waits at a busy node."""
+    """Which node gets the next job. `ready`: the node that just returned one, so fast nodes do more. `random`: a random
+    node. `shuffled`: each node once in random order, and then again. A job for a busy node is queued."""
     concurrency: Annotated[int | None, Field(ge=1)] = None
-    """C: number of outstanding jobs; one for each node but the hub unless given, and always with ready."""
+    """C: number of outstanding jobs. The default is one per node, except the parameter server. `assign: ready` requires
+    this default."""
     wait_for: Annotated[int, Field(ge=1)] = 1
-    """Number of jobs that must return before as many are handed out; with random and C jobs, this is minibatch SGD."""
+    """Number of jobs that must return before the same number of new jobs is assigned. With `assign: random` and
+    `wait_for` equal to C, this is minibatch SGD."""
     max_delay: Annotated[int | None, Field(ge=0)] = None
-    """Maximum age of a gradient's point, in updates of the model; the hub waits for older jobs. null for no bound."""
+    """Maximum staleness of a gradient, in updates of the model. The parameter server waits for jobs that would exceed
+    it. null means no bound."""
     compression: SixteenBits = "none"
-    """16 bits for each number of jobs and results; the hub's model keeps all its bits."""
+    """Send jobs and results in 16 bits per element. The parameter server's model keeps its full precision."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
@@ -97,7 +100,7 @@ class HubMethod(AsynchronousMethod):
         return "assign: ready, by which fast nodes get more jobs" if self.assign == "ready" else ""
 
     def describe_traffic(self, nodes: int) -> str:
-        own = f"the hub counts one step for every {nodes - 1} gradients that it receives"
+        own = f"the parameter server counts one step for every {nodes - 1} gradients that it receives"
         return f"{super().describe_traffic(nodes)}; {own}"
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
@@ -115,13 +118,13 @@ class HubMethod(AsynchronousMethod):
         if self.assign == "ready" and jobs != others:
             raise ConfigError(
                 f"found concurrency: {jobs}; assign: ready requires one job for each of {others} nodes; use assign: "
-                "random or shuffled, or leave concurrency out"
+                "random or shuffled, or omit concurrency"
             )
         if self.wait_for > jobs:
             raise ConfigError(f"found wait_for: {self.wait_for}; required: at most the {jobs} outstanding jobs")
         if self.max_delay is not None and not self.batches_results and self.max_delay < jobs - 1:
             raise ConfigError(
-                f"found max_delay: {self.max_delay}; one of {jobs} outstanding jobs gets {jobs - 1} updates old, "
+                f"found max_delay: {self.max_delay}; one of {jobs} outstanding jobs becomes {jobs - 1} updates stale, "
                 "however fast nodes are; raise max_delay, or lower concurrency"
             )
         return self

@@ -1,14 +1,14 @@
-"""Ringmaster ASGD: asynchronous SGD at a hub that drops every gradient whose delay has reached R.
+"""Ringmaster ASGD: asynchronous SGD at a parameter server that drops every gradient whose delay has reached R.
 
     tau_k < R      x_{k+1} = x_k - eta g(x_{k-tau_k})
-    else           the gradient is dropped, k stays, and its node begins again at x_k
+    else           the gradient is dropped, k stays, and its node restarts at x_k
 
-R = 1 is SGD at the fastest node; R above every delay is `async-sgd` with the constant rule, to the bit. The best R is
+R = 1 is SGD at the fastest node; R above every delay is `async-sgd` with the constant rule, bit for bit. The best R is
 of the order of sigma^2 / eps, the variance of gradients over the target squared norm of the mean gradient; then even
 methods that know every node's speed are not faster by an order of magnitude. In the paper's second version a
-computation stops when its delay reaches R; here it is finished, and its gradient dropped.
+computation stops when its delay reaches R; here it runs to completion, and its gradient dropped.
 
-If nodes hold different data, dropping biases the model towards fast nodes.
+With non-IID data, dropping biases the model toward fast nodes.
 
 Reference: Maranjyan, Tyurin and Richtarik 2025 (arXiv:2501.16168).
 """
@@ -26,16 +26,16 @@ from decentral.interface.peer import Peer
 
 @dataclass(frozen=True, kw_only=True)
 class Ringmaster(AsyncSGD):
-    """Ringmaster ASGD (Maranjyan et al. 2025): asynchronous SGD at a hub that drops late gradients."""
+    """Ringmaster ASGD (Maranjyan et al. 2025): asynchronous SGD at a parameter server that drops stale gradients."""
 
     rule: Internal[Literal["constant"]] = "constant"
     max_delay: Internal[int | None] = None
     drop_after: Annotated[int, Field(ge=1)]
-    """R: delay from which on gradients are dropped; the best is of the order of the gradients' variance over the target
-    squared norm of the mean gradient."""
+    """R: gradients with this delay or more are dropped. The best R is of the order of the gradients' variance divided
+    by the target squared norm of the mean gradient."""
 
     def describe_speed_bias(self) -> str:
-        return f"drop_after: {self.drop_after}, by which late gradients are dropped"
+        return f"drop_after: {self.drop_after}, by which stale gradients are dropped"
 
     def apply_results(self, state: HubState, results: list[Result], peer: Peer) -> None:
         [result] = results

@@ -98,13 +98,13 @@ class AsynchronousGroups(Mixer):
         return self.inner.staleness(state)
 
     def describe_traffic(self) -> str:
-        return "; a leader's replies to other groups, if the mixer has any, are not included"
+        return "; a leader's replies to other groups, if the gossip operator sends any, are not included"
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         if graph.nodes == 1:  # its all-reduce would share the group of all ranks with the detection of the run's end
             raise ConfigError(
-                f"found one group of all {self.group} nodes, which has no other to mix with asynchronously; use a "
-                "smaller `group`, or leave `mixer` out"
+                f"found one group of all {self.group} nodes, which has no other group to mix with asynchronously; use "
+                "a smaller `group`, or omit `mixer`"
             )
         return self.inner.adapt_topology(graph)
 

@@ -36,7 +36,7 @@ class Grouped(Mixer):
 
     guarantees: ClassVar[Guarantee] = Exact.guarantees & ~_NOT_FOR_GROUPS
     limits: ClassVar[Limits] = {
-        Guarantee.WHOLE_MODELS: "takes an all-reduce in each group, which one liar decides",
+        Guarantee.WHOLE_MODELS: "runs an all-reduce in each group, which one Byzantine node can control",
         Guarantee.EXTRA_GOSSIP: "has one model at all nodes of a group, which would be sent many times",
     }
 

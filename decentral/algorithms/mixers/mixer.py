@@ -20,7 +20,7 @@ LOCAL_STEP = -1
 ConsensusStep = Literal["auto"] | Annotated[float, Field(gt=0, le=1)]
 """gamma; auto is replaced by a number before the first round."""
 ASYNCHRONOUS_TRAFFIC = (
-    "the bytes are those of one step of a node if all nodes are equally fast, nothing is lost and links keep up"
+    "the bytes are per node and step, if all nodes are equally fast, nothing is lost and links keep up"
 )
 
 
@@ -109,7 +109,7 @@ class Mixer(ABC):
         return None
 
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
-        """Return how often the node used information that was 0, 1, 2, ... steps old."""
+        """Return a histogram of staleness: how often the node used information that was 0, 1, 2, ... steps old."""
         return []
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002

@@ -1,4 +1,7 @@
-"""The mixer of `swift`, whose file has the equations: the last models that neighbors have pushed."""
+"""The gossip operator of `swift`: average with the latest model that each neighbor has pushed.
+
+See `swift` for the equations.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -33,12 +36,14 @@ class NewestValueOptions:
     """Options of the mixer, and of `swift`."""
 
     memory: bool = True
-    """Whether a neighbor's model is used until a newer one arrives; if not, it is used once, and no copies are kept."""
+    """Whether a neighbor's model is reused until a newer one arrives. If false, it is used once, and no copies are
+    kept."""
     weights: Literal["topology", "ccs"] = "topology"
-    """Averaging weights: the topology's; or ccs, by which each node's loss counts in proportion to influence."""
+    """Averaging weights. `topology`: the topology's mixing weights. `ccs`: weights with which each node's loss counts
+    in proportion to its `influence`."""
     influence: list[Annotated[float, Field(gt=0)]] = field(default_factory=list)
-    """p_i of nodes 0, 1, ..., up to a common factor, for ccs; equal unless given. If they are the nodes' shares of all
-    steps, the mean of all models is kept in expectation."""
+    """p_i of nodes 0, 1, ..., up to a common factor, for `weights: ccs`. By default all are equal. If p_i is node i's
+    fraction of all steps, the mean of all models is preserved in expectation."""
     coefficients: Internal[Sequence[Mapping[int, float]]] = ()
     """w_ij of each node i for ccs, set by `for_topology`."""
 

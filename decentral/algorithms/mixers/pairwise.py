@@ -1,4 +1,7 @@
-"""The mixer of `ad-psgd`, whose file has the protocol: requests to one neighbor at a time, and replies."""
+"""The gossip operator of `ad-psgd`: a node sends a request to one neighbor at a time, and the neighbor replies.
+
+See `ad-psgd` for the protocol.
+"""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -43,7 +46,7 @@ class PairState(Arrivals):
 class Pairwise(AsynchronousMixer):
     """Pairs average while they compute, on any graph, without locks or waiting, as in ad-psgd.
 
-    The topology's weights are not used; a schedule of matchings pairs the nodes by their own step counts.
+    The topology's weights are not used; a graph schedule of matchings pairs the nodes by their local step counts.
     """
 
     guarantees: ClassVar[Guarantee] = AsynchronousMixer.guarantees | Guarantee.KEPT_MEAN

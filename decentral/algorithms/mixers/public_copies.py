@@ -2,7 +2,7 @@
 
     q_i = C(x_i - h_i);    h_i <- h_i + q_i;    x_i <- x_i + gamma sum_j w_ij (h_j - h_i)
 
-What C leaves out stays in x - h, and is sent later: error feedback.
+The compression error stays in x - h and is sent later, which is error feedback.
 """
 
 from collections.abc import Mapping

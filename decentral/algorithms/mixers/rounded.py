@@ -1,8 +1,8 @@
-"""Gossip of rounded models. With C the rounding of each number:
+"""Gossip of rounded models. With C the rounding of each element:
 
     x_i <- x_i + sum_j w_ij (C(x_j) - C(x_i))
 
-Rounding errors stay at their node, which keeps the mean of all models.
+The rounding error stays with the sender, which preserves the mean of all models.
 """
 
 from collections.abc import Mapping

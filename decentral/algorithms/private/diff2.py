@@ -10,8 +10,8 @@ C2 `difference_clip`, 1/u `restart_share`. With N samples on the smallest node, 
     s1 = noise / (N n),   s2 = s1 sqrt(T / (u - 1))
     the authors' noise = sqrt(4 u a R / (T epsilon)),   a = 1 + ceil(2 log(1/delta) / epsilon),   u = 1 if T = 1
 
-The equations are from a copy of the authors' code. There a
-trusted server adds the noise; here each node adds a share.
+The equations follow a copy of the authors' code. In that code a trusted server adds the noise; here each node adds a
+part of it.
 """
 
 import math
@@ -43,19 +43,24 @@ class DIFF2(PrivateMethod):
     takes_all_samples: ClassVar[bool] = True
 
     restart_every: Annotated[int, Field(ge=1)] = 10
-    """Rounds from one noisy gradient to the next, with differences in between; 1 is private gradient descent."""
+    """Rounds between two noisy full gradients. The rounds in between use gradient differences. 1 gives private gradient
+    descent."""
     difference_clip: Annotated[float | None, Field(gt=0)] = 0.3
-    """Largest change of one sample's gradient over the length of the last step; null for any, with noise: 0."""
+    """Clipping threshold for the change of a per-sample gradient, divided by the length of the last step. null disables
+    it, and requires `noise: 0`."""
     restart_share: Annotated[float, Field(gt=0, lt=1)] = 0.8
-    """Share of the budget for restarts; differences get the rest."""
+    """Fraction of the privacy budget that is spent on restarts. The differences get the rest."""
     calibration: Literal["accountant", "authors"] = "accountant"
-    """Noise for `epsilon`. accountant: the least that it allows. authors: their closed form, which gives more."""
+    """How the noise follows from `epsilon`. `accountant`: the least noise that the privacy accountant allows.
+    `authors`: the authors' closed form, which gives more noise."""
 
     def for_run(self, rounds: int, samples: Sequence[int], batch_sizes: Sequence[int]) -> Self:  # noqa: ARG002
         if self.difference_clip is None and self.noise != 0:
-            raise ConfigError("found difference_clip: null, but the noise is a multiple; give one, or only noise: 0")
+            raise ConfigError(
+                "found difference_clip: null, but the noise is a multiple of it; give a threshold, or set noise: 0"
+            )
         if self.calibration == "authors" and self.epsilon is None:
-            raise ConfigError("found calibration: authors without epsilon; give epsilon, or leave calibration out")
+            raise ConfigError("found calibration: authors without epsilon; give epsilon, or omit calibration")
         return super().for_run(rounds, samples, samples)
 
     def calibrate(self, rounds: int, epsilon: float) -> float:

@@ -28,26 +28,32 @@ class PrivateMethod(Algorithm):
     needs_samples: ClassVar[bool] = True
     is_private: ClassVar[bool] = True
     limits: ClassVar[Limits] = {
-        Guarantee.BATCH_GROWTH: "would reveal its samples by the size, which no noise protects",
-        Guarantee.SAMPLE_ORDER: "chooses its samples itself, as its accounting of privacy requires",
+        Guarantee.BATCH_GROWTH: (
+            "would leak information about its samples through the batch size, which no noise protects"
+        ),
+        Guarantee.SAMPLE_ORDER: "chooses its samples itself, as its privacy accounting requires",
     }
     centralized: ClassVar[bool] = True
 
     epsilon: Annotated[float | None, Field(gt=0)] = None
-    """Budget of one run, from which the noise follows; give this or `noise`."""
+    """Privacy budget of one run, which determines the noise. Set either this or `noise`."""
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
-    """The delta of (epsilon, delta); far below one over the number of training samples."""
+    """The delta of (epsilon, delta)-differential privacy. It should be far below 1 divided by the number of training
+    samples."""
     noise: Annotated[float | None, Field(ge=0)] = None
-    """Noise multiplier, from which epsilon follows: the standard deviation on a sum of gradients, over `clip`."""
+    """Noise multiplier, which determines epsilon: the standard deviation of the noise on a sum of gradients, divided by
+    `clip`."""
     clip: Annotated[float | None, Field(gt=0)] = 1.0
-    """Largest norm of one sample's gradient; null for any, with noise: 0."""
+    """Clipping threshold for the norm of a per-sample gradient. null disables it, and requires `noise: 0`."""
     adjacency: Adjacency = "replace"
-    """What stays hidden. replace: that one sample is replaced by any other. remove: that it is left out of all sums,
-    which takes about half the noise."""
+    """Which data sets count as adjacent. `replace`: one sample is replaced by any other. `remove`: one sample is
+    omitted from all sums, which needs about half the noise."""
     trust: Literal["nodes", "nobody"] = "nodes"
-    """nodes: each adds a share of the noise, and only the mean of all is private. nobody: each adds all of it."""
+    """Who is trusted. `nodes`: each node adds a part of the noise, and only the mean over all nodes is private.
+    `nobody`: each node adds the full noise."""
     randomness: Literal["secret", "seed"] = "secret"
-    """Source of noise and sampling. secret: the operating system. seed: the run's seed; repeatable, and not private."""
+    """Source of randomness for noise and sampling. `secret`: the operating system. `seed`: the run's seed, which is
+    reproducible but not private."""
 
     samples: Internal[tuple[int, ...]] = ()  # by node
     batch_sizes: Internal[tuple[int, ...]] = ()  # by node, the mean number of samples in a round
@@ -71,7 +77,7 @@ class PrivateMethod(Algorithm):
             found = "neither epsilon nor noise" if self.noise is None else "epsilon and noise"
             raise ConfigError(f"found {found}; give one of them, such as epsilon: 3, and the other follows")
         if self.clip is None and self.noise != 0:
-            raise ConfigError("found clip: null, but the noise is a multiple of clip; give a norm, or only noise: 0")
+            raise ConfigError("found clip: null, but the noise is a multiple of clip; give a norm, or set noise: 0")
         sized = replace(self, samples=tuple(samples), batch_sizes=tuple(map(min, samples, batch_sizes)))
         return replace(sized, multiplier=sized.calibrate(rounds, self.epsilon) if self.epsilon else self.noise or 0.0)
 

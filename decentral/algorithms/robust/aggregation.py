@@ -53,7 +53,7 @@ class _Differences(NamedTuple):
 
 
 class WeightedMean(Section):
-    """The weighted mean of plain gossip, which withstands no Byzantine node; to see what an attack does."""
+    """The weighted mean of plain gossip. It tolerates no Byzantine node, and shows the effect of an attack."""
 
     uses_weights: ClassVar[bool] = True
 
@@ -71,7 +71,7 @@ class RobustRule(Section):
 
     name: str
     f: int = Field(1, ge=0)
-    """Number of Byzantine nodes among the neighbors of any one node that the rule withstands."""
+    """Number of Byzantine neighbors per node that the rule tolerates."""
 
     def count_required_vectors(self) -> tuple[int, str]:
         """Return the least m, and the reason for it."""
@@ -113,18 +113,19 @@ class NearestNeighbors(RobustRule):
 
 
 class SelfCenteredClipping(RobustRule):
-    """Self-centered clipping (ClippedGossip): gossip in which no model counts as farther away than a radius."""
+    """Self-centered clipping (ClippedGossip): gossip that clips each neighbor's distance from the node to a radius."""
 
     uses_weights: ClassVar[bool] = True
 
     name: Literal["clipping"]
     radius: float | None = Field(None, ge=0)
-    """tau: a neighbor moves a node by at most its weight times this; by default the (f+1)-th largest distance."""
+    """tau: clipping radius. A neighbor moves a node by at most its weight times tau. The default is the (f+1)-th
+    largest distance."""
 
     def count_required_vectors(self) -> tuple[int, str]:
         if self.radius is not None or not self.f:
             return 1, ""
-        return self.f + 2, "so that an honest one bounds the radius, unless that is given"
+        return self.f + 2, "so that an honest model bounds the radius, unless `radius` is given"
 
     def _compute_change(self, differences: _Differences, around: Neighborhood) -> Tensor:
         rows, lengths, nodes, f = differences
@@ -137,7 +138,8 @@ class SymmetricRule(RobustRule):
     """A rule that treats the node's own vector as any other, so that means of buckets can stand for the vectors."""
 
     bucket_size: int = Field(1, ge=1)
-    """Bucketing: the rule sees the means of random groups of this many models, which differ less than the models."""
+    """Bucket size. The rule is applied to the means of random groups of this many models, which vary less than the
+    models themselves."""
 
     def count_required_vectors(self) -> tuple[int, str]:
         count, reason = self._count_required_buckets()

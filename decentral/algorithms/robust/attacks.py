@@ -40,7 +40,7 @@ class Attack(Section):
 
     name: str
     nodes: list[Annotated[int, Field(ge=0)]] = Field(min_length=1)
-    """Byzantine nodes. Evaluations and the averaged model leave them out."""
+    """Byzantine nodes. They are excluded from evaluations and from the averaged model."""
 
     def corrupt(self, around: Neighborhood, rule: Rule) -> Neighborhood:
         """Return what a node has once its neighbors have lied."""
@@ -59,7 +59,7 @@ class SignFlip(Attack):
 
     name: Literal["sign-flip"]
     strength: float = Field(1.0, gt=0)
-    """Factor of the negative model."""
+    """Factor on the negated model."""
 
     def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], _: Rule) -> dict[int, Tensor]:
         return {b: -self.strength * around.vectors[b] for b in byzantine_nodes}
@@ -77,8 +77,8 @@ class LabelFlip(Attack):
 class _ShiftOfMean(Attack):
     strength: float
     tries: int = Field(1, ge=1, le=64)
-    """Strengths that Byzantine nodes try on the rule in each step, each half the one before; they take the one that
-    moves the node farthest from the honest mean."""
+    """Number of attack strengths that Byzantine nodes try against the rule in each step, each half the previous one.
+    They use the strength that moves the receiver farthest from the honest mean."""
 
     def _build_lies(self, around: Neighborhood, byzantine_nodes: list[int], rule: Rule) -> dict[int, Tensor]:
         honest = torch.stack([x for j, x in sorted(around.vectors.items()) if j not in byzantine_nodes])
@@ -97,7 +97,7 @@ class _ShiftOfMean(Attack):
 
 
 class ALittleIsEnough(_ShiftOfMean):
-    """A little is enough (ALIE): Byzantine nodes send the mean of the honest models, less some standard deviations."""
+    """A little is enough (ALIE): Byzantine nodes send the mean of the honest models, minus z standard deviations."""
 
     name: Literal["alie"]
     strength: float = Field(1.5, gt=0)
@@ -112,14 +112,14 @@ class FallOfEmpires(_ShiftOfMean):
 
     name: Literal["foe"]
     strength: float = Field(1.1, gt=0)
-    """The lie is 1 - strength times the mean; IPM's epsilon is strength - 1."""
+    """Attackers send 1 - strength times the honest mean. IPM's epsilon is strength - 1."""
 
     def _find_direction(self, _: Tensor, mean: Tensor) -> Tensor:
         return mean
 
 
 class Mimic(Attack):
-    """Attackers repeat the model of the lowest honest node that the receiver has, whose data then counts too much."""
+    """Attackers copy the model of the lowest-numbered honest node that the receiver sees, to overweight its data."""
 
     name: Literal["mimic"]
 
@@ -143,7 +143,7 @@ class Dissensus(Attack):
 
 
 class NoisyModels(Attack):
-    """Byzantine nodes add normal noise to their models, drawn anew for each receiver."""
+    """Byzantine nodes add normal noise to their models, drawn independently for each receiver."""
 
     name: Literal["noise"]
     strength: float = Field(1.0, gt=0)

@@ -31,7 +31,7 @@ def check_degrees(rule: RobustRule, graph: Topology) -> None:
             when = "" if graph.schedule.period == 1 else f" in turn {turn}"
             raise ConfigError(
                 f"node {row.node} of {graph.name} receives from {len(row.sources)} of the others{when}; {rule.name} "
-                f"with f: {rule.f} needs {required - 1}, {reason}: take a denser graph, or a smaller f"
+                f"with f: {rule.f} needs {required - 1}, {reason}: use a denser graph, or a smaller f"
             )
 
 
@@ -43,7 +43,7 @@ def check_agreement(rule: RobustRule, graph: Topology) -> str:
     remedy = "a smaller f, or check_agreement: false to run without this guarantee"
     if graph.nodes < (least := f + 2 if is_clipping else 3 * f + 1):
         raise ConfigError(
-            f"found {graph.nodes} nodes; {rule.name} with f: {f} needs {least} for honest nodes to agree: take more "
+            f"found {graph.nodes} nodes; {rule.name} with f: {f} needs {least} for honest nodes to agree: use more "
             f"nodes, {remedy}"
         )
     paths, links = f + 1 if is_clipping else 2 * f + 1, nx.Graph(graph.edges)
@@ -57,8 +57,8 @@ def check_agreement(rule: RobustRule, graph: Topology) -> str:
     if 0 < len(cut) < paths:
         reason = "one is free of Byzantine nodes" if is_clipping else "most are free of Byzantine nodes"
         raise ConfigError(
-            f"{graph.name} falls apart without the nodes {cut}; {rule.name} with f: {f} needs {paths} disjoint paths "
-            f"between any two nodes, so that {reason}: take a denser graph, {remedy}"
+            f"{graph.name} is disconnected without the nodes {cut}; {rule.name} with f: {f} needs {paths} disjoint "
+            f"paths between any two nodes, so that {reason}: use a denser graph, {remedy}"
         )
     return ""
 
@@ -74,7 +74,7 @@ def check_liars(attack: Attack, rule: Rule, graph: Topology) -> str:
     if isinstance(rule, RobustRule):
         for _, row in _list_rows(graph):
             if row.node not in byzantine_nodes and (count := len(byzantine_nodes & {*row.sources})) > rule.f:
-                return f"node {row.node} has {count} Byzantine neighbors, and {rule.name} withstands f: {rule.f}"
+                return f"node {row.node} has {count} Byzantine neighbors, and {rule.name} tolerates f: {rule.f}"
     return ""
 
 

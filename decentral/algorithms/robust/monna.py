@@ -6,8 +6,8 @@ With eta the learning rate and g_i node i's minibatch gradient at x_i, weight de
     y_i  = x_i - eta m_i+
     x_i+ = the mean of y_i and its neighbors' y_j, without the f that are farthest from y_i
 
-The authors' nodes are all linked, wait for n - f vectors and average n - 2f. Rounds are synchronous here, so a node has
-the vectors of all its neighbors, on any graph that is dense enough.
+In the authors' setting, all nodes are linked, wait for n - f vectors and average n - 2f. Rounds are synchronous here,
+so a node has the vectors of all its neighbors, on any graph that is dense enough.
 
 Reference: Farhadkhani, Guerraoui, Gupta, Hoang, Pinot and Stephan 2023, as in the authors' code.
 """
@@ -36,7 +36,7 @@ class MoNNA(RobustMethod):
     replaces_optimizer: ClassVar[bool] = True
 
     f: Annotated[int, Field(ge=0)] = 1
-    """Number of Byzantine nodes among the neighbors of any one node that the method withstands."""
+    """Number of Byzantine neighbors per node that the method tolerates."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.99
     """beta: decay of the mean of gradients; steps reach their full length after about 1 / (1 - beta) rounds."""
 

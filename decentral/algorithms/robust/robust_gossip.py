@@ -2,8 +2,8 @@
 
     sum_j w_ij v_j   becomes   rule(v_i, {v_j of the neighbors j})
 
-whatever the vectors v are that the method mixes. State, messages and bytes are the method's own. No rule is linear, or
-keeps the mean of all models, so methods that rely on either are refused.
+for all vectors v that the method mixes. The method's state, messages and traffic are unchanged. No rule is linear or
+preserves the mean of all models, so methods that rely on either property are rejected.
 
 With dsgd and clipping this is ClippedGossip (He, Karimireddy and Jaggi 2022).
 """
@@ -27,7 +27,7 @@ from decentral.topology.stochastic_matrices import MatrixKind
 
 @dataclass(frozen=True, kw_only=True)
 class RobustGossip(Wrapper, RobustMethod):
-    """A gossip method with an aggregation rule that withstands Byzantine neighbors in place of its weighted mean."""
+    """A gossip method whose weighted mean is replaced by an aggregation rule that tolerates Byzantine neighbors."""
 
     needs_whole_model: ClassVar[bool] = True  # type: ignore[misc]  # for the rule, whatever the method
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # `adapt_topology` checks what the method needs

@@ -27,16 +27,16 @@ class RobustMethod(Algorithm):
 
     needs_whole_model: ClassVar[bool] = True
     limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one Byzantine node decides",
+        Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one Byzantine node can control",
         Guarantee.WHOLE_MODELS: "has a rule of its own",
-        Guarantee.SIZE_AGREEMENT: "expects Byzantine nodes, of which one could set the size of all nodes",
+        Guarantee.SIZE_AGREEMENT: "expects Byzantine nodes, of which one could set the batch size of all nodes",
     }
 
     attack: Annotated[Attack | None, InFile(AttackSection | None)] = None
     """Simulated Byzantine nodes to test the method with, such as `{name: alie, nodes: [2, 7]}`; none by default."""
     check_agreement: bool = True
-    """Whether to refuse a graph on which f Byzantine nodes can keep honest nodes apart. Too few neighbors are always
-    refused."""
+    """Whether to reject a graph on which f Byzantine nodes can keep honest nodes from agreeing. A graph with too few
+    neighbors per node is always rejected."""
     classes: Internal[int | None] = None
     """Number of classes of the data, set by `for_experiment`."""
 
@@ -78,7 +78,7 @@ class RobustMethod(Algorithm):
         if self.attack and "edges" in diagnostics:
             raise ConfigError(
                 "`edges` cannot be combined with `attack`: its bound needs all nodes, and Byzantine ones are not "
-                "measured; leave edges out",
+                "measured; omit edges",
                 ("diagnostics",),
             )
         return replace(self, classes=classes)

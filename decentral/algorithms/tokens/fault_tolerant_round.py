@@ -87,7 +87,7 @@ class FaultTolerantRound(TokenRound):
         custody.new_links = [j for j in custody.gone if j not in self.peer.lost]
         custody.is_away &= not due
         if custody.is_away and not custody.new_links:
-            raise ExcludedNodeError(f"node {self.node} has lost the neighbor through which it came back")
+            raise ExcludedNodeError(f"node {self.node} has lost the neighbor through which it rejoined")
         self.update_living_neighbors()
         for neighbor in due:
             await self.handle_link(self.node, neighbor, self.peer.round)

@@ -4,12 +4,13 @@ With i_t the node of visit t = 0, 1, ... (`topology.random_walk`), g_i its gradi
 
     x+ = x - eta (t + 2)^-q g_{i_t}(x)
 
-`- g` stands for a step of `token_optimizer`, whose buffers walk with the model. A share mu_i of all visits is at node
-i, so sum_i mu_i f_i is minimized: with equal weights for kernel `metropolis`, by degree for `simple`. It converges for
-1/2 < q < 1; q = 0 keeps the learning rate of the round.
+`- g` represents a step of `token_optimizer`, whose state travels with the model. A fraction mu_i of all visits is at
+node i, so sum_i mu_i f_i is minimized: with equal weights for kernel `metropolis`, by degree for `simple`. It converges
+for 1/2 < q < 1; q = 0 keeps the learning rate of the round.
 
 Several tokens may regulate their number: they fork if fewer than about 2 `fork_below` seem to exist, and drop out if
-more than 2 `drop_above` do (`topology.token_population`). `loss` is the probability that a visit loses its token.
+more than 2 `drop_above` seem to exist (`topology.token_population`). `loss` is the probability that a visit loses its
+token.
 
 Reference: Sun, Sun and Yin 2018 (arXiv:1809.04216).
 """
@@ -47,25 +48,26 @@ class RandomWalkSGD(TokenMethod):
     beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
 
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: steps of each visit, so that a token travels once for tau gradients."""
+    """tau: steps per visit, so that a token is sent once per tau gradients."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.0
     """q: visit t = 0, 1, ... uses the learning rate times (t + 2)^-q."""
     step_by: TokenOptimizerName = "sgd"
-    """Optimizer of the model; the buffers of heavy-ball and adam walk with it."""
+    """Optimizer of the model. The state of `heavy-ball` and `adam` travels with the model."""
     beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Momentum of heavy-ball, and the decay of adam's first moment."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999
     """Decay of adam's second moment."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
-    """Added by adam to the root of the second moment."""
+    """Added to the square root of the second moment, for `adam`."""
     fork_below: Annotated[float | None, Field(gt=0)] = None
-    """Epsilon: if half the estimated number of tokens is below it, a token forks at a visit with probability
-    1 / tokens. By default none forks. With 10 tokens, 2 makes up for losses; `decentral topology population` tests
-    it."""
+    """Epsilon: threshold for forking. If half the estimated number of tokens is below it, a token forks at a visit with
+    probability 1 / `tokens`. By default tokens do not fork. With 10 tokens, a value of 2 makes up for lost tokens. Use
+    `decentral topology population` to test a value."""
     drop_above: Annotated[float | None, Field(gt=0)] = None
-    """Epsilon_2: a token drops out if half the estimated number is above; use at least three times fork_below."""
+    """Epsilon_2: a token drops out if half the estimated number of tokens is above this threshold. Use at least three
+    times `fork_below`."""
     loss: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Probability that a visit loses its token, to study the effect of losses."""
+    """Probability that a visit loses its token, to study the effect of lost tokens."""
 
     @property
     def has_varying_population(self) -> bool:
@@ -86,7 +88,9 @@ class RandomWalkSGD(TokenMethod):
 
     def for_topology(self, graph: Topology) -> Self:
         if self.drop_above is not None and self.fork_below is None:
-            raise ConfigError(f"found drop_above: {self.drop_above:g} alone; give fork_below too, or all drop out")
+            raise ConfigError(
+                f"found drop_above: {self.drop_above:g} alone; give fork_below too, or all tokens drop out"
+            )
         _ = self.regulation  # checks the bounds of both
         return super().for_topology(graph)
 
@@ -102,9 +106,9 @@ class RandomWalkSGD(TokenMethod):
         if factors[self.step_by] * lr * full_steps >= MIN_RATE_SUM:
             return ""
         return (
-            f"`decay: {self.decay:g}` shrinks the learning rate of {name} so fast that {rounds:,} rounds go only as "
-            f"far as {full_steps:,.0f} steps at the full rate of {lr:g}, which is probably too little to train the "
-            "model well; give the algorithm `decay: 0` for a constant rate, or raise `lr`"
+            f"`decay: {self.decay:g}` shrinks the learning rate of {name} so fast that {rounds:,} rounds amount to "
+            f"only {full_steps:,.0f} steps at the full learning rate of {lr:g}, which is probably too little to train "
+            "the model well; give the algorithm `decay: 0` for a constant learning rate, or raise `lr`"
         )
 
     def init(self, x: Tensor, peer: Peer) -> TokenState:

@@ -7,14 +7,14 @@ vector, g_i node i's minibatch gradient at theta and eta the learning rate:
     x+      =  x + gamma_n (e_{X_n} - x),             gamma_n = (n + 1)^-a;  x = mu before the first visit
     theta+  =  theta - eta beta_n g_{X_n}(theta),     beta_n  = (n + 1)^-b
 
-`- g` stands for a step of `token_optimizer`. There are three cases: (i) a < b, where the variance of theta falls as 1 /
-alpha^2 asymptotically; (ii) a = b, where it falls as 1 / alpha; (iii) a > b, where alpha gains nothing. With a = 1
+`- g` represents a step of `token_optimizer`. There are three cases: (i) a < b, where the variance of theta falls as
+1 / alpha^2 asymptotically; (ii) a = b, where it falls as 1 / alpha; (iii) a > b, where alpha gains nothing. With a = 1
 visits are counted, initial fake ones included: gamma_n = 1 / (n + N) for N fake visits of all nodes. alpha = 0 is
 random-walk SGD with kernel `metropolis`, bit for bit.
 
 If nodes keep their own counts, a visit cannot shrink those of all others. Since the kernel needs x only up to a factor,
 visit n raises the count of its node instead, by gamma_n / prod_{m <= n} (1 - gamma_m), and counts are kept as
-logarithms. They give the same shares x, up to rounding.
+logarithms. They give the same visit frequencies x, up to rounding.
 
 Reference: Hu, Doshi and Eun 2024 (arXiv:2401.09665); Doshi, Hu and Eun 2023 (arXiv:2305.05097).
 """

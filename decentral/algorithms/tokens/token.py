@@ -70,9 +70,9 @@ class Token:
         carried = [_copy(tensor) for tensor in tensors]
         if compute_digest(carried) != digest:
             raise DecentralError(
-                f"token {number} came damaged from node {message.sender} to node {node} at visit {visit}: its digest "
-                f"is {compute_digest(carried):08x}, required: {digest:08x}; check the memory and the network of "
-                "both hosts"
+                f"token {number} was corrupted on the way from node {message.sender} to node {node} at visit {visit}: "
+                f"its digest is {compute_digest(carried):08x}, required: {digest:08x}; check the memory and the "
+                "network of both hosts"
             )
         if rounding is not None:
             carried[0] = rounding.decode(carried[0])

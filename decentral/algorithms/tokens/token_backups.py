@@ -217,7 +217,7 @@ def recover_missing_tokens(
 def lost_token_error(number: int, nodes: Sequence[int]) -> LostNeighborError:
     """Return the error for a token that cannot be restored."""
     return LostNeighborError(
-        f"token {number} died with {format_nodes(nodes)}, and so did its backups; a run survives one death at a time"
+        f"token {number} died with {format_nodes(nodes)}, and so did its backups; a job tolerates one failure at a time"
     )
 
 

@@ -1,4 +1,4 @@
-"""Token exchange: K walking models and the nodes' dual sums pull each other; exact with unequal data.
+"""Token exchange: K walking models and the nodes' dual sums pull each other; exact with non-IID data.
 
 With z_i node i's model (state.x), x_i its dual sum, g_i its last gradient, t_k token k's model, eta the learning rate:
 
@@ -10,13 +10,13 @@ All of z, x and t start from the same model, and all g from 0. Both kinds of eve
 
     sum_i [x_i + eta g_i - (1 + K / n) z_i] + sum_k t_k = 0,
 
-with the eta of each g_i's own round, so the gradients sum to 0 once all agree, also after a change of the rate.
-It converges linearly if each f_i is strongly convex with at least (1 + K / n)
-/ eta, and rho is at most 1 / (2 + eta L) for smoothness L; the noise of minibatches is scaled by eta. In the first
-round every node computes once. In the paper one random event happens at a time, an exchange with probability p. Here
-each token makes all visits of a round, and exchanges at each, or at every gap-th. Before that, each node computes a
-random number of gradients, on average tokens * visits / gap * (1 - p) / (p n). If a node dies in a run that survives
-it, its part of the sum is missing from then on.
+with the eta of each g_i's own round, so the gradients sum to 0 once all agree, even after the learning rate changes. It
+converges linearly if each f_i is strongly convex with at least (1 + K / n) / eta, and rho is at most 1 / (2 + eta L)
+for smoothness L; the noise of minibatches is scaled by eta. In the first round every node computes once. In the paper
+one random event happens at a time, an exchange with probability p. Here each token makes all visits of a round, and
+exchanges at each, or at every gap-th. Before that, each node computes a random number of gradients, on average
+tokens * visits / gap * (1 - p) / (p n). If a node dies in a fault-tolerant job, its part of the sum is missing from
+then on.
 
 Reference: Hendrikx 2023, "A principled framework for the design and analysis of token algorithms" (arXiv:2205.15015),
 with sigma = 1 / eta; gap above 1 is its variant that mixes before it exchanges. Its variance-reduced variant needs
@@ -54,21 +54,21 @@ class ExchangeState(TokenState):
 
 @dataclass(frozen=True, kw_only=True)
 class TokenExchange(TokenMethod):
-    """Token exchange (Hendrikx 2023): several tokens and the nodes' dual sums pull each other; exact with unequal data.
+    """Token exchange (Hendrikx 2023): tokens exchange with the nodes' dual sums; exact with non-IID data.
 
     The learning rate is 1 / sigma: each loss, weight decay included, must have curvature of (1 + tokens / nodes) sigma.
     """
 
     needs_common_init: ClassVar[bool] = True
-    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
+    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same learning rate at all nodes"}
     model_walks: ClassVar[bool] = False
 
     rho: Annotated[float, Field(gt=0, le=1)] = 0.05
     """How far a node's model moves to its dual sum before each gradient; at most 1 / (2 + lr * smoothness)."""
     pull: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    """c: how far an exchange moves the node's dual sum and the token towards each other."""
+    """c: how far an exchange moves the node's dual sum and the token toward each other."""
     exchange_share: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    """p: share of exchanges among all events; the others are gradients, spread over nodes at random."""
+    """p: fraction of all events that are exchanges. The other events are gradients at randomly chosen nodes."""
     gap: Annotated[int, Field(ge=1)] = 1
     """Visits of a token per exchange; above 1, the walk mixes in between."""
 

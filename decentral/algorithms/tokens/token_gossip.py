@@ -5,8 +5,8 @@ In a round, with x_i node i's model, z_k token k's, g_i the gradient at x_i and 
     every node            x_i <- x_i - eta g_i(x_i)
     a visit of k to i     d = x_i - z_k;   x_i <- x_i - p d;   z_k <- z_k + p d
 
-`- eta g` stands for the step of the local optimizer. A visit keeps the sum of all nodes' and tokens' models, so only
-local steps change it; with p = 1/2 both leave with their mean. Only visited nodes send anything.
+`- eta g` represents the step of the local optimizer. A visit preserves the sum of all nodes' and tokens' models, so
+only local steps change it; with p = 1/2 both leave with their mean. Only visited nodes send anything.
 
 Reference: in the manner of Hendrikx 2022, "A principled framework for the design and analysis of token algorithms",
 where tokens are vertices without data of a graph between them and the nodes.
@@ -34,9 +34,10 @@ class TokenGossip(TokenMethod):
     model_walks: ClassVar[bool] = False
 
     every: Annotated[int, Field(ge=1)] = 1
-    """tau: tokens walk in every tau-th round only, and nodes take local steps in between."""
+    """tau: tokens walk once every tau rounds, and nodes take local steps in between."""
     pull: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    """p: how far a visit moves the node's model and the token's towards each other; at 0.5 they meet."""
+    """p: how far a visit moves the node's model and the token's model toward each other. With 0.5, both become their
+    mean."""
 
     async def step(self, state: Any, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)

@@ -63,7 +63,7 @@ class TokenMethod(Algorithm):
     beyond_paper: ClassVar[tuple[str, ...]] = ("compression",)
     limits: ClassVar[Limits] = {
         Guarantee.EXTRA_GOSSIP: "has models that walk from node to node",
-        Guarantee.SIZE_AGREEMENT: "follows its tokens, and has none",
+        Guarantee.SIZE_AGREEMENT: "only sends tokens, and has no such exchange",
     }
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # any, since it is not used
     replaces_optimizer: ClassVar[bool] = True
@@ -72,29 +72,31 @@ class TokenMethod(Algorithm):
     model_walks: ClassVar[bool] = True
 
     kernel: Literal["simple", "weighted", "metropolis", "non-backtracking", "srrw", "hdt"] = "metropolis"
-    """How tokens hop; `decentral topology walk` explains and measures each."""
+    """Transition kernel of the random walk. `decentral topology walk` explains and measures each kernel."""
     alpha: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the repulsion by past visits, for the kernels srrw and hdt."""
     fake_visits: Annotated[float, Field(gt=0)] = 1.0
-    """Initial counts of srrw and hdt, at a node of mean target."""
+    """Initial visit count of `srrw` and `hdt`, at a node whose target probability is the mean."""
     target: Literal["uniform", "degree"] | None = None
-    """Share of visits that each node should get; the kernel's own unless given."""
+    """Target distribution of the visits over the nodes. The default is the kernel's own distribution."""
     tokens: Annotated[int, Field(ge=1, le=100_000)] = 1
     """Number of walking models."""
     visits: Annotated[int, Field(ge=1)] = 1
-    """Visits of each token per round. More visits need fewer notices; but a node waits no longer than
-    transport.timeout_s for a round, and keeps a gradient's memory for each of its visits until the round ends."""
+    """Visits per token and round. With more visits, fewer control messages are needed to end rounds. But a node waits
+    at most `transport.timeout_s` for a round, and holds the memory of one gradient per visit until the round ends."""
     meeting: Literal["independent", "average"] = "independent"
-    """Whether tokens that rest at one node between two rounds stay independent, or are averaged."""
+    """Whether tokens that are at the same node between two rounds stay independent, or are averaged."""
     counts_at: Literal["token", "nodes"] = "token"
-    """Where the visits that srrw and hdt need are counted. token: each token carries the counts of all nodes, 8 bytes
-    each. nodes: each counts its own for all tokens, and a holder requests its neighbors' (hdt: one), 72 bytes each."""
+    """Where `srrw` and `hdt` keep their visit counts. `token`: each token carries the counts of all nodes, at 8 bytes
+    each. `nodes`: each node counts the visits of all tokens to itself, and a token's holder requests the counts of its
+    neighbors (`hdt`: of one neighbor), at 72 bytes each."""
     route: Literal["auto", "letters", "seeded"] = "auto"
-    """How a node knows that a token arrives. letters: it waits for a message of any neighbor, and notices end a round.
-    seeded: every node computes the routes of all tokens from the seed, so only tokens are sent, over any link, also
-    NCCL's. auto: seeded through main memory; letters with `survive`, `counts_at`, `fork_below`, `loss` or own code."""
+    """How a node learns that a token is arriving. `letters`: it waits for a message from any neighbor, and control
+    messages end each round. `seeded`: every node computes the routes of all tokens from the seed, so only tokens are
+    sent, over any transport, including NCCL. `auto`: `seeded`, through CPU memory; but `letters` with `survive`,
+    `counts_at`, `fork_below`, `loss` or a custom method."""
     compression: SixteenBits = "none"
-    """16 bits for each number of a token's model, which travels as its change since the start."""
+    """Send a token's model in 16 bits per element, as its difference from the initial model."""
     chain: Internal[Chain | None] = None
     """Walk on the run's graph, set by `for_topology`."""
     survive: Internal[bool] = False
@@ -178,7 +180,7 @@ class TokenMethod(Algorithm):
             return graph, ""
         what = "the weights of their edges" if self.uses_weights else "their degrees"
         return graph, (
-            f"the walk visits the nodes of {graph.name} in proportion to {what}, and so weighs their losses; kernel "
+            f"the walk visits the nodes of {graph.name} in proportion to {what}, and so weights their losses; kernel "
             "metropolis or srrw visits all equally"
         )
 
@@ -189,11 +191,10 @@ class TokenMethod(Algorithm):
     def _check_exclusive_options(self) -> None:
         if self.counts_at == "nodes" and not self.walk.has_memory:
             raise ConfigError(
-                f"found counts_at: nodes, but kernel {self.kernel} counts no visits; leave it out, or use kernel srrw "
-                "or hdt"
+                f"found counts_at: nodes, but kernel {self.kernel} counts no visits; omit it, or use kernel srrw or hdt"
             )
         if len(found := [option for option, is_set in self.exclusive_options().items() if is_set]) > 1:
-            raise ConfigError(f"found {' with '.join(found)}; required: at most one of these; leave the others out")
+            raise ConfigError(f"found {' with '.join(found)}; required: at most one of these; omit the others")
 
     def exclusive_options(self) -> dict[str, bool]:
         """Return which kinds of rounds the options ask for, by their names in an experiment; only one is possible."""

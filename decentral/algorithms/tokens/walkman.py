@@ -1,4 +1,4 @@
-"""Walkman: ADMM by a walking token; exact with unequal data at a constant learning rate.
+"""Walkman: ADMM by a walking token; exact with non-IID data at a constant learning rate.
 
 At node i, with the token's x, the node's y_i and z_i, alpha the learning rate, n nodes and f_i the node's loss:
 
@@ -8,9 +8,9 @@ At node i, with the token's x, the node's y_i and z_i, alpha the learning rate, 
     x+ = x + [(y+ - z+) - (y - z)] / n
 
 Duals are scaled, beta = 1 / alpha. Before the first visit y_i = x and z_i = 0, so x = mean_i (y_i - z_i), which every
-visit keeps. It converges linearly if the f_i are strongly convex and alpha is small: 1 / alpha above 2 L + 2. A visit
-adds to x the change of the node's y_i - z_i, which a second token would miss, so there is one. If a node dies in a run
-that survives it, its last y_i - z_i stays in x.
+visit preserves. It converges linearly if the f_i are strongly convex and alpha is small: 1 / alpha above 2 L + 2. A
+visit adds to x the change of the node's y_i - z_i, which a second token would miss, so there is only one token. If a
+node dies in a fault-tolerant job, its last y_i - z_i stays in x.
 
 The proximal y+ is approximated by `inner_steps` steps, each with the next minibatch and s = `inner_lr`, from y = y_i:
 
@@ -43,24 +43,26 @@ class WalkmanState(TokenState):
 
 @dataclass(frozen=True, kw_only=True)
 class Walkman(TokenMethod):
-    """Walkman (Mao et al. 2020): ADMM by a walking token, exact with heterogeneous data at a constant learning rate."""
+    """Walkman (Mao et al. 2020): ADMM by a walking token, exact with non-IID data at a constant learning rate."""
 
-    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
+    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same learning rate at all nodes"}
 
     kernel: Literal["simple", "weighted", "metropolis", "non-backtracking", "srrw", "hdt"] = "simple"
-    """How the token hops."""
+    """Transition kernel of the token's random walk."""
     tokens: Literal[1] = 1
     """Number of walking models, always 1."""
     variant: Literal["gradient", "proximal"] = "gradient"
-    """What a visit computes: one gradient, or inner_steps of them towards the proximal point."""
+    """What a visit computes: one gradient step, or `inner_steps` steps toward the proximal point."""
     inner_steps: Annotated[int, Field(ge=1)] = 10
-    """Gradients of a proximal visit."""
+    """Number of gradient steps per proximal visit."""
     inner_lr: Annotated[float, Field(gt=0)] = 0.1
-    """Learning rate of these gradients; at most 1 over the smoothness."""
+    """Learning rate of the inner steps. It should be at most 1 / L, for smoothness L."""
 
     def __post_init__(self) -> None:
         if self.tokens != 1:
-            raise ConfigError(f"found tokens: {self.tokens}; required: 1, whose changes the nodes keep")
+            raise ConfigError(
+                f"found tokens: {self.tokens}; required: 1, since a second token would miss the nodes' changes"
+            )
 
     def init(self, x: Tensor, peer: Peer) -> WalkmanState:
         return WalkmanState(**self.build_state_fields(x, peer), y=x.clone(), z=torch.zeros_like(x))

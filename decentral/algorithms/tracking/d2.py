@@ -1,4 +1,4 @@
-"""D2: D-SGD with a correction that removes the bias caused by unequal data, without further communication.
+"""D2: D-SGD with a correction that removes the bias caused by non-IID data, without further communication.
 
 With W the mixing matrix, eta the learning rate, g_i^k node i's minibatch gradient of round k and u = - eta g:
 
@@ -43,11 +43,11 @@ class D2State(State):
 
 @dataclass(frozen=True, kw_only=True)
 class D2(CorrectedGossip):
-    """D2 (Tang et al. 2018): D-SGD with a correction that removes the bias of heterogeneous data, at no more bytes."""
+    """D2 (Tang et al. 2018): D-SGD with a correction that removes the bias of non-IID data, without extra traffic."""
 
     lazy: Literal["auto", "never"] = "auto"
-    """What to do if W has an eigenvalue below -1/3, for which D2 diverges. auto: use (I+W)/2, with a notice; never:
-    refuse W. W must be symmetric and fixed in any case."""
+    """What to do if W has an eigenvalue below -1/3, for which D2 diverges. `auto`: use (I+W)/2, and print a notice.
+    `never`: reject W. In either case, W must be symmetric and fixed."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "D2")
@@ -56,7 +56,7 @@ class D2(CorrectedGossip):
             return graph, ""
         found = f"the mixing matrix of {graph.name} has the eigenvalue {last:.4f}, and D2 needs none below -1/3"
         if self.lazy == "never":
-            raise ConfigError(f"{found}; take topology.scaling: lazy, which is (I+W)/2, or algorithm.lazy: auto")
+            raise ConfigError(f"{found}; use topology.scaling: lazy, which is (I+W)/2, or algorithm.lazy: auto")
         return make_lazy(graph), f"{found}: it runs with (I+W)/2"
 
     def init(self, x: Tensor, peer: Peer) -> D2State:

@@ -1,4 +1,4 @@
-"""Exact Diffusion: adapt, correct, combine. It reaches the optimum with a constant learning rate and unequal data.
+"""Exact Diffusion: adapt, correct, combine. It reaches the optimum with a constant learning rate and non-IID data.
 
 With A the mixing matrix, eta the learning rate and g_i(.) node i's minibatch gradient:
 
@@ -6,7 +6,7 @@ With A the mixing matrix, eta the learning rate and g_i(.) node i's minibatch gr
     correct   phi+ = psi+ + x - psi            psi = x before the first round
     combine   x+   = (I + A)/2 phi+
 
-`- eta g` stands for the step of the local optimizer. x - psi is in units of parameters, so eta may change.
+`- eta g` represents the step of the local optimizer. x - psi is in units of parameters, so eta may change.
 
 References: Yuan, Ying, Zhao and Sayed 2019 (arXiv:1702.05122), Algorithm 1; Li, Shi and Yan 2019 (arXiv:1704.07807),
 whose NIDS with equal learning rates is the same. It is D2 with (I + A)/2.
@@ -40,7 +40,9 @@ class CorrectedGossip(Algorithm):
 
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "sums the changes by its own mixing, and would miss those by extra gossip"
+        Guarantee.EXTRA_GOSSIP: (
+            "accumulates the changes due to its own mixing, and would miss those due to extra gossip"
+        )
     }
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
@@ -51,7 +53,7 @@ class CorrectedGossip(Algorithm):
 
 @dataclass(frozen=True, kw_only=True)
 class ExactDiffusion(CorrectedGossip):
-    """Exact Diffusion (Yuan et al. 2019): adapt, correct, combine with (I+W)/2; exact with heterogeneous data."""
+    """Exact Diffusion (Yuan et al. 2019): adapt, correct, combine with (I+W)/2; exact with non-IID data."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "Exact Diffusion")

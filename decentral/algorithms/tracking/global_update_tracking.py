@@ -12,12 +12,12 @@ mixed models are enough. With z = W x and h = z - eta g, the step of plain D-SGD
     z = W x;    x+ = h + mu (eta / eta') (z - h')
 
 So one vector is kept, and D-SGD's message is the only one. The mean of y is the mean of g, so the mean of x moves as in
-D-SGD. At the fixed point x+ = z - (1 - mu) eta g, so the bias is that of combine-then-adapt D-SGD with (1 - mu) eta.
-If the rate rises, eta / eta' is taken as 1 (`rising_rate`).
+D-SGD. At the fixed point x+ = z - (1 - mu) eta g, so the bias is that of combine-then-adapt D-SGD with (1 - mu) eta. If
+the learning rate rises, eta / eta' is taken as 1 (`rising_rate`).
 
 Without gradients, r^2 - l (1 + mu) r + l mu is the characteristic polynomial of the part of x along W's eigenvalue l.
-Its roots are within the unit circle if l is above -1 / (1 + 2 mu), -.36 at mu = 0.9. Below, differences between nodes
-grow at any learning rate, so (I+W)/2 replaces W.
+Its roots are within the unit circle if l is above -1 / (1 + 2 mu), -.36 at mu = 0.9. Below that bound, differences
+between nodes grow at any learning rate, so (I+W)/2 replaces W.
 
 Reference: Aketi, Hashemi and Roy 2023 (arXiv:2305.04792), Algorithm 1, with averaging rate 1, without momentum, and
 with the gradient at the mixed model, as in their code.
@@ -52,7 +52,7 @@ class UpdateTracking(Rescaling, Algorithm):
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     limits: ClassVar[Limits] = {
         Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
-        Guarantee.OWN_RATES: "needs the same rate at all nodes",
+        Guarantee.OWN_RATES: "needs the same learning rate at all nodes",
     }
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True

@@ -1,4 +1,4 @@
-"""Gradient tracking (DSGT) in its three recursions: nodes step along y_i, which tracks the mean gradient of all.
+"""Gradient tracking (DSGT) in its three recursions: nodes step along y_i, which tracks the global mean gradient.
 
 With W the mixing matrix, eta the learning rate and g_i^k node i's minibatch gradient of round k, at x_i^k:
 
@@ -6,11 +6,12 @@ With W the mixing matrix, eta the learning rate and g_i^k node i's minibatch gra
     adapt-while-communicate   x+ = W x - eta y;     y+ = W y + g+ - g;      y^0 = g^0
     adapt-then-combine        x+ = W (x - eta y);   y+ = W (y + g+ - g);    y^0 = W g^0
 
-`- eta y` stands for the step of the local optimizer, with its momentum and weight decay, so y is in units of gradients
+`- eta y` represents the step of the local optimizer, with its momentum and weight decay, so y is in units of gradients
 and a change of eta leaves it valid. In all three the mean of y is the mean of g in every round.
 
 Messages are pairs (x or x - eta y, y). In adapt-while-communicate the pair is (x^k, y^(k-1)), known before the gradient
-of round k, which hides the exchange: y^k = W y^(k-1) + g^k - g^(k-1). Adapt-then-combine exchanges twice, with one W.
+of round k, so the exchange overlaps with the gradient computation: y^k = W y^(k-1) + g^k - g^(k-1). Adapt-then-combine
+exchanges twice, with one W.
 
 References: Koloskova, Lin and Stich 2021 (arXiv:2202.03836), Algorithm 1, for mixed; Nedic, Olshevsky and Shi 2017
 (arXiv:1607.03218), Algorithm 1 (DIGing), for adapt-while-communicate; Xu, Zhu, Soh and Xie 2015 (Aug-DGM, IEEE CDC),
@@ -56,8 +57,9 @@ class GradientTracking(Algorithm):
     survives: ClassVar[bool] = True
 
     order: TrackingOrder = "mixed"
-    """Which of the three recursions. mixed: Koloskova, Lin and Stich 2021; adapt-then-combine: Aug-DGM, two exchanges a
-    round; adapt-while-communicate: DIGing, which sends during the gradient. All send two vectors."""
+    """Which of the three recursions to run. `mixed`: Koloskova, Lin and Stich 2021. `adapt-then-combine`: Aug-DGM, with
+    two exchanges per round. `adapt-while-communicate`: DIGing, which overlaps communication with the gradient
+    computation. All send two vectors."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

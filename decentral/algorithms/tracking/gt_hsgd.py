@@ -7,10 +7,11 @@ With W the mixing matrix, eta the learning rate and g(.) each node's gradient on
     x^(k+1) = W (x^k - eta y^k)
 
 beta = 1 is gradient tracking, and beta = 0 the recursion of SARAH. Of noise that does not depend on x, v keeps the
-share beta / (2 - beta) of the variance, as a moving average does, but it does not lag behind the model. `- eta y`
-stands for the step of the local optimizer.
+fraction beta / (2 - beta) of the variance, as a moving average does, but it does not lag behind the model. `- eta y`
+represents the step of the local optimizer.
 
-v is the node's own, and valid wherever x^k came from. So extra gossip and lost neighbors concern only the tracking.
+v is local to the node, and is valid however x^k was obtained. So extra gossip and evicted neighbors affect only the
+tracking.
 
 Reference: Xin, Khan and Kar 2021 (ICML), "A hybrid variance-reduced method for decentralized stochastic non-convex
 optimization".
@@ -37,14 +38,14 @@ class HybridState(TrackingState):
 
 @dataclass(frozen=True, kw_only=True)
 class GTHSGD(GradientTracking):
-    """GT-HSGD (Xin et al. 2021): gradient tracking with less noise, for two gradients of each minibatch."""
+    """GT-HSGD (Xin et al. 2021): gradient tracking with less noise, at the cost of two gradients per minibatch."""
 
     allows_absence: ClassVar[bool] = False
 
     order: TrackingOrder = "adapt-then-combine"
     """Recursion of the tracking, as in gradient-tracking; the paper's is adapt-then-combine."""
     beta: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Weight of the new minibatch: the estimate remembers about 1 / beta of them."""
+    """Weight of the new minibatch. The estimate averages over about 1 / beta minibatches."""
     initial_batches: Annotated[int, Field(ge=1, le=1000)] = 1
     """b_0: minibatches of a node's first estimate; each takes the memory of one more gradient."""
 

@@ -1,18 +1,19 @@
-"""Momentum Tracking: gradient tracking of local momenta, so that unequal data leave no bias at any momentum.
+"""Momentum Tracking: gradient tracking of local momenta, so that non-IID data leaves no bias at any momentum.
 
 With W the mixing matrix, eta the learning rate, g_i^k node i's gradient of round k at x_i^k, weight decay included:
 
     u_i = beta u_i + g_i;    x+ = W x - eta (u - c);    c+ = W (c - u) + u
 
-This is computed with y = u - c, whose mean over all nodes is that of u:
+This is computed with y = u - c, whose mean over all nodes equals the mean of u:
 
     y^k = W y^(k-1) + u^k - u^(k-1);    x+ = W x - eta y^k
 
-so the message (x^k, y^(k-1)) is known before the gradient of round k, which hides the exchange. beta = 0 is
-gradient-tracking with order adapt-while-communicate. y and u are in units of gradients, so eta may change.
+so the message (x^k, y^(k-1)) is known before the gradient of round k, and the exchange overlaps with the gradient
+computation. beta = 0 is gradient-tracking with order adapt-while-communicate. y and u are in units of gradients, so eta
+may change.
 
 The paper starts from u^0 = c^0 = (g - mean of all g) / (1 - beta), which takes an all-reduce. Here both start from 0,
-which also satisfies sum_i (u_i - c_i) = 0, all that the recursion needs.
+which also satisfies sum_i (u_i - c_i) = 0, the only condition that the recursion needs.
 
 Reference: Takezawa, Bao, Niwa, Sato and Yamada 2023 (arXiv:2209.15505), Algorithm 1.
 """

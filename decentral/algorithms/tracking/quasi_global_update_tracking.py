@@ -1,4 +1,4 @@
-"""QG-GUTm: global update tracking with quasi-global momentum, which the neighbors' steps enter too.
+"""QG-GUTm: global update tracking with quasi-global momentum, which includes the neighbors' steps.
 
 With W the mixing matrix, eta the learning rate, g_i node i's gradient at z_i, weight decay included, and primes for the
 round before (all of them zero in the first):
@@ -14,7 +14,8 @@ The authors send differences of models and keep copies of the neighbors' models,
     y     = delta - mu ((W (x - x') + (1 + beta) (W x' - x')) / eta' + delta')
 
 This is the same y. beta = 0 is GUT. With mu = 0, x+ = z - eta g + beta (x - x'): combine-then-adapt D-SGD with
-heavy-ball momentum of the total change. If the rate rises, m' and (z - r') / eta' are scaled down (`rising_rate`).
+heavy-ball momentum of the total change. If the learning rate rises, m' and (z - r') / eta' are scaled down
+(`rising_rate`).
 
 The mean of all models moves with momentum beta + mu, which must be below 1. Without gradients,
 r^2 - (beta + l (1 + mu)) r + beta + mu l + mu beta (1 - l) is the characteristic polynomial of the part of x along W's
@@ -54,7 +55,7 @@ class QuasiGlobalUpdateTracking(UpdateTracking):
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: weight of the last round's direction in a step."""
     mu: Annotated[float, Field(ge=0, lt=1)] = 0.06
-    """Factor of the correction; momentum and mu must be below 1 together."""
+    """Factor on the correction. The sum of `momentum` and `mu` must be below 1."""
 
     def __post_init__(self) -> None:
         if self.momentum + self.mu >= 1:

@@ -31,16 +31,18 @@ def check_settings(method: Algorithm, name: str, kinds: tuple[type[Optimizer], .
     if type(optimizer) not in kinds or found:
         raise ConfigError(
             f"found {found[0] if found else method.local.describe_beyond_sgd()}; {name} takes the local step itself, "
-            f"and follows {classes} without {', '.join(_UNSUPPORTED)}; use qg-dsgdm for SGD, qg-dadam for Adam and "
-            "AdamW, and dsgd for any optimizer"
+            f"and supports only {classes} without {', '.join(_UNSUPPORTED)}; use qg-dsgdm for SGD, qg-dadam for Adam "
+            "and AdamW, and dsgd for any optimizer"
         )
     options, *others = map(read, optimizer.param_groups)
     for other in (other for other in others if other != options):
-        raise ConfigError(f"found parameter groups with {options} and {other}; {name} needs the same in all")
+        raise ConfigError(
+            f"found parameter groups with {options} and {other}; {name} needs the same settings in all groups"
+        )
     for key, value in options.items():
         if hasattr(method, key) and getattr(method, key) not in (value, getattr(type(method), key)):
             raise ConfigError(
-                f"found {key}={value} in the optimizer, and {getattr(method, key)} in `algorithm`; leave one out"
+                f"found {key}={value} in the optimizer, and {getattr(method, key)} in `algorithm`; omit one of them"
             )
     taken = ", ".join(f"{key}={value}" for key, value in options.items())
     return f"{name} steps in place of {type(optimizer).__name__}, with its {taken}"

@@ -11,7 +11,9 @@ from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.interface.resets import Resets
 
-OUTER_LIMITS: Limits = {Guarantee.EXTRA_GOSSIP: "starts its outer steps from a separate model, which would not change"}
+OUTER_LIMITS: Limits = {
+    Guarantee.EXTRA_GOSSIP: ("starts its outer steps from a separate model, which extra gossip would not update")
+}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -99,7 +99,5 @@ def _load_in_background(function: Any, signature: Signature) -> None:
                 load_binary(function, signature)
         except Exception as error:  # noqa: BLE001  a full disk, a missing tool and the driver have different classes
             cause = shorten(f"{type(error).__name__}: {error}", 120)
-            notice = (
-                f"Triton could not compile a kernel for {signature.device} ({cause}), so slower code takes its place"
-            )
+            notice = f"Triton could not compile a kernel for {signature.device} ({cause}), so a slower fallback is used"
             warnings.warn(notice, Notice, stacklevel=1)

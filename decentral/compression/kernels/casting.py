@@ -69,7 +69,7 @@ class CastKernels:
             INFINITY=infinity,
             TILE=TILE,
         )
-        return Parsed(patterns, beyond, "found numbers that are not finite; required: finite ones")
+        return Parsed(patterns, beyond, "found values that are not finite; required: finite values")
 
     def decode(self, parts: Tensor, target: Tensor, weight: float, adding: bool, key: RandomKey) -> None:  # noqa: ARG002
         arguments = (parts, target, float64_bits(weight), self.size)

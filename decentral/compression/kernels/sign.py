@@ -77,7 +77,7 @@ class SignKernels:
         bits = message[: self._bit_bytes]
         scales = message[self._bit_bytes :].clone().view(torch.float32)
         behind = bits[-1:] >> (self.size % 8) if self.size % 8 else torch.zeros_like(bits[-1:])
-        flaw = "found bits behind the last sign, or a scale that is negative or not finite"
+        flaw = "found bits after the last sign, or a scale that is negative or not finite"
         return Parsed(Parts(bits, scales), behind.any() | has_invalid_scale(scales), flaw)
 
     def decode(self, parts: Parts, target: Tensor, weight: float, adding: bool, key: RandomKey) -> None:  # noqa: ARG002

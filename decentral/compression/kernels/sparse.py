@@ -75,7 +75,7 @@ class SparseKernels:
     def parse(self, message: Tensor, key: RandomKey) -> Parsed:
         values = self.values.parse(message[: self.value_bytes].clone(), key)
         indices, are_wrong = self._read_indices(message[self.value_bytes :])
-        flaw = f"{values.flaw}, or other indices than {self.k} ascending ones below {self.size}"
+        flaw = f"{values.flaw}, or indices that are not {self.k} ascending ones below {self.size}"
         return Parsed(Parts(indices, values.parts), values.is_malformed.any() | are_wrong, flaw)
 
     def decode(self, parts: Parts, target: Tensor, weight: float, adding: bool, key: RandomKey) -> None:

@@ -36,8 +36,8 @@ def limit_memory(path: Path) -> Iterator[None]:
         yield
     except MemoryError:  # not kept as the cause, for which the command line would advise a smaller model
         raise MissingEnvironmentError(
-            f"{path}: does not fit in memory, where all samples are held; use a part of them, or raise the limit "
-            "(ulimit -v, or that of the job)"
+            f"{path}: does not fit in memory, where all samples are held; use a subset, or raise the limit (ulimit "
+            "-v, or that of the job)"
         ) from None
     finally:
         pa.system_memory_pool().release_unused()
@@ -102,11 +102,14 @@ def _join_parts(tables: Sequence[Any], parts: Sequence[Path]) -> Any:
     names = [{name for name in table.column_names if not INDEX_COLUMN.fullmatch(name)} for table in tables]
     for part, columns in zip(parts, names, strict=True):
         if different := sorted(columns ^ names[0]):
-            raise ConfigError(f"only one of {parts[0]} and {part} has the column {different[0]!r}; all parts must")
+            raise ConfigError(
+                f"only one of {parts[0]} and {part} has the column {different[0]!r}; all parts must have the same "
+                "columns"
+            )
     try:
         return pa.concat_tables(tables, promote_options="permissive")
     except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
-        raise ConfigError(f"{parts[0].parent}: its parts are no one table ({_first_line(error)})") from error
+        raise ConfigError(f"{parts[0].parent}: its parts do not form one table ({_first_line(error)})") from error
 
 
 def _add_folder_columns(table: Any, counts: Sequence[int], parts: Sequence[Path], root: Path) -> Any:
@@ -229,7 +232,7 @@ def convert_column(column: Any, where: str, size: int | None) -> Array:
     elif types.is_boolean(kind):
         column = column.cast(pa.int64())
     elif not (types.is_integer(kind) or types.is_floating(kind)):
-        raise ConfigError(f"{where} has values of type {kind}, not numbers, text or pictures")
+        raise ConfigError(f"{where} has values of type {kind}, not numbers, text or images")
     return np.asarray(column.to_numpy())
 
 
@@ -239,7 +242,7 @@ def _stack_lists(rows: Sequence[Any], where: str) -> Array:
     except ValueError:
         values = np.array(None)
     if values.dtype.kind not in "biuf":
-        raise ConfigError(f"{where} has lists of different lengths, or of other things than numbers")
+        raise ConfigError(f"{where} has lists of different lengths, or lists that are not numeric")
     return values
 
 
@@ -247,7 +250,7 @@ def _decode_pictures(cells: Sequence[Any], where: str, size: int | None) -> Arra
     def read() -> Iterator[Picture]:
         for row, cell in enumerate(cells):
             if not cell or not cell["bytes"]:
-                raise ConfigError(f"{where} has no picture in row {row + 1}, only a path")
+                raise ConfigError(f"{where} has no image in row {row + 1}, only a path")
             yield Picture(f"{where}, row {row + 1}", BytesIO(cell["bytes"]))
 
     return load_pictures(read(), len(cells), size)

@@ -169,10 +169,10 @@ def _read_batch(version: _Version, part: str, kind: CifarSet) -> tuple[Tensor, T
     path = version.where / name
     content = version.read(name)
     if content is None:
-        raise ConfigError(f"{path}: no such file; expected all of {', '.join(kind.parts)}: fetch the data set again")
+        raise ConfigError(f"{path}: no such file; expected all of {', '.join(kind.parts)}: download the data set again")
     pixels, labels = (_split_records if version.is_binary else _unpickle_batch)(content, path, kind)
     if len(labels) != len(pixels):
-        raise ConfigError(f"{path}: found {len(labels):,} labels for {len(pixels):,} images; fetch it again")
+        raise ConfigError(f"{path}: found {len(labels):,} labels for {len(pixels):,} images; download it again")
     if int(labels.min()) < 0 or int(labels.max()) >= kind.classes:
         wrong = labels.min() if labels.min() < 0 else labels.max()
         raise ConfigError(f"{path}: found label {wrong}; expected 0 to {kind.classes - 1}")
@@ -185,7 +185,7 @@ def _split_records(content: bytes, path: Path, kind: CifarSet) -> tuple[Bytes, B
     if not content or len(content) % size:
         raise ConfigError(
             f"{path}: found {len(content):,} bytes; expected a positive multiple of {size:,}, a record's size; "
-            "fetch it again"
+            "download it again"
         )
     records = np.frombuffer(content, np.uint8).reshape(-1, size)
     return records[:, kind.label_bytes :], records[:, kind.label_position]
@@ -207,7 +207,7 @@ def _unpickle(content: bytes, path: Path) -> Mapping[str, Any]:
     try:
         found = read_pickled_data(content)
     except ValueError as error:
-        raise ConfigError(f"{path}: {error}; fetch it again from a source that you trust") from error
+        raise ConfigError(f"{path}: {error}; download it again from a source that you trust") from error
     if not isinstance(found, dict):
         raise ConfigError(f"{path}: holds a {type(found).__name__}; expected a mapping, as in the data set's own files")
     return {_to_text(key): value for key, value in found.items()}

@@ -34,7 +34,9 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
         raise unreadable_error(path, error) from error
     if len(elements) != prod(shape):
         found = f"only {len(elements):,}" if len(elements) < prod(shape) else "more"
-        raise ConfigError(f"{path}: the header declares {prod(shape):,} bytes of data, found {found}; fetch it again")
+        raise ConfigError(
+            f"{path}: the header declares {prod(shape):,} bytes of data, found {found}; download it again"
+        )
     return torch.frombuffer(elements, dtype=torch.uint8).view(shape)
 
 

@@ -23,7 +23,7 @@ from decentral.errors import ConfigError, MissingEnvironmentError
 
 CHUNK_LINES = 4096
 """Lines that are parsed at a time."""
-EXPECTED = "a label and rising `index:value` in each line, such as `-1 3:1 11:0.5`"
+EXPECTED = "a label and ascending `index:value` in each line, such as `-1 3:1 11:0.5`"
 
 _OPENERS: dict[bytes, Callable[..., IO[str]]] = {GZIP_MAGIC: gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _SAMPLE = re.compile(r"\s*[-+]?[\d.]+(?:\s+(?:qid|\d+):[-+\d.eE]+)+\s*")

@@ -154,7 +154,9 @@ def _missing_error(
     wanted = [(part, content) for part in ("train", "test") for content in ("images", "labels")]
     part, content = next(each for each in wanted if each not in partial.files)
     present = ", ".join(path.name for path in partial.files.values())
-    return ConfigError(f"{partial.folder}: no file with the {part} {content}; found only {present}: fetch the others")
+    return ConfigError(
+        f"{partial.folder}: no file with the {part} {content}; found only {present}: download the others"
+    )
 
 
 def _read_idx_files(found: _ImageSet) -> list[tuple[Tensor, Tensor]]:
@@ -200,12 +202,12 @@ def _read_table(path: Path) -> tuple[Tensor, Tensor | None]:
         raise ConfigError(f"{path}: found {width} columns; expected a label and one column for each pixel of a square")
     levels = [values for name, values in columns.items() if name != label]
     if any(values.dtype.kind not in "iu" or values.min() < 0 or values.max() > 255 for values in levels):
-        raise ConfigError(f"{path}: found pixels that are no whole numbers from 0 to 255")
+        raise ConfigError(f"{path}: found pixels that are not whole numbers from 0 to 255")
     images = torch.from_numpy(np.stack(levels, axis=1).astype(np.uint8).reshape(-1, side, side))
     if label is None:
         return images, None
     if columns[label].dtype.kind not in "iu":
-        raise ConfigError(f"{path}: found labels that are no whole numbers")
+        raise ConfigError(f"{path}: found labels that are not whole numbers")
     return images, torch.from_numpy(columns[label].astype(np.int64))
 
 

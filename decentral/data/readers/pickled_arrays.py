@@ -141,7 +141,7 @@ def _finish(item: Any) -> Any:
 
 def _build_type(code: str, *_: Any) -> _Array:
     if not (found := _NUMERIC_TYPE.fullmatch(code)):
-        raise ValueError(f"it holds an array of {code[:20]!r}, which are no numbers")
+        raise ValueError(f"it holds an array of {code[:20]!r}, which is not a numeric type")
     return _Array(np.dtype(found[1]))
 
 

@@ -69,7 +69,7 @@ def _list_classes(root: Path) -> tuple[dict[str, list[Path]], tuple[str, ...]]:
         others += [path for path in files if path.suffix.lower() not in SUFFIXES]
         if pictures:
             classes[folder.name] = pictures
-    note = f"files that are no pictures: {len(others):,}, such as {others[0].relative_to(root)}" if others else ""
+    note = f"files that are not images: {len(others):,}, such as {others[0].relative_to(root)}" if others else ""
     return classes, (note,) if note and classes else ()
 
 
@@ -88,7 +88,7 @@ def read_picture_folder(found: ClassFolders, size: int | None, test_fraction: fl
     names = list(found.train)
     if unknown := [name for name in found.test or () if name not in found.train]:
         raise ConfigError(
-            f"{found.root}: the test pictures have a class {unknown[0]!r}, which those for training lack; they have "
+            f"{found.root}: the test images have a class {unknown[0]!r}, which the training images lack; they have "
             f"{', '.join(names[:8])}"
         )
     if found.notes:
@@ -102,7 +102,7 @@ def read_picture_folder(found: ClassFolders, size: int | None, test_fraction: fl
     else:
         held_out = np.arange(len(labels)) >= sum(map(len, found.train.values()))
     if not held_out.any():
-        raise ConfigError(f"{found.root}: found one picture of each class; expected at least two, one for testing")
+        raise ConfigError(f"{found.root}: found one image of each class; expected at least two, one for testing")
     test, numbers = torch.from_numpy(held_out), torch.from_numpy(labels)
     version = {found.root.name: f"sha256 {sha256(images.numpy().data).hexdigest()} of its {len(images):,} images"}
     return RawImages(images[~test], numbers[~test], images[test], numbers[test], len(names), names, version)

@@ -60,7 +60,7 @@ def _decode(picture: Picture, size: int | None) -> NDArray[np.uint8]:
         from PIL import Image, ImageOps
     except ImportError as error:
         raise MissingEnvironmentError(
-            "pictures are read with Pillow, which is not installed; run: pip install 'decentral[data]'"
+            "images are read with Pillow, which is not installed; run: pip install 'decentral[data]'"
         ) from error
     try:
         with warnings.catch_warnings(), Image.open(picture.source) as opened:
@@ -70,7 +70,7 @@ def _decode(picture: Picture, size: int | None) -> NDArray[np.uint8]:
                 image = ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
     except Exception as error:  # Pillow's decoders raise errors of many kinds
         raise ConfigError(
-            f"{picture.name}: no readable picture ({type(error).__name__}); replace or remove it"
+            f"{picture.name}: not a readable image ({type(error).__name__}); replace or remove it"
         ) from error
     levels = np.asarray(image, np.uint8)
     return levels.reshape(*levels.shape[:2], -1)

@@ -111,12 +111,16 @@ def _read_utf8(path: Path, encoding: str | None, expected: Expected | None) -> t
         if encoding is not None or used != "utf-8":
             content = content.decode(used).encode()
     except LookupError as error:
-        raise ConfigError(f"found the encoding {used!r}; required: a name of Python's, such as cp1251") from error
+        raise ConfigError(
+            f"found the encoding {used!r}; required: the name of a Python codec, such as cp1251"
+        ) from error
     except UnicodeError as error:
         remedy = "set encoding, such as cp1251 or gbk" if encoding is None else "set another encoding"
-        raise ConfigError(f"{path}: is no text in {used} ({getattr(error, 'reason', error)}); {remedy}") from error
+        raise ConfigError(
+            f"{path}: is not valid text in {used} ({getattr(error, 'reason', error)}); {remedy}"
+        ) from error
     if encoding is None and used == LEGACY:
-        text_of = f"{path.name} is no Unicode, and read as text of Western Europe ({used})"
+        text_of = f"{path.name} is not Unicode, and is read as Western European text ({used})"
         warnings.warn(f"{text_of}; if letters are wrong, set encoding, such as cp1251", Notice, stacklevel=2)
     return content.removeprefix(codecs.BOM_UTF8), used
 
@@ -197,7 +201,7 @@ def _find_decimals(
             if (cell := columns[name].find_ambiguous()) and ("," in cell or separator == ";"):
                 number = cell.replace(",", ".") if decimal in cell else re.sub("[.,]", "", cell)
                 reading = f"{path.name}: {cell} in column {name!r} is read as {number}"
-                warnings.warn(f"{reading}; if that is wrong, save it without separators of thousands", Notice, 2)
+                warnings.warn(f"{reading}; if that is wrong, save it without thousands separators", Notice, 2)
                 break
     return decimal, {name: min(shown[name]) if len(shown[name]) == 1 else decimal for name in columns}
 

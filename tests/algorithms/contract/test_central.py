@@ -299,9 +299,13 @@ def test_learned_shifts_take_the_noise_of_unequal_data_away(learned: dict[str, A
 @pytest.mark.parametrize(
     ("name", "options", "told"),
     [
-        ("dqsgd", {"compression": "top-k"}, "found top-k of 13 numbers, which is biased; D-QSGD has no error feedback"),
-        ("diana", {"compression": {"name": "random-k"}}, "random-k of 13 numbers, which is biased"),
-        ("ec-sgd-diana", {"shift_compression": "sign"}, "sign of 13 numbers, which is biased"),
+        (
+            "dqsgd",
+            {"compression": "top-k"},
+            "found top-k of 13 elements, which is biased; D-QSGD has no error feedback",
+        ),
+        ("diana", {"compression": {"name": "random-k"}}, "random-k of 13 elements, which is biased"),
+        ("ec-sgd-diana", {"shift_compression": "sign"}, "sign of 13 elements, which is biased"),
         (
             "ef14",
             {"compression": {"name": "qsgd", "bits": 2}},

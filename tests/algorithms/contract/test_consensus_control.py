@@ -322,7 +322,7 @@ REFUSED: Sequence[tuple[Algorithm, str, str]] = (
     (DSGD(local=LOCAL, compression="bf16"), "dsgd", "sends compressed models"),
     (SlowMo(local=LOCAL, average="none"), "slowmo", "average: none"),
     (DDP(local=LOCAL), "ddp", "centralized"),
-    (ALGORITHMS["d2"](local=LOCAL), "d2", "would miss those by extra gossip"),
+    (ALGORITHMS["d2"](local=LOCAL), "d2", "would miss those due to extra gossip"),
     (OwnMethod(local=LOCAL), "own:Code", "allows_extra_gossip"),
 )
 

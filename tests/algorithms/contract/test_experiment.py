@@ -102,7 +102,7 @@ def test_centralized_methods_with_compressed_messages_leave_the_same_bits(name: 
 
 
 def test_a_compressor_that_does_not_suit_its_method_is_found_before_the_run(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"found top-k of \d+ numbers, which is biased") as refused:
+    with pytest.raises(ConfigError, match=r"found top-k of \d+ elements, which is biased") as refused:
         prepared(tmp_path, DIGITS, {"algorithm": {"name": "dqsgd", "compression": "top-k"}})
     assert refused.value.at == ("algorithm", "compression")
 

@@ -96,7 +96,7 @@ def test_no_fragment_is_in_flight_twice_and_no_stream_starves() -> None:
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ({"schedule": {}, "fragment": 5}, "found 3 fragments of 5 numbers; required: 20, .* or `fragment`$"),
+        ({"schedule": {}, "fragment": 5}, "found 3 fragments of 5 elements; required: 20, .* or `fragment`$"),
         ({"schedule": {"delay": 99}}, "200 fragments in flight; required: at most 128"),
         ({"schedule": {}, "window": 3}, "found `window` with `schedule`"),
     ],

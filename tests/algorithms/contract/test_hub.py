@@ -415,8 +415,8 @@ BAD: dict[str, tuple[str, dict[str, Any], Callable[[], Topology], str]] = {
         "found concurrency: 2; assign: ready requires one job for each of 4 nodes",
     ),
     "waits for ever": ("async-sgd", {"wait_for": 5}, lambda: star(4), "required: at most the 4 outstanding jobs"),
-    "impatient": ("fedasync", {"max_delay": 2}, lambda: star(4), "one of 4 outstanding jobs gets 3 updates old"),
-    "too important": ("fedfix", {"every_s": 1.0, "importance": [1.0] * 5}, lambda: star(4), "found 5 numbers"),
+    "impatient": ("fedasync", {"max_delay": 2}, lambda: star(4), "one of 4 outstanding jobs becomes 3 updates stale"),
+    "too important": ("fedfix", {"every_s": 1.0, "importance": [1.0] * 5}, lambda: star(4), "found 5 values"),
 }
 
 

@@ -114,7 +114,7 @@ def test_weights_that_were_replaced_on_the_way_get_no_change_of_the_earlier_ones
     ("options", "words"),
     [
         ({"every": 2}, "give `every: 3` or more"),
-        ({"order": "combine-then-adapt"}, "leave `order` out"),
+        ({"order": "combine-then-adapt"}, "omit `order`"),
         ({"mixer": "pairwise"}, "`mixer: pairwise`, which has a timing of its own"),
         ({"mixer": "scheduled-streams"}, "a timing of its own"),
     ],

@@ -211,7 +211,7 @@ def test_ranks_give_the_same_bits(wire: str) -> None:
 
 @for_each(
     case=[
-        *((rule, "two_cliques", 10, r"falls apart without the nodes \[4\]") for rule in RULES),
+        *((rule, "two_cliques", 10, r"is disconnected without the nodes \[4\]") for rule in RULES),
         *((rule, "star", 6, "node 1 of star receives from 1 of the others") for rule in RULES),
         ("trimmed-mean", "ring", 8, "needs 3 disjoint paths"),
         ("krum", "complete", 4, "krum with f: 1 needs 4, so that every score"),

@@ -165,7 +165,7 @@ def test_listed_groups_may_overlap_and_have_their_own_bits() -> None:
 @pytest.mark.parametrize(
     ("groups", "message"),
     [
-        ([[0, 1, 2], [2, 3]], "nodes 0 and 2 are no neighbors in ring"),
+        ([[0, 1, 2], [2, 3]], "nodes 0 and 2 are not neighbors in ring"),
         ([[0, 1], [2, 3]], "no chain of `groups` from node 0 to node 2"),
         ([[0, 4]], "different nodes from 0 to 3"),
         ([[1, 1]], "different nodes from 0 to 3"),
@@ -227,7 +227,10 @@ def test_on_a_schedule_the_outer_momentum_is_at_most_adams_own(schedule: Any, be
 
 @pytest.mark.parametrize(
     ("constructor", "words"),
-    [(torch.optim.AdamW, "only on IID images and characters"), (torch.optim.RMSprop, "learns less")],
+    [
+        (torch.optim.AdamW, "only on IID images and character-level text"),
+        (torch.optim.RMSprop, "less sample-efficient"),
+    ],
 )
 def test_the_notice_says_where_ddps_recipe_holds_and_names_the_trees(constructor: Any, words: str) -> None:
     method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor), schedule="auto")
@@ -345,7 +348,7 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     CODES[16].encode(values, packed)
     (payload,) = bundle_packets([(Head(Act.OFFER, 16), packed)], bundles=False)
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
-    with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
+    with pytest.raises(ValueError, match="bytes are not 13 elements of 16 bits"):
         method.decode_payload((payload[0], payload[1][:-1]), values, peer)
 
 

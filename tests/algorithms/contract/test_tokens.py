@@ -359,7 +359,7 @@ def test_a_damaged_token_is_refused() -> None:
     token = Token(2, 7, 0, 1, 0.0, [torch.ones(DIMENSION)], None)
     payload = token.to_payload()
     payload[0][3] += 1e-6
-    with pytest.raises(DecentralError, match="token 2 came damaged from node 1 to node 4 at visit 7"):
+    with pytest.raises(DecentralError, match="token 2 was corrupted on the way from node 1 to node 4 at visit 7"):
         Token.from_message(Message(1, TOKEN, payload), 4, algorithm.walk.has_memory)
 
 

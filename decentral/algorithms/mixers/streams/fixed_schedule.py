@@ -41,8 +41,8 @@ class FixedSchedule(Timetable):
         self.parts = cut_fragments(size, length)
         if len(self.parts) < needed:
             raise ConfigError(
-                f"found {len(self.parts)} fragments of {length} numbers; required: {needed}, so that none is in flight "
-                f"twice at a node with fragments_per_step: {per_step:g} and delay: {delay}; lower one of these"
+                f"found {len(self.parts)} fragments of {length} elements; required: {needed}, so that none is in "
+                f"flight twice at a node with fragments_per_step: {per_step:g} and delay: {delay}; lower one of these"
                 + (", or `fragment`" if length > 1 else "")
             )
 

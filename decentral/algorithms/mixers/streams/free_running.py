@@ -1,21 +1,23 @@
-"""The mixer `Streams`, whose streams run as fast as their links allow while the nodes compute.
+"""Asynchronous streams: each stream averages the model as fast as its links allow, while the nodes compute.
 
-`gossip/streaming.py` has the equations. Each fragment of a stream has an owner, which runs the fragment's exchanges.
-An owner has a few exchanges under way at a time, its window. An exchange has three messages:
+See `streaming` for the equations. Each fragment of a stream has an owner, which runs the fragment's exchanges. The
+window is the number of exchanges that an owner has in flight at a time. An exchange has three messages:
 
     owner -> members    request
-    member -> owner     offer of a snapshot; or the wish to copy the others' mean; or a refusal
+    member -> owner     a snapshot (the offer), a request to copy the others' mean, or a refusal
     owner -> members    reply with the mean
 
-A node has a fragment in one exchange at a time, besides one whose owner is late. So each exchange is a plain average of
-some nodes, whatever the order or delay of messages. A request for a fragment in flight waits or is declined.
+At each node, a fragment is in at most one exchange at a time, not counting an exchange whose owner is late. So each
+exchange is a plain average of some nodes, whatever the order or delay of messages. A request for a fragment in flight
+waits or is declined.
 
-Nodes need not agree on who takes part. An owner goes on without members that take much longer than usual, and asks
-them again once they have answered. Meanwhile it owns a share of their fragments. If two nodes both think that they own
-a fragment, both exchanges are valid averages.
+Nodes need not agree on who takes part. An owner continues without members that take much longer than usual, and
+includes them again once they have answered. Until then it takes over some of their fragments. If two nodes both think
+that they own a fragment, both exchanges are valid averages.
 
-This class runs in the node's own thread, and hands a `StreamResponder` to the driver after each step. The driver's
-threads then run the exchanges on the shadow, a copy in main memory. So between two steps the model is the user's.
+The operator runs in the training thread, and hands a `StreamResponder` to the runtime after each step. Background
+threads then run the exchanges on the shadow, a copy of the model in CPU memory. So they never touch the model itself,
+and your code may read or write it between steps.
 """
 
 from collections import Counter, deque
@@ -72,16 +74,17 @@ class PacingOptions:
     """Options that set the pace of free-running streams; the method `streaming` has them too."""
 
     window: Annotated[int | None, Field(ge=1)] = None
-    """Fragments that each owner has in flight in a stream. The default is 2, or 1 for an owner of fewer than 8
-    fragments (16 with `bits: auto`). Raise it if a round trip takes longer than sending a fragment."""
+    """Number of fragments that each owner has in flight in an asynchronous stream. The default is 2, or 1 if the owner
+    has fewer than 8 fragments (fewer than 16 with `bits: auto`). Raise it if a network round trip takes longer than
+    sending one fragment."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
-    """Share of the training's time that a node's messages may take from it, which slows the streams on fast links.
-    Cores that the training leaves idle are free."""
+    """Largest fraction of the training time that a node may lose to the CPU work of its asynchronous streams. On fast
+    links, the streams slow down to stay within it. Work on cores that training leaves idle does not count."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Streams(PacingOptions, StreamMixer):
-    """Groups of neighbors average the model fragment by fragment, each at the pace of its links, as in streaming."""
+    """Groups of neighbors average the model in fragments, each group as fast as its links allow, as in streaming."""
 
     guarantees: ClassVar[Guarantee] = Guarantee.SURVIVAL | Guarantee.KEPT_MEAN
     is_asynchronous: ClassVar[bool] = True
@@ -234,7 +237,7 @@ class Streams(PacingOptions, StreamMixer):
         for head, packed in read_packets(payload)[0]:
             assert packed is not None
             if head.bits not in CODES or CODES[head.bits].count_bytes(parts[0].stop) != len(packed):
-                raise ValueError(f"its {len(packed)} bytes are not {parts[0].stop} numbers of {head.bits} bits")
+                raise ValueError(f"its {len(packed)} bytes are not {parts[0].stop} elements of {head.bits} bits")
             if head.fragment >= len(parts):
                 raise ValueError(f"it has fragment {head.fragment} of {len(parts)}")
             length = len(x[parts[head.fragment]])  # the last one may have fewer scales
@@ -246,7 +249,9 @@ class Streams(PacingOptions, StreamMixer):
         return read_pass_statistics(node) | (read_choices(node) if self.adapts else {})
 
     def describe_traffic(self) -> str:
-        return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"
+        return (
+            ": one sync of the whole model in each stream, which is the maximum; on slow links a sync takes many steps"
+        )
 
     def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]]:  # noqa: ARG002
         plan = self._plan(node, len(x))

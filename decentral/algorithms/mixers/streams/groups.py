@@ -21,12 +21,12 @@ else:
 
 
 class Group(Section):
-    """A stream with bits of its own."""
+    """A stream with its own number of bits."""
 
     nodes: list[int]
-    """The members, which must all be neighbors."""
+    """Members of the stream. They must all be neighbors of each other."""
     bits: Bits
-    """Bits of a number in this stream."""
+    """Bits per element in this stream."""
 
 
 Groups = Literal["cliques", "edges"] | list[list[int] | Group]
@@ -124,8 +124,8 @@ def _check_members(members: tuple[int, ...], topology: Topology) -> None:
     for i, j in combinations(members, 2):
         if not topology.graph.has_edge(i, j):
             raise ConfigError(
-                f"found the group {[*members]} in `groups`, but nodes {i} and {j} are no neighbors in {topology.name}; "
-                "split the group, or use a topology with that edge, such as complete"
+                f"found the group {[*members]} in `groups`, but nodes {i} and {j} are not neighbors in "
+                f"{topology.name}; split the group, or use a topology with that edge, such as complete"
             )
 
 
@@ -134,6 +134,6 @@ def _check_connected(streams: Sequence[Stream], nodes: int) -> None:
     joined.add_edges_from(edge for stream in streams for edge in pairwise(stream.members))
     if apart := sorted(joined.nodes - nx.node_connected_component(joined, 0)):
         raise ConfigError(
-            f"found no chain of `groups` from node 0 to node {apart[0]}, so their models would never meet; add a group "
-            "that joins them"
+            f"found no chain of `groups` from node 0 to node {apart[0]}, so their models would never be averaged; add "
+            "a group that joins them"
         )

@@ -177,7 +177,7 @@ def describe_choice(pace: PassPace, times: MeasuredTimes, warmup: int) -> str:
     period = "each step" if pace.pass_steps == 1 else f"every {pace.pass_steps} steps"
     choice = f"{period}, in the background" if pace.delay else f"right after {period}"
     reason = (
-        f"a step takes {times.step_s:.3g} s, a pass {times.work_s:.2g} s of work and {times.wait_s:.2g} s of waiting"
+        f"a step takes {times.step_s:.3g} s, a sync {times.work_s:.2g} s of work and {times.wait_s:.2g} s of waiting"
     )
     return (
         f"`schedule: auto` averages the model {choice} ({reason if times.step_s else 'the run has no clock'}); "

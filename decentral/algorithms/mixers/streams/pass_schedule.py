@@ -40,16 +40,17 @@ class PassPace(NamedTuple):
 
 
 class PassSchedule(Section):
-    """A fixed schedule of whole passes over the model. `schedule: auto` prints its choice in this form."""
+    """A sync schedule with a fixed sync interval. `schedule: auto` prints its choice in this form."""
 
     pass_steps: Annotated[int, Field(ge=1)]
-    """Steps in which each stream averages the whole model once; 1 is right after each step."""
+    """Sync interval: each stream averages the whole model once in this many steps. 1 syncs after every step."""
     delay: Annotated[int, Field(ge=0)] = 0
-    """Steps from the snapshot of a fragment to its change. With 0, nodes wait for a pass."""
+    """Number of steps between taking a fragment's snapshot and applying its average. Communication overlaps with these
+    steps. With 0, nodes wait for each sync."""
     bits: Literal[1, 2, 4, 8] = 2
-    """Bits of a number, in the streams for which neither the method nor a group gives them."""
+    """Bits per element, for the streams whose bits are set neither by the method's `bits` nor by their group."""
     warmup: Annotated[int, Field(ge=0)] = 0
-    """Number of first steps that have `pass_steps: 1`, `delay: 0` and `bits: 2` instead."""
+    """Number of initial steps that use `pass_steps: 1`, `delay: 0` and `bits: 2` instead of this schedule."""
 
     def find_pace(self, turn: int) -> tuple[PassPace, int]:
         """Return the pace of a turn, and the turn in which that pace began."""
@@ -67,7 +68,9 @@ class PassSchedule(Section):
                 f"{colors * self.delay}{reason}; raise `pass_steps`, or lower `delay`"
             )
         if self.bits != PassPace().bits and not any(stream.adapts for stream in streams):
-            raise ConfigError(f"found `bits: {self.bits}` in `schedule`, but all streams have their own; leave one out")
+            raise ConfigError(
+                f"found `bits: {self.bits}` in `schedule`, but all streams have their own bits; omit one of them"
+            )
 
 
 class PassTimetable(Timetable):
@@ -106,8 +109,8 @@ class PassTimetable(Timetable):
         if self._waves > MAX_IN_FLIGHT * self._sections:
             least = -(-size // (MAX_IN_FLIGHT * self._sections * self._width))
             raise ConfigError(
-                f"found `fragment: {fragment}`; required: at least {least}, so that a link has at most {MAX_IN_FLIGHT} "
-                "messages in flight; raise it, or leave it out"
+                f"found `fragment: {fragment}`; required: at least {least}, so that a link has at most "
+                f"{MAX_IN_FLIGHT} messages in flight; raise it, or omit it"
             )
 
     def _choose_length(self, size: int) -> int:

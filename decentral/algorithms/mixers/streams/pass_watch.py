@@ -64,6 +64,6 @@ class PassWatch:
         remedy = f", or raise `budget` above {budget:g}" if budget < 1 else ""
         warnings.warn(
             f"node {node} averages its model only once in {self.pass_steps:.0f} steps, so nodes train nearly alone; "
-            f"the limit is not the link, but the processor; leave each rank a core that does not train{remedy}",
+            f"the bottleneck is the CPU, not the network; leave each rank a core that does not train{remedy}",
             stacklevel=find_stack_level(),
         )

@@ -1,13 +1,13 @@
-"""The mixer `ScheduledStreams`: streams on a fixed schedule, in a run with rounds, all in the node's own thread.
+"""Synchronous streams: fragments are averaged on a fixed sync schedule, and all work runs in the training thread.
 
-`gossip/streaming.py` has the equations. The exchange of a fragment that begins in turn t has three stages:
+See `streaming` for the equations. The exchange of a fragment that begins in turn t has three stages:
 
     t                      each member takes its snapshot and its outer step, and posts its offer to the owner
     t + floor(delay / 2)   the owner collects the offers, and posts their mean
-    t + delay              all add their changes
+    t + delay              all members apply their changes
 
-Nothing depends on when a message arrives, so all drivers give the same bits. A `Timetable` says which fragments begin
-in a turn. `schedule: auto` replaces it once, after the first steps.
+Nothing depends on when a message arrives, so the simulator and real processes give bitwise identical results. A
+`Timetable` says which fragments begin in a turn. `schedule: auto` replaces the timetable once, after the first steps.
 """
 
 from collections.abc import Callable, Collection
@@ -43,41 +43,43 @@ Delay = Annotated[int, Field(ge=0)]
 
 
 class FragmentSchedule(Section):
-    """A fixed schedule of streams; the options are those of the mixer `scheduled-streams`."""
+    """A sync schedule with a fixed number of fragments per step, as in the mixer `scheduled-streams`."""
 
     fragments_per_step: FragmentsPerStep = 2
-    """Fragments that each stream begins in a step."""
+    """Number of fragments that each stream starts to exchange per step. 0.25 means one fragment every fourth step."""
     delay: Delay = 4
-    """Steps from the snapshot of a fragment to its change."""
+    """Number of steps between taking a fragment's snapshot and applying its average. Communication overlaps with these
+    steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduledStreams(StreamMixer):
-    """Streams that begin a fixed number of fragments in each step, and apply them a fixed number of steps later."""
+    """Streams that start a fixed number of fragments per step, and apply the averages a fixed number of steps later."""
 
     guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS | Guarantee.KEPT_MEAN | Guarantee.SURVIVAL
-    limits: ClassVar[Limits] = {Guarantee.NEW_NEIGHBORS: "has a fixed schedule of its streams"}
+    limits: ClassVar[Limits] = {Guarantee.NEW_NEIGHBORS: "has a fixed sync schedule"}
     sends_whole_model: ClassVar[bool] = False
 
     fragments_per_step: FragmentsPerStep = 2.0
-    """Fragments that each stream begins in a step; 0.25 is one in every fourth step."""
+    """Number of fragments that each stream starts to exchange per step. 0.25 means one fragment every fourth step."""
     delay: Delay = 4
-    """Steps from the snapshot of a fragment to its change, during which its messages travel."""
+    """Number of steps between taking a fragment's snapshot and applying its average. Communication overlaps with these
+    steps."""
     passes: Internal[PassSchedule | Literal["auto"] | None] = None
     """Replaces those two options by a schedule of whole passes, which only `mix_` performs."""
 
     def __post_init__(self) -> None:
         if self.bits == "auto" and self.passes != "auto":
             raise ConfigError(
-                "found `bits: auto` with a fixed schedule, whose bits cannot follow links; give a number, or use "
-                "`schedule: auto`"
+                "found `bits: auto` with a fixed sync schedule, whose bits cannot adapt to the links; give a number, "
+                "or use `schedule: auto`"
             )
         if isinstance(self.passes, PassSchedule) and self.streams:
             self.passes.check_streams(self.streams)
         if (in_flight := self.fragments_per_step * (self.delay + 1)) > MAX_IN_FLIGHT:
             raise ConfigError(
                 f"found fragments_per_step x (delay + 1) = {in_flight:g} fragments in flight; required: at most "
-                f"{MAX_IN_FLIGHT}; begin fewer, with a larger `fragment`"
+                f"{MAX_IN_FLIGHT}; start fewer fragments, with a larger `fragment`"
             )
         object.__setattr__(self, "needs_common_init", self._has_references)
         if self.passes is not None:

@@ -43,19 +43,22 @@ class StreamOptions:
     """Options that both stream mixers and the method `streaming` have."""
 
     groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
-    """The streams: cliques that cover the graph or those of its plan, its edges, or a list of groups of neighbors,
-    which may overlap. A group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
+    """Which groups of nodes form the streams. `cliques`: the groups of the plan with `topology: auto`, otherwise
+    cliques that cover the graph. `edges`: one pair per edge. You can also list groups of neighbors, which may overlap.
+    Each group is a list of nodes, or a mapping such as `{nodes: [0, 4], bits: 4}`."""
     bits: Width | None = None
-    """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent. With auto, each
-    stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan. With
-    `schedule: auto` or `pass_steps`, the schedule gives them by default."""
+    """Bits per element of a message, plus one scale per block. Below 16 bits, nodes send differences, with error
+    feedback. With `auto`, each stream adapts its bits, message size and window to its links. The default is `auto` for
+    asynchronous streams planned by `topology: auto`. With `schedule: auto` or `pass_steps`, the sync schedule sets the
+    default. Otherwise the default is 16."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment. By default a model has 32 fragments of at least about 1,000 numbers, and more from 32 M
-    parameters on. Large groups get more fragments, and a `schedule` as many as its pace needs."""
+    """Number of elements per fragment. By default a model has 32 fragments, or fewer if a fragment would have less than
+    about 1,000 elements, and more from 32 M parameters on. Large groups get more fragments, and a sync schedule gets as
+    many as it needs."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """mu: Nesterov's momentum on a fragment's change between two averages."""
+    """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
-    """eta: size of that outer step. Any other than 1 takes the memory of one more model."""
+    """eta: learning rate of the outer step. Any value other than 1 takes the memory of one more model."""
 
 
 @dataclass(frozen=True, kw_only=True)
