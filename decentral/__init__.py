@@ -1,6 +1,6 @@
 """Decentralized deep learning on PyTorch: nodes train their own models and communicate with neighbors on a graph.
 
-The names here are imported, and torch with them, when they are first used.
+The public names, and torch with them, are imported lazily on first use.
 """
 
 from importlib import import_module

@@ -31,7 +31,7 @@ class ConfigError(DecentralError):
     """Invalid input: the experiment file, an option, or a file named in one of them.
 
     Args:
-        message: what was found, what is required, what to do.
+        message: what was found, what is required, and what to do.
         at: path of keys to the invalid value in the experiment; the loader turns it into `file:line:column`.
     """
 
@@ -94,17 +94,17 @@ def explain_error(error: Exception) -> DecentralError | None:
 
 
 class LostNeighborError(DecentralError):
-    """A neighbor failed, or did not answer within the timeout."""
+    """A neighbor failed, or did not respond within the timeout."""
 
     exit_code = 4
 
 
 class ExcludedNodeError(LostNeighborError):
-    """The other nodes go on without this one, although it runs."""
+    """The other nodes have evicted this one, although it is still running."""
 
 
 class LostMeetingError(LostNeighborError):
-    """The nodes of a fault-tolerant run cannot measure together at this point, and train on."""
+    """The nodes of a fault-tolerant run cannot measure together at this point, and continue training."""
 
 
 class DivergedError(DecentralError):
@@ -121,7 +121,8 @@ class DivergedError(DecentralError):
 
 
 class PreemptedError(DecentralError):
-    """SIGTERM ended the run, as when a scheduler preempts a job. The message names the checkpoint, if there is one."""
+    """SIGTERM stopped the run, as when a scheduler preempts a job. The message names the checkpoint, if there is
+    one."""
 
     exit_code = 143  # 128 + 15, a shell's code for SIGTERM
 
@@ -189,7 +190,7 @@ def suggest_name(name: str, known: Iterable[str], *, loosely: bool = False) -> s
         meant, _, option = meanings[plain].partition(" ")
         return f"; did you mean {meant!r}{option and ' '}{option}?"
     if plain in missing:
-        return "; decentral does not have {}, and the nearest of its kind is {!r}".format(*missing[plain])
+        return "; decentral does not have {}; the closest alternative is {!r}".format(*missing[plain])
     return f"; known: {', '.join(known)}" if known else ""
 
 

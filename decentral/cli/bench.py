@@ -19,11 +19,14 @@ app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_
 def step(
     file: File = Path("bench_step"),
     set_: Overrides = None,
-    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats per method.")] = 20,
-    steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Steps per repeat.")] = 4,
-    rivals: Annotated[bool, typer.Option(help="Also time decent-dp and other settings of DDP.")] = True,
+    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repetitions per method.")] = 20,
+    steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Steps per repetition.")] = 4,
+    rivals: Annotated[
+        bool, typer.Option(help="Also time more baselines: decent-dp, and DDP with other settings.")
+    ] = True,
     only: Annotated[
-        list[str] | None, typer.Option("--only", metavar="NAME", help="Row to time; can be given several times.")
+        list[str] | None,
+        typer.Option("--only", metavar="NAME", help="Time only this row of the table; may be repeated."),
     ] = None,
     out: Out = None,
     json: AsJson = False,
@@ -33,9 +36,9 @@ def step(
     jitter: Jitter = None,
     loss: Loss = None,
 ) -> None:
-    """Time one step of each method against the bare computation and against DDP, also in a wrapped loop.
+    """Time one step of each method, also under `decentral.wrap`, and compare with compute alone and with DDP.
 
-    FILE is by default the shipped experiment bench_step.
+    FILE defaults to the shipped experiment bench_step.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.step import bench_step
@@ -73,7 +76,7 @@ def _limit_rate(report: Progress) -> Progress:
 
 @app.command("memory")
 def memory(file: File, set_: Overrides = None, out: Out = None, json: AsJson = False) -> None:
-    """Measure a rank's peak memory: in a plain loop, with DDP, in a wrapped loop of each method, and in train."""
+    """Measure a rank's peak memory: without communication, with DDP, with each method under `wrap`, and in `train`."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.memory import bench_memory
     from decentral.experiment.jobs.ranks import Invocation
@@ -88,29 +91,31 @@ def memory(file: File, set_: Overrides = None, out: Out = None, json: AsJson = F
 
 
 def _print_memory(document: Document, _: Path) -> None:
-    rows = {**document["peak_bytes"], "as explain predicts that": document["explained_bytes"]}
+    rows = {**document["peak_bytes"], "predicted by explain": document["explained_bytes"]}
     cells = [(name, f"{peak / 1e6:,.0f}", f"{peak / document['parameter_bytes']:.2f}") for name, peak in rows.items()]
-    print_table((f"a rank of {document['nodes']}", "peak, MB", "times the parameters"), cells)
+    print_table((f"one of {document['nodes']} ranks", "peak, MB", "peak / model size"), cells)
 
 
 @app.command("startup")
 def startup(
-    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats of each.")] = 10,
+    repetitions: Annotated[
+        int, typer.Option("--repetitions", min=1, metavar="N", help="Repetitions per program.")
+    ] = 10,
     json: AsJson = False,
 ) -> None:
-    """Compare the processor time of a simulation of ten rounds with that of `import torch`."""
+    """Compare the CPU time of a ten-round simulation with the CPU time of `import torch`."""
     from decentral.experiment.benchmarks.startup import bench_startup
 
     document = bench_startup(repetitions)
     if json:
         print_json(document)
         return
-    stdout().print(f"{repetitions} interleaved repeats; processor time in seconds")
+    stdout().print(f"{repetitions} interleaved repetitions; CPU time in seconds")
     rows = [
         (row["name"], f"{row['median_s']:.2f}", f"{row['min_s']:.2f}, {row['max_s']:.2f}")
         for row in document["programs"]
     ]
-    print_table(("program", "median", "from, to"), rows)
+    print_table(("program", "median", "min, max"), rows)
     stdout().print(f"ratio: {document['ratio']:.2f}")
 
 
@@ -125,7 +130,7 @@ def _print(document: Document, folder: Path) -> None:
     from decentral.experiment.results.comparison import Network
 
     subjects: list[dict[str, float]] = document["subjects"]
-    titles = ("one step", "median", "from, to", "efficiency", "over DDP", "overhead", "sent", "predicted", "ratio")
+    titles = ("one step", "median", "min, max", "efficiency", "time / DDP", "overhead", "sent", "predicted", "ratio")
     digits = 2 if subjects[0]["median_ms"] < 10 else 1
     rows = [
         (
@@ -141,9 +146,9 @@ def _print(document: Document, folder: Path) -> None:
         for row in subjects
     ]
     stdout().print(
-        f"{document['nodes']} ranks, {document['parameters']} parameters, batch {document['batch_size']}, "
-        f"transport {document['transport']}, {document['repetitions']} interleaved repeats of {document['steps']} "
-        "steps; times in ms; ratio: predicted over measured median"
+        f"{document['nodes']} ranks, {document['parameters']} parameters, batch {document['batch_size']}, transport "
+        f"{document['transport']}, {document['repetitions']} interleaved repetitions of {document['steps']} steps; "
+        "times in ms; ratio: predicted time / measured median"
     )
     if document["network"] is not None:
         carried = f"with all hosts sending at once, {8e-6 * float(document['carried_bytes_s']):.0f} Mbit/s each"

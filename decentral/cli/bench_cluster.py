@@ -1,4 +1,4 @@
-"""`decentral bench cluster`: the share of steps that each method keeps on a cluster's network."""
+"""`decentral bench cluster`: each method's relative throughput on a cluster's network."""
 
 from math import isnan
 from pathlib import Path
@@ -16,19 +16,23 @@ def cluster(
     file: File = Path("bench_cluster"),
     set_: Overrides = None,
     parameters: Annotated[
-        float, typer.Option("--parameters", min=1e4, max=1e11, metavar="N", help="Size of the model.")
+        float, typer.Option("--parameters", min=1e4, max=1e11, metavar="N", help="Number of model parameters.")
     ] = 2.5e6,
     step_s: Annotated[
-        float, typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep in place of a gradient.")
+        float,
+        typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep time that replaces a step's compute."),
     ] = 0.45,
     step_jitter: Annotated[
         float,
-        typer.Option("--step-jitter", min=0, max=1, metavar="SHARE", help="Standard deviation of a sleep's logarithm."),
+        typer.Option(
+            "--step-jitter", min=0, max=1, metavar="FRACTION", help="Standard deviation of the log of the sleep time."
+        ),
     ] = 0.0,
-    steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Timed steps per repeat.")] = 12,
-    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats per method.")] = 3,
+    steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Timed steps per repetition.")] = 12,
+    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repetitions per method.")] = 3,
     only: Annotated[
-        list[str] | None, typer.Option("--only", metavar="NAME", help="Row to time; can be given several times.")
+        list[str] | None,
+        typer.Option("--only", metavar="NAME", help="Time only this row of the table; may be repeated."),
     ] = None,
     out: Out = None,
     json: AsJson = False,
@@ -36,10 +40,11 @@ def cluster(
     rate: Rate = None,
     latency: Latency = None,
 ) -> None:
-    """Measure the share of a plain loop's steps that each method keeps, beside DDP and decent-dp; layers sleep.
+    """Measure the throughput of each method, DDP and decent-dp, relative to no communication.
 
-    FILE is by default the shipped experiment bench_cluster; only its nodes, device, transport and methods count.
-    decent-dp has a row if it is installed and the nodes are a power of two.
+    The model's layers sleep instead of computing. FILE defaults to the shipped experiment bench_cluster; only its
+    nodes, device, transport and methods are used. decent-dp is included if it is installed and the number of nodes is a
+    power of two.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.cluster import ClusterLoop, bench_cluster, select_rows
@@ -70,9 +75,9 @@ def _print(document: Document, _: Path) -> None:
 
     jitter = f" with a jitter of {document['step_jitter']:.0%}" if document["step_jitter"] else ""
     stdout().print(
-        f"{document['nodes']} ranks, {document['parameters']:,} parameters, transport {document['transport']}; "
-        f"each gradient is a sleep of {document['step_s']:g} s{jitter}; "
-        f"medians of {document['repetitions']} interleaved repeats of {document['steps']} steps"
+        f"{document['nodes']} ranks, {document['parameters']:,} parameters, transport {document['transport']}; each "
+        f"gradient is a sleep of {document['step_s']:g} s{jitter}; medians of {document['repetitions']} interleaved "
+        f"repetitions of {document['steps']} steps"
     )
     if document["network"] is not None:
         stdout().print(f"network lab: {describe_hosts(Network.model_validate(document['network']))}")
@@ -85,5 +90,5 @@ def _print(document: Document, _: Path) -> None:
         )
         for row in document["methods"]
     ]
-    print_table(("method", "step, s", "share of steps", "from, to"), rows)
-    stdout().print("A step is one minibatch. The table does not say how much a method learns from it.", style="dim")
+    print_table(("method", "step, s", "relative throughput", "min, max"), rows)
+    stdout().print("A step is one minibatch. The table shows throughput only, not sample efficiency.", style="dim")

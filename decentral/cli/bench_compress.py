@@ -17,12 +17,14 @@ _MAX_PARAMETERS = 2**32 - 1
 
 def compress(
     parameters: Annotated[
-        str, typer.Option("--parameters", metavar="D", help="Length of the vector, such as 500k or 10M.")
+        str, typer.Option("--parameters", metavar="D", help="Number of elements, such as 500k or 10M.")
     ] = "10M",
-    repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats of each.")] = 15,
+    repetitions: Annotated[
+        int, typer.Option("--repetitions", min=1, metavar="N", help="Repetitions per compressor.")
+    ] = 15,
     dtype: Annotated[str, typer.Option("--dtype", metavar="float32|float64", help="Data type.")] = "float32",
     only: Annotated[
-        list[str] | None, typer.Option("--only", metavar="NAME", help="Row of the table to time; default: all.")
+        list[str] | None, typer.Option("--only", metavar="NAME", help="Time only this row of the table; default: all.")
     ] = None,
     device: Annotated[
         str, typer.Option("--device", metavar="auto|cpu|cuda", help="Device of the vector; auto: a GPU if available.")
@@ -48,7 +50,7 @@ def compress(
             raise ConfigError(f"--only: unknown name {name!r}{suggest_name(name, SUBJECTS)}")
         if name not in list_subjects(torch_device):
             raise ConfigError(
-                f"--only: {name} has no GPU kernels; compressors that have: {'; '.join(list_subjects(torch_device))}"
+                f"--only: {name} has no GPU kernels; these compressors do: {'; '.join(list_subjects(torch_device))}"
             )
     print_stderr("each compressor runs once before it is timed; its very first run compiles it")
     document = bench_compress(size, repetitions, getattr(torch, dtype), only or (), torch_device)
@@ -72,12 +74,12 @@ def _print(document: dict[str, Any]) -> None:
     copy = document["copy"]
     out = stdout()
     out.print(
-        f"{document['parameters']} numbers of {document['dtype']} on {document['device']} ({document['machine']}), "
-        f"{document['repetitions']} interleaved repeats; {document['clock']}, medians"
+        f"{document['parameters']} elements of {document['dtype']} on {document['device']} ({document['machine']}), "
+        f"{document['repetitions']} interleaved repetitions; {document['clock']}, medians"
     )
     out.print(
-        f"a copy takes {copy['median_ms']:.2f} ms ({copy['min_ms']:.2f} to {copy['max_ms']:.2f}), "
-        f"{copy['gb_s']:.1f} GB/s; encode includes error feedback, add includes its checks; GB/s: of vector bytes"
+        f"a copy takes {copy['median_ms']:.2f} ms ({copy['min_ms']:.2f} to {copy['max_ms']:.2f}), {copy['gb_s']:.1f} "
+        "GB/s; encode includes error feedback, add includes validation; GB/s refers to the uncompressed vector"
     )
     speed = ("GB/s", "copies")
     rows = []
@@ -87,7 +89,7 @@ def _print(document: dict[str, Any]) -> None:
         spread = f"{encode['min_ms']:.1f}, {encode['max_ms']:.1f}"
         first, *rest = _cells(encode)
         rows.append((row["name"], f"{row['bytes']}", f"{row['ratio']:.1f}", first, spread, *rest, *_cells(add)))
-    print_table(("compressor", "bytes", "ratio", "encode, ms", "from, to", *speed, "add, ms", *speed), rows)
+    print_table(("compressor", "bytes", "ratio", "encode, ms", "min, max", *speed, "add, ms", *speed), rows)
 
 
 def _cells(timed: dict[str, float]) -> tuple[str, str, str]:

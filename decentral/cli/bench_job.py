@@ -63,7 +63,7 @@ def _check_plain_nodes(experiment: "Experiment", verb: str) -> None:
 
     if experiment.transport.survive:
         at = (*experiment.transport.path, "survive")
-        raise ConfigError(f"survive is for train and speedup, not for {verb}; leave survive out", at)
+        raise ConfigError(f"`survive` is for train and speedup, not for {verb}; remove it", at)
     refuse_several_ranks(experiment, verb)
     if sized := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
         raise ConfigError(f"found `nodes` in {sized[0]}, but all processes train in {verb}; remove it")

@@ -11,10 +11,10 @@ from decentral.experiment.report.console import print_table, stdout
 
 _COLUMNS = {
     "step_s": ("step, s", "{:.2f}"),
-    "share_of_steps": ("share of steps", "{:.2f}"),
-    "more_models": ("more memory", "{:.2f}"),
+    "share_of_steps": ("relative throughput", "{:.2f}"),
+    "more_models": ("extra memory", "{:.2f}"),
     "lag_steps": ("lag", "{:.1f}"),
-    "pass_steps": ("pass, steps", "{:.1f}"),
+    "pass_steps": ("steps per sync", "{:.1f}"),
     "copies_per_pass": ("copies", "{:.1f}"),
 }
 
@@ -23,21 +23,23 @@ def large(
     file: File = Path("bench_large"),
     set_: Overrides = None,
     parameters: Annotated[
-        float, typer.Option("--parameters", min=1e5, max=1e11, metavar="N", help="Size of the model.")
+        float, typer.Option("--parameters", min=1e5, max=1e11, metavar="N", help="Number of model parameters.")
     ] = 124e6,
     step_s: Annotated[
-        float, typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep in place of a gradient.")
+        float,
+        typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep time that replaces a step's compute."),
     ] = 0.3,
-    steps: Annotated[int, typer.Option("--steps", min=4, metavar="N", help="Steps of each method.")] = 60,
+    steps: Annotated[int, typer.Option("--steps", min=4, metavar="N", help="Steps per method.")] = 60,
     out: Out = None,
     json: AsJson = False,
     netlab: Netlab = None,
     rate: Rate = None,
     latency: Latency = None,
 ) -> None:
-    """Measure step time, lag, processor and memory of each method with a large model, whose gradient is a sleep.
+    """Measure the step time, lag, CPU time and memory of each method with a large model.
 
-    FILE is by default the shipped experiment bench_large; only its nodes, transport and methods count.
+    The model sleeps instead of computing. FILE defaults to the shipped experiment bench_large; only its nodes,
+    transport and methods are used.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.benchmarks.large import LargeLoop, bench_large, check_nodes
@@ -69,7 +71,8 @@ def _print(document: Document, _: Path) -> None:
     ]
     print_table(("method", *(title for title, _ in _COLUMNS.values())), rows)
     stdout().print(
-        "more memory: peak above model and gradients, in models. lag: steps that a model has not averaged yet. copies: "
-        f"processor time for a parameter and pass, in that of memcpy, {1e9 * document['copy_s']:.2f} ns",
+        "extra memory: peak beyond the model and its gradients, in model sizes. lag: steps that a model has not "
+        "averaged yet. copies: CPU time per parameter and sync, as a multiple of memcpy's "
+        f"{1e9 * document['copy_s']:.2f} ns",
         style="dim",
     )

@@ -25,18 +25,24 @@ def chaos(
     ] = 30.0,
     freezes: Annotated[
         float,
-        typer.Option("--freezes", min=0, max=1, metavar="SHARE", help="Share of faults that only stop a process."),
+        typer.Option(
+            "--freezes",
+            min=0,
+            max=1,
+            metavar="FRACTION",
+            help="Fraction of faults that freeze a process instead of killing it.",
+        ),
     ] = 0.0,
     frozen: Annotated[
-        float, typer.Option("--frozen", min=0.1, metavar="S", help="Seconds for which those stand still.")
+        float, typer.Option("--frozen", min=0.1, metavar="S", help="Seconds that a process stays frozen.")
     ] = 10.0,
     seed: Annotated[int, typer.Option("--seed", min=0, metavar="N", help="Seed of the faults.")] = 0,
     out: Out = None,
     json: AsJson = False,
 ) -> None:
-    """Train on this machine while processes are killed at random, and report what that cost the others.
+    """Train on this machine while processes are killed at random, and report the cost to the other nodes.
 
-    Killed processes are started again, and come back to the run with a neighbor's model.
+    A killed process is restarted, and rejoins the run with a neighbor's model.
     """
     from decentral.config.loading import load_experiment
     from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults
@@ -96,10 +102,10 @@ def _print_outcome(outcome: "ChaosOutcome") -> None:
         [f"{fault.at_s:.0f} s", fault.kind, str(fault.node), seconds(fault.pause_s), seconds(fault.back_s)]
         for fault in outcome.faults
     ]
-    print_table(["At", "Fault", "Node", "Longest pause of another node", "Back after"], rows)
+    print_table(["At", "Fault", "Node", "Longest pause of another node", "Rejoined after"], rows)
     stdout().print(
-        f"{len(outcome.faults)} faults in {outcome.seconds:.0f} s; goodput {outcome.goodput:.0%}: the share of steps "
-        f"that the nodes made, at {1e3 * outcome.step_s:.0f} ms a step"
+        f"{len(outcome.faults)} faults in {outcome.seconds:.0f} s; goodput {outcome.goodput:.0%}: the steps taken, "
+        f"relative to a run without faults at {1e3 * outcome.step_s:.0f} ms per step"
     )
     if not outcome.exit_code:
         stdout().print("\n".join(f"violated: {line}" for line in outcome.violations) or "all invariants hold")

@@ -20,51 +20,68 @@ DEFAULT_SECONDS = 10.0
 def compare(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="-- COMMAND...", help="What starts the script, such as torchrun ... train.py."),
+        typer.Argument(metavar="-- COMMAND...", help="Command that starts the script, such as torchrun ... train.py."),
     ],
     variant: Annotated[
         list[str] | None,
         typer.Option(
             "--variant",
             metavar="[NAME=]METHOD",
-            help="script (as it is), ddp, none (no messages), dsgd, or NAME={name: dsgd, every: 4}; repeat for more.",
+            help="Method to compare: script (unchanged), ddp, none (no communication), dsgd, or NAME={name: dsgd, "
+            "every: 4}; may be repeated.",
         ),
     ] = None,
     repetitions: Annotated[
-        int, typer.Option("--repetitions", min=1, metavar="N", help="Runs of each variant; fewer than 6 prove nothing.")
+        int,
+        typer.Option(
+            "--repetitions", min=1, metavar="N", help="Runs per variant; a significant difference needs at least 6."
+        ),
     ] = 6,
     until: Annotated[
         str | None,
-        typer.Option("--until", metavar="NAME=VALUE", help="Compare the time to this value, such as accuracy=0.9."),
+        typer.Option(
+            "--until", metavar="NAME=VALUE", help="Compare the time to reach this target, such as accuracy=0.9."
+        ),
     ] = None,
     pattern: Annotated[
         str | None,
-        typer.Option("--pattern", metavar="REGEX", help="Find that value in the output, as by 'acc: ([0-9.]+)'."),
+        typer.Option(
+            "--pattern",
+            metavar="REGEX",
+            help="Regular expression that finds the --until metric in the output, such as 'acc: ([0-9.]+)'.",
+        ),
     ] = None,
     lr: Annotated[
         str | None,
-        typer.Option("--lr", metavar="RATES", help="First choose each variant's learning rate, such as 0.03,0.1,0.3."),
+        typer.Option(
+            "--lr",
+            metavar="A,B,...",
+            help="First choose each variant's learning rate from this list, such as 0.03,0.1,0.3.",
+        ),
     ] = None,
     trials: Annotated[
         int | None,
-        typer.Option("--trials", min=1, metavar="N", help="First search for each variant's best settings, by N runs."),
+        typer.Option("--trials", min=1, metavar="N", help="First tune each variant's settings in N runs."),
     ] = None,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=2, metavar="N", help="End each run after so many steps.")
+        int | None, typer.Option("--steps", min=2, metavar="N", help="Stop each run after this many steps.")
     ] = None,
     seconds: Annotated[
         float | None,
         typer.Option(
-            "--seconds", min=0.1, metavar="S", help="End each run after so much training; default: 10 without --until."
+            "--seconds",
+            min=0.1,
+            metavar="S",
+            help="Stop each run after this training time; default: 10 without --until.",
         ),
     ] = None,
     emulate: Emulate = None,
     out: Out = None,
     json: AsJson = False,
 ) -> None:
-    """Run a script that calls `decentral.wrap` by several methods in turns, and compare their speed.
+    """Run a script that calls `decentral.wrap` with several methods in turn, and compare their speed.
 
-    By default these are the script's own method, torch's DDP and gossip.
+    By default it compares the script's own method, PyTorch's DDP and gossip.
     """
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
     from decentral.experiment.scripts.comparing import Plan, ScriptComparer
@@ -73,9 +90,9 @@ def compare(
 
     given = [name for name, value in {"--pattern": pattern, "--lr": lr, "--trials": trials}.items() if value]
     if until is None and given:
-        raise ConfigError(f"{given[0]} without --until; say which value counts: accuracy=0.9")
+        raise ConfigError(f"{given[0]} without --until; add a target, such as --until accuracy=0.9")
     if lr and trials:
-        raise ConfigError("--lr cannot be combined with --trials, which also searches for the rate; give one of them")
+        raise ConfigError("--lr cannot be combined with --trials, which also tunes the learning rate; give one of them")
     if until is None and steps is None and seconds is None:
         seconds = DEFAULT_SECONDS
     check_environment()

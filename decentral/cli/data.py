@@ -32,7 +32,7 @@ def show(
     picture: Picture = None,
     json: AsJson = False,
 ) -> None:
-    """Show the samples of each class on each node, and how much the nodes' data differ."""
+    """Show each node's number of samples per class, and how far the data is from IID."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.scoring.data_distribution import compute_data_distribution, compute_initial_heterogeneity
     from decentral.experiment.setup.sites import load_present_sites
@@ -63,7 +63,7 @@ def show(
     for line in _footer_lines(distribution, heterogeneity, diversity):
         out.print(line)
     if picture is not None:
-        out.print(f"drawn in {picture}")
+        out.print(f"plot written to {picture}")
 
 
 def _header_lines(distribution: "DataDistribution") -> Iterator[str]:
@@ -89,7 +89,7 @@ def _print_table(distribution: "DataDistribution", node_names: Mapping[int, str]
     if distribution.classes is not None:
         titles += ["label distance", "effective classes"]
     origins = distribution.nodes[0].origins is not None
-    text_titles = ["origins" if origins else "most of" if distribution.classes is not None and not wide else ""]
+    text_titles = ["origins" if origins else "largest classes" if distribution.classes is not None and not wide else ""]
     if distribution.nodes[0].view is not None:
         text_titles.append("samples seen")
     print_table([*titles, *text_titles], _rows(distribution, node_names, wide, origins), text_titles)
@@ -124,11 +124,11 @@ def _footer_lines(distribution: "DataDistribution", heterogeneity: float, divers
     if len(distribution.nodes) > MAX_NODE_ROWS:
         yield f"and {len(distribution.nodes) - MAX_NODE_ROWS} more nodes; --json has all"
     unequal = f"the largest node holds {distribution.size_ratio:.3g} times as many samples as the smallest"
-    yield unequal if distribution.size_ratio > 1 else "all nodes hold equally many samples"
+    yield unequal if distribution.size_ratio > 1 else "all nodes hold the same number of samples"
     if distribution.label_distance is not None and distribution.classes is not None:
         yield (
-            f"mean label distance (total variation) to the classes of all nodes: {distribution.label_distance:.3f}, "
-            f"0 for the same mix; {len(distribution.classes)} classes"
+            "mean label distance (total variation) from the overall class distribution: "
+            f"{distribution.label_distance:.3f}, 0 if identical; {len(distribution.classes)} classes"
         )
     diversity_text = "" if diversity is None else f", gradient diversity {diversity:.3g} (1: all gradients agree)"
     yield (

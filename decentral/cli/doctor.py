@@ -11,10 +11,10 @@ COLORS = {"ok": "green", "missing": "yellow", "broken": "red"}
 
 
 def doctor(json: AsJson = False) -> None:
-    """Check this machine: torch, gloo, MPI, the launcher, shared memory, the network lab's needs, the hardware.
+    """Check this machine: PyTorch, gloo, MPI, the launcher, shared memory, network lab support and hardware.
 
-    Started by a launcher on several ranks, it also checks the job's hosts together: versions, clocks, limits and links.
-    The exit code is 3 if something that every run needs is broken.
+    Under a launcher with several ranks, it also checks all hosts of the job: versions, clocks, resource limits and
+    links. The exit code is 3 if something that every run needs is broken.
     """
     from decentral.runtime.launch.checks.doctor import examine
     from decentral.runtime.launch.checks.job_doctor import examine_job

@@ -29,18 +29,23 @@ def explain(
         str | None,
         typer.Option(
             "--link",
-            metavar="RATE",
-            help="Link rate such as 100mbit for predicted step times, one node per host; `none`: all on this host.",
+            metavar="BANDWIDTH",
+            help="Predict step times at this bandwidth, such as 100mbit, with one node per host; `none` puts all nodes "
+            "on this host.",
         ),
     ] = None,
     latency: LinkLatency = None,
     compute: Annotated[
         str | None,
-        typer.Option("--compute", metavar="TIME", help="Time of a step without communication; default: measured here."),
+        typer.Option("--compute", metavar="TIME", help="Compute time per step; default: measured on this machine."),
     ] = None,
     parameters: Annotated[
         float | None,
-        typer.Option("--parameters", metavar="N", help="With --compute: predict streams for a model of this size."),
+        typer.Option(
+            "--parameters",
+            metavar="N",
+            help="With --compute: predict `streaming` for a model with this many parameters.",
+        ),
     ] = None,
     noise: Annotated[
         bool,
@@ -60,10 +65,14 @@ def explain(
     ] = None,
     smoothing: Annotated[
         float | None,
-        typer.Option("--smoothing", metavar="SHARE", help="Share of rounds in the median of --refine; default: 0.1."),
+        typer.Option(
+            "--smoothing",
+            metavar="FRACTION",
+            help="Window of the median filter of --refine, as a fraction of the rounds; default: 0.1.",
+        ),
     ] = None,
 ) -> None:
-    """Show an experiment's graphs, their gaps, bytes per round, memory per node, step times, and how to launch it."""
+    """Show an experiment's graphs, spectral gaps, bytes per round, memory per node, step times and launch commands."""
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.config.resolved_methods import resolve_methods
@@ -75,7 +84,7 @@ def explain(
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
-            raise ConfigError(f"found {option} without --refine; add --refine, or leave it out")
+            raise ConfigError(f"found {option} without --refine; add --refine, or omit {option}")
     request = predicted_steps.parse_request(link, latency, compute, parameters)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment

@@ -10,7 +10,7 @@ from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, From
 from decentral.experiment.report.console import stdout
 
-HELP = """Write one model of a run as a safetensors file: of a finished run, or of its newest checkpoint.
+HELP = """Export a model from a finished run, or from a run's latest checkpoint, as a safetensors file.
 
 The file contains parameters and buffers under the module's own names; its metadata names the run, the round and the
 model. To load it:
@@ -22,22 +22,26 @@ model = my_module.build()  # the module that was trained
 model.load_state_dict(load_file("model.safetensors"))
 ```
 
-The model of a table comes with its encoding, which `decentral.load_encoding("model.safetensors")` applies to raw rows.
+A model trained on tabular data includes its column encoding; `decentral.load_encoding("model.safetensors")` applies it
+to raw rows.
 
-A pretrained model is written as a folder for `from_pretrained`, by default `model`, with its tokenizer and with LoRA's
-adapters merged; unless the output ends in `.safetensors`.
+A pretrained model is written as a folder for `from_pretrained` (by default `model`), with its tokenizer and with LoRA
+adapters merged in. To get a single file instead, give an output name that ends in `.safetensors`.
 """
 
 
 def export(
     run: Annotated[Path, typer.Argument(help="Run folder.", metavar="RUN", show_default=False)],
     model: Annotated[
-        str, typer.Option(metavar="average|node=N|best", help="Averaged model, one node's, or the best node's.")
+        str,
+        typer.Option(
+            metavar="average|node=N|best", help="Which model: the average, that of node N, or that of the best node."
+        ),
     ] = "average",
     output: Annotated[
         Path | None,
         typer.Option(
-            "-o", "--output", metavar="FILE", help="File to write, or folder.", show_default="model.safetensors"
+            "-o", "--output", metavar="FILE", help="File or folder to write.", show_default="model.safetensors"
         ),
     ] = None,
     from_: From = None,
@@ -46,7 +50,7 @@ def export(
         bool,
         typer.Option(
             "--weight-matching",
-            help="Put the nodes' hidden units into one order before the average; loads the run's code and data.",
+            help="Align the nodes' hidden units before averaging; loads the run's code and data.",
         ),
     ] = False,
 ) -> None:
@@ -71,5 +75,5 @@ def export(
         which = f"node {metadata['node']}" if "node" in metadata else f"the average of {metadata['nodes']} nodes"
         if "moved_units" in metadata:
             which += f"; weight matching moved {float(metadata['moved_units']):.1%} of the units"
-        which += "; with the encoding of its table" if encoding else ""
+        which += "; with its column encoding" if encoding else ""
         stdout().print(f"{output}: {metadata['experiment']} after round {metadata['round']}, {which}")

@@ -1,4 +1,4 @@
-"""`decentral join RUN`: bring a failed node back to a running job, or fill a vacant one."""
+"""`decentral join RUN`: rejoin a running job as a failed or vacant node."""
 
 from typing import Annotated
 
@@ -12,16 +12,18 @@ from decentral.experiment.report.console import stdout
 def join(
     run: Annotated[
         str,
-        typer.Argument(metavar="RUN", help="Run folder of a job with `transport.survive`, or HOST:PORT of a member."),
+        typer.Argument(
+            metavar="RUN", help="Run folder of a job with `transport.survive`, or HOST:PORT of one of its hosts."
+        ),
     ],
     node: Annotated[
-        int | None, typer.Option("--node", metavar="N", help="The node; by default one that is missing.")
+        int | None, typer.Option("--node", metavar="N", help="Node to start; default: a missing one.")
     ] = None,
     json: AsJson = False,
 ) -> None:
-    """Bring a failed node back to a running job, or fill a vacant one, and train until the job ends.
+    """Join a running job as a failed or vacant node, and train until the job ends.
 
-    The node takes the model of a neighbor.
+    The node starts from a neighbor's model.
     """
     from decentral.experiment.jobs.newcomer import join_job
 

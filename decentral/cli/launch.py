@@ -24,17 +24,17 @@ Nodes = Annotated[
         "--nodes",
         min=1,
         metavar="N",
-        help="Nodes of the graph; default: the file's. Not hosts: see --ranks-per-host.",
+        help="Number of nodes (model replicas, not hosts: see --ranks-per-host); default: from FILE.",
     ),
 ]
 PerHost = Annotated[
     int | None,
-    typer.Option("--ranks-per-host", min=1, metavar="R", help="Ranks on each host; default: those of one node."),
+    typer.Option("--ranks-per-host", min=1, metavar="R", help="Ranks per host; default: the ranks of one node."),
 ]
 PerNode = Annotated[
     str | None,
     typer.Option(
-        "--ranks-per-node", metavar="R", help="Ranks of each node, or `host` for all of a host; default: the file's."
+        "--ranks-per-node", metavar="R", help="Ranks per node, or `host` for all ranks of a host; default: from FILE."
     ),
 ]
 Hosts = Annotated[str, typer.Option("--hosts", metavar="A,B,...", help="Names of the hosts (torchrun, mpirun).")]
@@ -44,14 +44,14 @@ Image = Annotated[
 Partition = Annotated[str, typer.Option("--partition", metavar="NAME", help="Slurm partition.")]
 Account = Annotated[str, typer.Option("--account", metavar="NAME", help="Slurm account that the job is charged to.")]
 Qos = Annotated[str, typer.Option("--qos", metavar="NAME", help="Slurm quality of service.")]
-Mem = Annotated[str, typer.Option("--mem", metavar="SIZE", help="Memory of each host (slurm), such as 64G.")]
+Mem = Annotated[str, typer.Option("--mem", metavar="SIZE", help="Memory per host (slurm), such as 64G.")]
 CpusPerRank = Annotated[
     int | None,
     typer.Option(
         "--cpus-per-rank",
         min=1,
         metavar="C",
-        help="Cores to request for each rank; default: its threads and data workers, on a GPU at least 4.",
+        help="CPU cores to request per rank; default: its threads plus data workers, and at least 4 with a GPU.",
     ),
 ]
 Time = Annotated[str, typer.Option("--time", metavar="TIME", help="Slurm time limit, such as 04:00:00.")]
@@ -114,10 +114,10 @@ def launch(
 ) -> None:
     """Write a script that trains, compares or sweeps on a cluster, and print the command that submits it.
 
-    Nothing is started. 8 nodes of one rank with --ranks-per-host 4 use 2 hosts; with --ranks-per-node host they use 8,
-    and each has 4 ranks. With `device: cuda` or `auto`, the job requests a GPU for each rank. If a run was
-    interrupted, the same script goes on from its newest checkpoint, or with the runs that have not finished. A sweep
-    becomes a Slurm array with a task for each cell.
+    This command starts nothing. With --ranks-per-host 4, 8 single-rank nodes use 2 hosts; add --ranks-per-node host,
+    and they use 8 hosts with 4 ranks per node. With `device: cuda` or `auto`, the job requests one GPU per rank. After
+    an interruption, run the same script again: it resumes from the latest checkpoint, or with the unfinished runs. A
+    sweep becomes a Slurm job array with one task per cell.
     """
     from decentral.cli.launch_files import choose_run_folder, make_relative, make_secret, print_job, write_files
     from decentral.config.loading import find_experiment, load_experiment
@@ -157,10 +157,12 @@ def launch(
     options = ("--simulated",) * simulated + ("--tune",) * tune
     command = choose_command(command, experiment, options)
     if command == "sweep" and nodes is not None and "nodes" in list_swept_keys(experiment):
-        raise ConfigError(f"found --nodes {nodes} for a sweep over nodes; give their numbers by --vary nodes=A,B,...")
+        raise ConfigError(
+            f"found --nodes {nodes} for a sweep over nodes; give the node counts with --vary nodes=A,B,..."
+        )
     cells = list_experiments(loaded, command, tune)
     if simulated and ranks_per_host is not None:
-        raise ConfigError("--ranks-per-host with --simulated, which takes one process; leave one of them out")
+        raise ConfigError("--ranks-per-host with --simulated, which runs in one process; omit one of them")
     with loaded.document.locate_errors():
         counts = [count_ranks(cell, ranks_per_host) if not simulated else RankCounts(1, 1, 1) for cell in cells]
     total, node_ranks, ranks_per_host = max(counts)
@@ -172,7 +174,7 @@ def launch(
     own = collect_own_files(experiment) if carried else OwnFiles()
     if own.absent:
         warnings.warn(
-            f"the manifest cannot bring {', '.join(own.absent)}; put them into the image, in {workdir}",
+            f"the manifest cannot include {', '.join(own.absent)}; put them into the image, in {workdir}",
             Notice,
             stacklevel=2,
         )

@@ -34,9 +34,9 @@ def write_files(rendered: RenderedJob, folder: Path, force: bool) -> None:
     """Write the job's files into a folder; raise ConfigError if one exists, unless `force` is set."""
     existing = [folder / name for name in rendered.files if (folder / name).exists()]
     if existing and not force:
-        raise ConfigError(f"{existing[0]} exists; write over it with --force, or elsewhere with -o")
+        raise ConfigError(f"{existing[0]} exists; overwrite it with --force, or choose another file with -o")
     if not folder.is_dir():
-        raise ConfigError(f"{folder} is no folder; make it first")
+        raise ConfigError(f"{folder} is not a folder; create it first")
     for name, text in rendered.files.items():
         write_atomically(folder / name, text.encode())
 
@@ -50,7 +50,7 @@ def make_secret(path: Path, launcher: str, job: Job) -> None:
     advice = "each host needs it beside the script"
     if launcher == "kubernetes":
         advice = f"first run `kubectl create secret generic {job.label} --from-file=secret={quote(str(path))}`"
-    print_stderr(f"{path} has the job's secret, so do not publish it; {advice}")
+    print_stderr(f"{path} contains the job's secret, so do not publish it; {advice}")
 
 
 def print_job(rendered: RenderedJob, job: Job, folder: Path, dry_run: bool, json: bool) -> None:

@@ -40,7 +40,7 @@ def print_network(network: dict[str, Any]) -> None:
     for key, title, scale in (
         (
             "rates_bit_s",
-            "Mbit/s from row to column; on the diagonal, of the node's line; - is no limit, 0 no link",
+            "Mbit/s from row to column; the diagonal is the node's uplink; - is unlimited, 0 is no link",
             1e-6,
         ),
         ("latencies_s", "ms from row to column", 1e3),
@@ -50,4 +50,4 @@ def print_network(network: dict[str, Any]) -> None:
             stdout().print(f"\n{title}:")
             print_table(("", *map(str, range(nodes))), [(str(node), *row) for node, row in enumerate(cells)])
     times = network["model_of_16_bits_s"]
-    stdout().print(f"a model of 16 bits takes {times['least']:.3g} to {times['most']:.3g} s from one node to another")
+    stdout().print(f"a 16-bit model takes {times['least']:.3g} to {times['most']:.3g} s from one node to another")

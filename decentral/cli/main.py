@@ -57,7 +57,7 @@ UsageError: Any = typer.BadParameter.__base__  # not imported from click, which 
 
 app = typer.Typer(
     name="decentral",
-    help="Decentralized deep learning on PyTorch: train by gossip on a graph, and compare with centralized training.",
+    help="Decentralized training for PyTorch: train over slow networks or on any graph, and compare with DDP.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,

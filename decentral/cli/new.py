@@ -26,7 +26,7 @@ def new(
     ],
     json: AsJson = False,
 ) -> None:
-    """Write an experiment, a graph, a method and a training loop to begin with; all of them run as they are."""
+    """Create a starter project: an experiment, a graph, a method and a training loop, all ready to run."""
     templates = sorted(path for path in (find_shipped_folder("launch") / "examples").iterdir() if path.is_file())
     try:
         if folder.is_dir() and any(folder.iterdir()):

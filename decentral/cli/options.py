@@ -42,7 +42,7 @@ def _note_namesake(file: Path) -> None:
     if shipped is None or file.is_file() or not own.is_file():
         return
     if own.read_bytes() != shipped.read_bytes():
-        warnings.warn(f"{file}: the shipped experiment is used, not {own}; to use that, write {own}", Notice, 2)
+        warnings.warn(f"{file}: the shipped experiment is used, not {own}; to use your file, write {own}", Notice, 2)
 
 
 File = Annotated[
@@ -68,33 +68,47 @@ Trace = Annotated[
 ]
 TraceRounds = Annotated[
     int | None,
-    typer.Option("--trace-rounds", min=1, metavar="N", help="Last rounds to keep in the trace; default: 200."),
+    typer.Option(
+        "--trace-rounds", min=1, metavar="N", help="Number of final rounds to keep in the trace; default: 200."
+    ),
 ]
 Netlab = Annotated[
     int | None,
-    typer.Option("--netlab", min=2, metavar="HOSTS", help="Hosts of a network lab to run in, one per node (root)."),
+    typer.Option(
+        "--netlab",
+        min=2,
+        metavar="HOSTS",
+        help="Run in a network lab with this many virtual hosts, one per node; needs root.",
+    ),
 ]
 Emulate = Annotated[
     str | None,
     typer.Option(
         "--emulate",
         metavar="NETWORK",
-        help="Pace messages, without root: home-lines, two-sites, cloud-regions, a rate, a CSV file of rates, "
-        "'{rates: 100mbit, latencies: 10ms}', or only a graph's edges: graph, or a file such as net.gml.",
+        help="Emulate a network, without root: a preset (home-lines, two-sites, cloud-regions), a bandwidth, a CSV "
+        "file of bandwidths, or '{rates: 100mbit, latencies: 10ms}'. To use only a graph's edges as links, give "
+        "`graph` or a file such as net.gml.",
     ),
 ]
 Rate = Annotated[
     str | None,
     typer.Option(
-        "--rate", metavar="RATE", help="Rate of each lab host's link, both ways: 100mbit; or a matrix or CSV file."
+        "--rate",
+        metavar="BANDWIDTH",
+        help="Uplink bandwidth of each lab host, in each direction, such as 100mbit; or a matrix or CSV file.",
     ),
 ]
 Latency = Annotated[
     str | None,
-    typer.Option("--latency", metavar="TIME", help="One-way latency in the lab: 10ms; or a matrix or CSV file."),
+    typer.Option(
+        "--latency", metavar="TIME", help="One-way latency in the lab, such as 10ms; or a matrix or CSV file."
+    ),
 ]
-Jitter = Annotated[str | None, typer.Option("--jitter", metavar="TIME", help="Variation of latency, plus or minus.")]
-Loss = Annotated[str | None, typer.Option("--loss", metavar="SHARE", help="Packet loss in the lab, such as 0.1%.")]
+Jitter = Annotated[
+    str | None, typer.Option("--jitter", metavar="TIME", help="Random variation of the lab's latency, plus or minus.")
+]
+Loss = Annotated[str | None, typer.Option("--loss", metavar="FRACTION", help="Packet loss in the lab, such as 0.1%.")]
 LinkLatency = Annotated[
     str | None, typer.Option("--latency", metavar="TIME", help="One-way latency of the links, such as 1ms.")
 ]
@@ -103,8 +117,8 @@ Stragglers = Annotated[
     typer.Option(
         "--straggler",
         metavar="node=I,slowdown=F",
-        help="Slow node; cpu=SHARE instead limits its share of a core, stall=S,every=S stops it at random times. "
-        "Replaces the file's stragglers.",
+        help="Slow down node I by a factor F. Instead of slowdown, cpu=FRACTION limits it to a fraction of a core, and "
+        "stall=S,every=S pauses it at random times. Replaces the stragglers in FILE.",
     ),
 ]
 Simulated = Annotated[
@@ -116,37 +130,46 @@ Vary = Annotated[
 ]
 Plot = Annotated[
     list[str] | None,
-    typer.Option("--plot", metavar="RESULT", help="Also draw this result against each key, such as bytes_to_target."),
+    typer.Option(
+        "--plot", metavar="RESULT", help="Also plot this result against each swept key, such as bytes_to_target."
+    ),
 ]
-Tune = Annotated[
-    bool, typer.Option("--tune", help="First choose each method's settings by the trials of the file's `tune:`.")
-]
+Tune = Annotated[bool, typer.Option("--tune", help="First tune each method's settings, as `tune:` in FILE specifies.")]
 Resume = Annotated[
     Path | None,
     typer.Option(
-        "--resume", metavar="RUN", help="Run folder to resume from its newest checkpoint.", show_default=False
+        "--resume", metavar="RUN", help="Resume the run in this folder from its latest checkpoint.", show_default=False
     ),
 ]
 Continue = Annotated[
     bool,
-    typer.Option("--continue", help="Go on with a run that has begun in --out, from its newest checkpoint if any."),
+    typer.Option("--continue", help="If --out already holds a run, resume it from its latest checkpoint, if any."),
 ]
 From = Annotated[
     str | None,
     typer.Option(
-        "--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest; resuming deletes later ones."
+        "--from",
+        metavar="round-N",
+        help="Checkpoint of RUN to use instead of the latest; resuming deletes later checkpoints.",
     ),
 ]
 Picture = Annotated[
-    Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg, .png or .pdf.")
+    Path | None, typer.Option("-o", "--output", metavar="FILE", help="Image file to write: .svg, .png or .pdf.")
 ]
 GraphName = Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)]
 GraphOptions = Annotated[
     list[str] | None,
-    typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, weights= or schedule=."),
+    typer.Option(
+        "-s", "--set", metavar="KEY=VALUE", help="Set an option of the graph, its `weights` or its `schedule`."
+    ),
 ]
 Kernel = Annotated[
-    str, typer.Option("--kernel", help="simple, weighted, metropolis, non-backtracking, srrw or hdt.", metavar="KERNEL")
+    str,
+    typer.Option(
+        "--kernel",
+        help="Kind of random walk: simple, weighted, metropolis, non-backtracking, srrw or hdt.",
+        metavar="KERNEL",
+    ),
 ]
 
 
@@ -158,7 +181,7 @@ def add_override(overrides: Sequence[str], key: str, value: str, option: str) ->
     """
     for override in overrides:
         if override.partition("=")[0].partition(".")[0].strip() == key:
-            raise ConfigError(f"found {option} and -s {override}, which both set {key}; leave one of them out")
+            raise ConfigError(f"found {option} and -s {override}, which both set {key}; omit one of them")
     return [*overrides, f"{key}={value}"]
 
 

@@ -1,4 +1,4 @@
-"""`decentral explain FILE --link RATE`: predict the passes and the memory of free-running streams."""
+"""`decentral explain FILE --link BANDWIDTH`: predict the sync interval and memory of asynchronous streams."""
 
 from collections.abc import Sequence
 from math import inf
@@ -32,7 +32,7 @@ def predict_passes(
     predictions = {method.label: predict_pass(method, parameters, step_s, *line) for method in prepared}
     rows = [{"name": name, **each._asdict()} for name, each in predictions.items() if each is not None]
     if not rows and request.parameters is not None:
-        raise ConfigError("found --parameters, which is for free-running streams; add -s algorithm=streaming")
+        raise ConfigError("found --parameters, which is for asynchronous `streaming`; add -s algorithm=streaming")
     return {"parameters": parameters, "step_s": step_s, "methods": rows} if rows else None
 
 
@@ -41,8 +41,8 @@ def print_passes(document: dict[str, Any]) -> None:
     from decentral.experiment.report.quantities import format_value, in_bytes
 
     stdout().print(
-        f"\nstreams of {document['parameters']:,} parameters, with steps of {document['step_s']:.3g} s and an idle "
-        "core at each rank:"
+        f"\nstreams of {document['parameters']:,} parameters, with steps of {document['step_s']:.3g} s and one idle "
+        "core per rank:"
     )
     rows = [
         (
@@ -55,4 +55,4 @@ def print_passes(document: dict[str, Any]) -> None:
         )
         for row in document["methods"]
     ]
-    print_table(("method", "bits", "steps a pass", "limit", "main memory", "on a GPU"), rows)
+    print_table(("method", "bits", "steps per sync", "limited by", "CPU memory", "GPU memory"), rows)

@@ -1,4 +1,4 @@
-"""`decentral explain FILE --link RATE`: predict the step time of each method by the cost model."""
+"""`decentral explain FILE --link BANDWIDTH`: predict the step time of each method by the cost model."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -44,14 +44,16 @@ def parse_request(
     if parameters is not None and not 1 <= parameters <= 1e13:
         raise ConfigError(f"found --parameters {parameters:g}; required: a number from 1 to 1e13, such as 7e9")
     if parameters is not None and None in (link, compute):
-        raise ConfigError("found --parameters without --link RATE and --compute TIME; give both, for that model")
+        raise ConfigError("found --parameters without --link BANDWIDTH and --compute TIME; give both, for that model")
     if link is None:
         given = [name for name, value in (("--latency", latency), ("--compute", compute)) if value is not None]
         if given:
-            raise ConfigError(f"{' '.join(given)} given without --link RATE; add --link to predict step times")
+            raise ConfigError(f"{' '.join(given)} given without --link BANDWIDTH; add --link to predict step times")
         return None
     if link == NO_LINK and latency is not None:
-        raise ConfigError("--latency with --link none, where all nodes are on one host; give a rate, such as 1gbit")
+        raise ConfigError(
+            "--latency with --link none, where all nodes are on one host; give a bandwidth, such as 1gbit"
+        )
     return PredictionRequest(
         None if link == NO_LINK else parse_rate("--link", link),
         0.0 if latency is None else parse_duration("--latency", latency, zero=True),
@@ -141,7 +143,7 @@ def print_prediction(document: dict[str, Any]) -> None:
     if link is not None:
         where = f", {link['rate_bit_s'] / 1e6:g} Mbit/s each way, {_ms(link['latency_s'])} one way"
     out.print(f"\npredicted step of {document['nodes']} nodes{where}:")
-    steps = ("compute", "communication", "of it hidden", "step")
+    steps = ("compute", "communication", "overlapped", "step")
     rows = [
         (
             row["name"],
@@ -152,7 +154,7 @@ def print_prediction(document: dict[str, Any]) -> None:
         )
         for row in document["methods"]
     ]
-    print_table(("method", "sent per round", *steps, "efficiency", "over DDP"), rows)
+    print_table(("method", "sent per round", *steps, "efficiency", "time / DDP"), rows)
     for sentence in document["assumed"]:
         out.print(f"  {sentence}")
 

@@ -59,8 +59,8 @@ def print_refinement(document: dict[str, Any]) -> None:
     norms = document["gradient_norms"]
     factors = document["factors"]
     rounds = sorted({*((len(factors) - 1) * tenth // 10 for tenth in range(11)), factors.index(max(factors))})
-    out.print(f"\nschedule refined from a pilot of {document['method']} at seed {document['seed']}:")
+    out.print(f"\nlearning-rate schedule refined from a pilot run of {document['method']} at seed {document['seed']}:")
     rows = [(str(round), f"{norms[round]:.3g}", f"{factors[round]:.3f}") for round in rounds]
     print_table(("round", f"{document['norm']} norm of gradients", "factor on lr"), rows)
     setting = shlex.quote(f"optimizer.schedule={document['file']}")
-    out.print(f"use it with -s {setting}; lr is then the largest rate, so tune it again", soft_wrap=True)
+    out.print(f"use it with -s {setting}; lr is then the peak learning rate, so tune it again", soft_wrap=True)

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 def report(
-    runs: Annotated[list[Path], typer.Argument(help="Run folder; several share one report.", metavar="RUN...")],
+    runs: Annotated[list[Path], typer.Argument(help="One or more run folders.", metavar="RUN...")],
     json: AsJson = False,
     plot: Plot = None,
 ) -> None:
-    """Write RUN/report.html and print its table; several runs get one page, in the folder that contains them all.
+    """Write RUN/report.html and print its table. Several runs get one report, in their common parent folder.
 
-    Runs that differ only in their seeds are pooled. The folder `report-files` gets the tables as CSV and LaTeX, and
-    the figures as PDF.
+    Runs that differ only in their seeds are pooled. The folder `report-files` gets the tables as CSV and LaTeX, and the
+    plots as PDF.
     """
     from decentral.experiment.report.joint_report import is_sweep, read_joint_report, write_single_files
     from decentral.experiment.report.joint_table import read_joint_comparison

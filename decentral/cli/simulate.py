@@ -9,7 +9,7 @@ from decentral.experiment.report.progress import show_progress
 def simulate(
     file: File, set_: Overrides = None, out: Out = None, resume: Resume = None, from_: From = None, json: AsJson = False
 ) -> None:
-    """Run the experiment's own method on simulated nodes; the models are bitwise equal to those of `train`."""
+    """Simulate the experiment's main method in one process; the models are bitwise equal to those of `train`."""
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.experiment.jobs import ranks, resuming

@@ -15,19 +15,19 @@ from decentral.config.notices import print_stderr
 from decentral.experiment.report.console import print_table, stdout
 
 WATCH_EVERY_S = 2.0
-_TITLES = ("Node", "Host", "State", "Step", "Steps/s", "Seen", "Links", "Pass", "Limit")
+_TITLES = ("Node", "Host", "State", "Step", "Steps/s", "Seen", "Links", "Sync", "Bottleneck")
 
 
 def status(
-    job: Annotated[str, typer.Argument(metavar="JOB", help="HOST:PORT of any member of a job, or its run folder.")],
+    job: Annotated[str, typer.Argument(metavar="JOB", help="HOST:PORT of any host of the job, or its run folder.")],
     watch: Annotated[
-        bool, typer.Option("--watch", help="Show it anew every two seconds; with `--json`, as one line each.")
+        bool, typer.Option("--watch", help="Refresh every two seconds; with `--json`, print one line per update.")
     ] = False,
     json: AsJson = False,
 ) -> None:
-    """Show the nodes of a running job: step, speed, last sign of life, links, and the time of a pass with its limit.
+    """Show each node of a running job: step, throughput, last heartbeat, links, sync time and its bottleneck.
 
-    A job that has a secret answers only with the same DECENTRAL_SECRET.
+    If the job has a secret, set DECENTRAL_SECRET to the same value.
     """
     with import_without_collection():
         from decentral.experiment.jobs.status import NoJobError, read_status
@@ -44,7 +44,7 @@ def status(
                 try:
                     job_status = read_status(job)
                 except NoJobError:
-                    print_stderr(f"the job is over, or does not answer at {job} any more")
+                    print_stderr(f"the job has ended, or no longer answers at {job}")
                     return
 
 
@@ -63,9 +63,9 @@ def _print_update(job_status: dict[str, Any], *, as_json: bool) -> None:
 
 def _print_nodes(nodes: list[dict[str, Any]]) -> None:
     if nodes:
-        print_table(_TITLES, [*map(_format_node, nodes)], text_titles=("Host", "State", "Limit"))
+        print_table(_TITLES, [*map(_format_node, nodes)], text_titles=("Host", "State", "Bottleneck"))
     else:
-        stdout().print("the job runs, and no node has begun to train yet")
+        stdout().print("the job is running, but no node has started training yet")
 
 
 def _format_node(node: dict[str, Any]) -> list[str]:

@@ -1,4 +1,4 @@
-"""`decentral stop JOB`: end a running job, with its model."""
+"""`decentral stop JOB`: stop a running job and keep its model."""
 
 from contextlib import suppress
 from time import sleep
@@ -16,19 +16,19 @@ LOOK_EVERY_S = 1.0
 
 
 def stop(
-    job: Annotated[str, typer.Argument(metavar="JOB", help="HOST:PORT of any member of a job, or its run folder.")],
+    job: Annotated[str, typer.Argument(metavar="JOB", help="HOST:PORT of any host of the job, or its run folder.")],
     json: AsJson = False,
 ) -> None:
-    """End a job with `survive` on all its hosts, and wait until it is over.
+    """Stop a fault-tolerant job (`survive`) on all its hosts, and wait until it has ended.
 
-    A script leaves its loops of `optimizer.steps`, and runs on to the code that saves its model. An experiment writes a
-    checkpoint, as after SIGTERM. A job that has a secret obeys only with the same DECENTRAL_SECRET.
+    A script exits its `optimizer.steps` loops, and continues to the code that saves its model. An experiment writes a
+    checkpoint, as after SIGTERM. If the job has a secret, set DECENTRAL_SECRET to the same value.
     """
     with import_without_collection():
         from decentral.experiment.jobs.status import NoJobError, read_status, request_stop
 
     status = request_stop(job)
-    print_stderr("the job has been asked to stop, and goes on doing so if you interrupt this command")
+    print_stderr("the job has been asked to stop, and will stop even if you interrupt this command")
     with suppress(NoJobError):
         while True:
             sleep(LOOK_EVERY_S)
@@ -37,4 +37,4 @@ def stop(
     if json:
         print_json({"last_seen_step": step})
     else:
-        stdout().print(f"the job is over; it was last seen at step {step}")
+        stdout().print(f"the job has ended; it was last seen at step {step}")

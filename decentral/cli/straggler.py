@@ -8,8 +8,8 @@ from decentral.errors import ConfigError
 SECTION_KEYS = {"node": "node", "slowdown": "slowdown", "cpu": "cpu", "stall": "lasting_s", "every": "every_s"}
 """Keys of the option, and the keys of the section that they set."""
 _FORM = (
-    "required: node=I,slowdown=F, node=I,cpu=SHARE or node=I,stall=SECONDS,every=SECONDS, such as "
-    "--straggler node=3,slowdown=10"
+    "required: node=I,slowdown=F, node=I,cpu=FRACTION or node=I,stall=SECONDS,every=SECONDS, such as --straggler "
+    "node=3,slowdown=10"
 )
 
 

@@ -1,4 +1,4 @@
-"""`decentral supervise SCRIPT`: run a script of the user's own as ranks that outlive each other."""
+"""`decentral supervise SCRIPT`: run a user's script as a fault-tolerant job."""
 
 from typing import Annotated
 
@@ -15,14 +15,16 @@ def supervise(
     ],
     nproc: Annotated[
         int | None,
-        typer.Option("--nproc", min=1, metavar="N", help="Ranks to start here; a launcher sets them itself."),
+        typer.Option("--nproc", min=1, metavar="N", help="Ranks to start on this host; omit it under a launcher."),
     ] = None,
     restarts: Annotated[
-        int, typer.Option("--restarts", min=0, max=1000, metavar="K", help="How often each rank is started again.")
+        int, typer.Option("--restarts", min=0, max=1000, metavar="K", help="Maximum number of restarts per rank.")
     ] = 3,
     join: Annotated[
         str | None,
-        typer.Option("--join", metavar="HOST:PORT", help="Add ranks to the running job that has a host there."),
+        typer.Option(
+            "--join", metavar="HOST:PORT", help="Add ranks to a running job; give the address of one of its hosts."
+        ),
     ] = None,
     is_module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for `python -m`.")] = False,
     interface: Annotated[
@@ -32,10 +34,11 @@ def supervise(
         float, typer.Option("--connect-timeout", metavar="SECONDS", help="How long supervisors wait for each other.")
     ] = 120.0,
 ) -> None:
-    """Run your own script as ranks that outlive each other, and start a killed rank again.
+    """Run your own script as a fault-tolerant job, and restart ranks that are killed.
 
-    Alone, it starts all ranks. As a rank of torchrun, mpirun or srun, it supervises one, so that the launcher sees no
-    failure. The script calls `decentral.init({"survive": True})`. Options of this command come before the script.
+    Without a launcher, it starts all ranks. Under torchrun, mpirun or srun, each instance supervises one rank, so that
+    the launcher sees no failure. The script must call `decentral.init({"survive": True})`. Put the options of this
+    command before the script.
     """
     with import_without_collection():
         from decentral.runtime.launch.supervision.script_job import build_command, build_transport, supervise_script

@@ -25,32 +25,37 @@ def sweep(
     ] = None,
     out: Out = None,
     resume: Annotated[
-        Path | None, typer.Option("--resume", metavar="RUN", help="Go on in this folder, and repeat no finished run.")
+        Path | None, typer.Option("--resume", metavar="RUN", help="Resume in this folder, and skip finished runs.")
     ] = None,
-    continue_: Annotated[bool, typer.Option("--continue", help="The same, if a sweep has begun in --out.")] = False,
+    continue_: Annotated[
+        bool, typer.Option("--continue", help="Like --resume, if --out already holds a sweep.")
+    ] = False,
     cell: Annotated[
         int | None, typer.Option("--cell", min=0, metavar="I", help="Run only this cell, as a task of a job array.")
     ] = None,
-    no_report: Annotated[bool, typer.Option("--no-report", help="Leave the report to `decentral report`.")] = False,
+    no_report: Annotated[
+        bool, typer.Option("--no-report", help="Skip the report; `decentral report` writes it later.")
+    ] = False,
     plot: Plot = None,
     json: AsJson = False,
 ) -> None:
-    """Run `speedup` for each combination of the values in the file's `sweep:`, and write one report of all.
+    """Run `speedup` for each combination of the values under `sweep:` in FILE, and write one report.
 
-    A cell that fails is reported, and the others go on. The command then ends with that cell's exit code.
+    Each combination is a cell. If a cell fails, it is reported and the others continue. The command then exits with the
+    failed cell's exit code.
     """
     with import_without_collection():
         from decentral.experiment.jobs.sweep import SweepRequest, run_cell, run_sweep
         from decentral.experiment.sweep.folder import SweepFolder
 
     if resume is not None and out is not None:
-        raise ConfigError("--resume with --out; a sweep goes on in its own folder, so leave --out away")
+        raise ConfigError("--resume with --out; a sweep resumes in its own folder, so omit --out")
     if continue_ and out is None and resume is None:
         raise ConfigError("--continue without --out; give the folder with --out RUN")
     if cell is not None and (cores or gpus):
-        raise ConfigError("--cores and --gpus are for all cells; leave them out with --cell")
+        raise ConfigError("--cores and --gpus are for all cells; omit them with --cell")
     if no_report and (json or plot):
-        raise ConfigError("--no-report with --json or --plot, which need the report; leave one of them out")
+        raise ConfigError("--no-report with --json or --plot, which need the report; omit one of them")
     if resume is not None:
         SweepFolder.read(resume)
     continues = continue_ or resume is not None or cell is not None
@@ -71,5 +76,5 @@ def _parse_gpus(text: str | None) -> list[int] | None:
         return None
     numbers = [word.strip() for word in text.split(",")]
     if not all(word.isdecimal() for word in numbers):
-        raise ConfigError(f"found --gpus {text!r}; required: numbers with commas between them, such as 0,1")
+        raise ConfigError(f"found --gpus {text!r}; required: comma-separated numbers, such as 0,1")
     return [*map(int, numbers)]

@@ -22,18 +22,23 @@ MAX_NODES = 100_000
 SHOWN_RATES = (1 / 16, 1 / 4, 1 / 2, 1, 3 / 2)  # learning rates of the printed table, as shares of the best
 
 Parameters = Annotated[
-    str | None, typer.Option("--parameters", metavar="D", help="Model parameters, such as 10M; 4 bytes each.")
+    str | None, typer.Option("--parameters", metavar="D", help="Number of model parameters, such as 10M; 4 bytes each.")
 ]
 ModelBytes = Annotated[str | None, typer.Option("--model-bytes", metavar="SIZE", help="Model size, such as 40MB.")]
 Noise = Annotated[
-    float, typer.Option("--noise", metavar="ZETA", help="Noise of the quadratic's gradients, above 1; 50 in the paper.")
+    float,
+    typer.Option(
+        "--noise",
+        metavar="ZETA",
+        help="Gradient noise of the quadratic model problem, above 1; Vogels et al. 2022 use 50.",
+    ),
 ]
 
 
 def explain(
     name: GraphName,
     nodes: Annotated[
-        int | None, typer.Option("--nodes", metavar="N", help="Number of nodes; default: the graph's own, else 8.")
+        int | None, typer.Option("--nodes", metavar="N", help="Number of nodes; default: the graph's fixed size, or 8.")
     ] = None,
     options: GraphOptions = None,
     parameters: Parameters = None,
@@ -41,7 +46,7 @@ def explain(
     noise: Noise = 50.0,
     json: AsJson = False,
 ) -> None:
-    """Analyze a graph: its effective number of neighbors, its learning rates, and the methods that can run on it."""
+    """Analyze a graph: its effective number of neighbors, suitable learning rates, and the methods that run on it."""
     from decentral.topology.analysis.explanation import explain_topology
     from decentral.topology.analysis.quadratic_rates import check_noise
 
@@ -88,7 +93,7 @@ def parse_model_bytes(parameters_text: str | None, bytes_text: str | None) -> fl
 
 
 def _notes(analysis: "TopologyAnalysis") -> list[str]:
-    descriptions = {1: "the same in every round", None: "drawn anew in every round"}
+    descriptions = {1: "the same in every round", None: "resampled in every round"}
     schedule = descriptions.get(analysis.period, f"a period of {analysis.period} turns")
     notes = [f"  mixing matrix {analysis.mixing.replace('-', ' ')}, {schedule}"]
     if analysis.period != 1 or analysis.mixing != "symmetric":
@@ -131,12 +136,15 @@ def _print_rates(explanation: "Explanation") -> None:
     if best is None:
         return
     out = stdout()
-    out.print(f"\nD-SGD on a random quadratic of noise {explanation.noise:g}; a round multiplies E||x||^2 by 1 - rate:")
-    rows = [(f"{lr:.4g}", *_rate_cells(rate)) for lr, rate in explanation.rates_near_best(SHOWN_RATES)]
-    print_table(("learning rate", "rate", "rounds to a thousandth"), rows, ())
     out.print(
-        f"  best learning rate {best.learning_rate:.4g} with rate {best.rate:.4g}; "
-        f"from {best.largest_stable:.4g} on, E||x||^2 grows"
+        f"\nD-SGD on a random quadratic of noise {explanation.noise:g}; a round multiplies E||x||^2 by 1 - convergence "
+        "rate:"
+    )
+    rows = [(f"{lr:.4g}", *_rate_cells(rate)) for lr, rate in explanation.rates_near_best(SHOWN_RATES)]
+    print_table(("learning rate", "convergence rate", "rounds to a thousandth"), rows, ())
+    out.print(
+        f"  best learning rate {best.learning_rate:.4g} with convergence rate {best.rate:.4g}; from "
+        f"{best.largest_stable:.4g} on, E||x||^2 grows"
     )
 
 

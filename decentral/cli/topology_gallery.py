@@ -19,7 +19,9 @@ DOTS_PER_INCH = 160
 
 Nodes = Annotated[
     int | None,
-    typer.Option("--nodes", min=1, max=100_000, metavar="N", help="Number of nodes; default: the graph's own, else 8."),
+    typer.Option(
+        "--nodes", min=1, max=100_000, metavar="N", help="Number of nodes; default: the graph's fixed size, or 8."
+    ),
 ]
 Matrix = Annotated[bool, typer.Option("--matrix", help="With -o: draw the mixing matrix, not the graph.")]
 
@@ -40,7 +42,7 @@ def check_output(output: Path | None, suffixes: tuple[str, ...], matrix: bool = 
         required = " or ".join(filter(None, [", ".join(suffixes[:-1]), suffixes[-1]]))
         raise ConfigError(f"{output} has the suffix {output.suffix!r}; required: {required}")
     if not output.parent.is_dir():
-        raise ConfigError(f"no folder {output.parent} for {output.name}; make it first")
+        raise ConfigError(f"no folder {output.parent} for {output.name}; create it first")
     return output
 
 
@@ -71,11 +73,15 @@ def write_picture(topology: "Topology", output: Path, matrix: bool) -> dict[str,
 
 
 def gallery(
-    output: Annotated[Path, typer.Option("-o", "--output", metavar="FILE", help="HTML page.")] = Path("gallery.html"),
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=1000, metavar="N", help="Nodes of each graph.")] = 16,
+    output: Annotated[Path, typer.Option("-o", "--output", metavar="FILE", help="HTML file to write.")] = Path(
+        "gallery.html"
+    ),
+    nodes: Annotated[
+        int, typer.Option("--nodes", min=1, max=1000, metavar="N", help="Number of nodes per graph.")
+    ] = 16,
     json: AsJson = False,
 ) -> None:
-    """Write a page with a picture of every graph of the gallery."""
+    """Write an HTML page that draws every graph of the gallery."""
     check_output(output, (".html",))
 
     from decentral.topology.drawing.gallery_page import build_cards, render_page

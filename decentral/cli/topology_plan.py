@@ -23,7 +23,7 @@ def plan(
     ] = None,
     json: AsJson = False,
 ) -> None:
-    """Show the groups of streams that fit an experiment's network; under a launcher, its ranks probe their links."""
+    """Show the streams that `topology: auto` plans for an experiment; under a launcher, the ranks probe their links."""
     from decentral.config.loading import load_experiment
     from decentral.errors import ConfigError
     from decentral.topology.auto.plan import SUFFIXES
@@ -41,7 +41,7 @@ def plan(
     if json:
         print_json(found.model_dump(mode="json"))
         return
-    for line in [*found.describe(), *([f"saved; use it by -s topology={output}"] if output else [])]:
+    for line in [*found.describe(), *([f"saved; use it with -s topology={output}"] if output else [])]:
         stdout().print(line, soft_wrap=True, markup=False)
 
 

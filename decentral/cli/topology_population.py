@@ -21,22 +21,29 @@ def population(
     nodes: Annotated[
         int | None,
         typer.Option(
-            "--nodes", min=1, max=10_000, metavar="N", help="Number of nodes; default: the graph's own, else 100."
+            "--nodes", min=1, max=10_000, metavar="N", help="Number of nodes; default: the graph's fixed size, or 100."
         ),
     ] = None,
     kernel: Kernel = "metropolis",
     alpha: Annotated[
-        float, typer.Option("--alpha", metavar="A", help="Strength of repulsion by visits (srrw, hdt).")
+        float, typer.Option("--alpha", metavar="A", help="Strength of the repulsion from visited nodes (srrw, hdt).")
     ] = 0.0,
     tokens: Annotated[
         int, typer.Option("--tokens", min=1, max=1000, metavar="Z", help="Number of tokens at the start.")
     ] = 10,
     fork_below: Annotated[
         float | None,
-        typer.Option("--fork-below", metavar="E", help="Fork below this estimate of half the tokens; default: off."),
+        typer.Option(
+            "--fork-below",
+            metavar="E",
+            help="Fork a token if a node's estimate of half the token count is below E; default: off.",
+        ),
     ] = None,
     drop_above: Annotated[
-        float | None, typer.Option("--drop-above", metavar="E", help="Drop above this estimate of half the tokens.")
+        float | None,
+        typer.Option(
+            "--drop-above", metavar="E", help="Drop a token if a node's estimate of half the token count is above E."
+        ),
     ] = None,
     kill: Annotated[
         list[str] | None,
@@ -45,17 +52,20 @@ def population(
     loss: Annotated[
         float, typer.Option("--loss", min=0, max=1, metavar="P", help="Probability that a hop loses its token.")
     ] = 0.0,
-    steps: Annotated[
-        int, typer.Option("--steps", min=1, max=1_000_000, metavar="N", help="Visits of each token.")
-    ] = 9000,
-    runs: Annotated[int, typer.Option("--runs", min=1, max=1000, metavar="R", help="Runs, from --seed on.")] = 3,
+    steps: Annotated[int, typer.Option("--steps", min=1, max=1_000_000, metavar="N", help="Visits per token.")] = 9000,
+    runs: Annotated[
+        int,
+        typer.Option(
+            "--runs", min=1, max=1000, metavar="R", help="Number of runs, with consecutive seeds from --seed."
+        ),
+    ] = 3,
     seed: Annotated[int, typer.Option("--seed", min=0, metavar="S", help="Seed of paths, losses and forks.")] = 0,
     options: Annotated[
         list[str] | None, typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph.")
     ] = None,
     json: AsJson = False,
 ) -> None:
-    """Simulate tokens that get lost, and count how many remain with or without a rule for forking."""
+    """Simulate token losses, and count how many tokens remain with or without forking."""
     from decentral.topology.walks.markov_chain import build_chain, build_walk_graph
     from decentral.topology.walks.random_walk import Walk
     from decentral.topology.walks.token_population import Population, PopulationControl
@@ -112,11 +122,11 @@ def _to_document(population: "Integers", kills: dict[int, int], tokens: int) -> 
 
 
 def _print(documents: list[dict[str, Any]], graph: str, tokens: int) -> None:
-    recovery = f"steps until {_count_recovered(tokens)} live again after each loss"
+    recovery = f"steps until {_count_recovered(tokens)} tokens are alive again after each loss"
     rows = []
     for run, one in enumerate(documents):
         waited = ["never" if k["steps_until_enough"] is None else f"{k['steps_until_enough']:,}" for k in one["kills"]]
         final = str(one["final"] or "extinct")
         rows.append((str(run), str(one["least"]), str(one["most"]), final, ", ".join(waited) or "-"))
     stdout().print(f"  {graph}; {tokens} tokens at the start")
-    print_table(("run", "least", "most", "final", recovery), rows, ())
+    print_table(("run", "min", "max", "final", recovery), rows, ())

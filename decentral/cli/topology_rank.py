@@ -23,7 +23,13 @@ def rank(
         int | None, typer.Option("--degree-max", min=1, metavar="D", help="Largest number of neighbors in one round.")
     ] = None,
     gamma: Annotated[
-        float | None, typer.Option("--gamma", metavar="G", help="Gamma at which to rank by n_W, not by the rate.")
+        float | None,
+        typer.Option(
+            "--gamma",
+            metavar="G",
+            help="Rank by n_W, the effective number of neighbors, at this decay gamma, instead of by the convergence "
+            "rate.",
+        ),
     ] = None,
     lr: Annotated[
         float | None, typer.Option("--lr", metavar="ETA", help="Learning rate; default: the best for each graph.")
@@ -32,7 +38,10 @@ def rank(
     parameters: Parameters = None,
     model_bytes: ModelBytes = None,
     link: Annotated[
-        str | None, typer.Option("--link", metavar="RATE", help="Link rate such as 1gbit, to rank by rate per second.")
+        str | None,
+        typer.Option(
+            "--link", metavar="BANDWIDTH", help="Rank by convergence per second at this bandwidth, such as 1gbit."
+        ),
     ] = None,
     latency: LinkLatency = None,
     output: Picture = None,
@@ -87,7 +96,7 @@ def _check(criterion: "Criterion") -> None:
     if criterion.gamma is not None:
         check_gamma(criterion.gamma)
         if criterion.learning_rate is not None or criterion.link is not None:
-            raise ConfigError("--gamma ranks by n_W alone; leave out --lr and --link, or --gamma")
+            raise ConfigError("--gamma ranks by n_W alone; omit --lr and --link, or --gamma")
     if criterion.learning_rate is not None:
         check_learning_rate(criterion.learning_rate)
 
@@ -103,7 +112,7 @@ def _parse_link(model_size: float | None, link: str | None, latency: str | None)
     if link is None:
         if latency is not None or model_size is not None:
             given = "--latency" if latency is not None else "--parameters or --model-bytes"
-            raise ConfigError(f"{given} given without --link RATE; add --link to rank by the rate per second")
+            raise ConfigError(f"{given} given without --link BANDWIDTH; add --link to rank by convergence per second")
         return None
     if model_size is None:
         raise ConfigError("--link given without the size of the model; give --parameters or --model-bytes")
@@ -115,17 +124,18 @@ def _parse_link(model_size: float | None, link: str | None, latency: str | None)
 
 
 def _describe_score(criterion: "Criterion") -> str | None:
-    """Explain the last column if it is the rate per second."""
+    """Explain the last column if it is the convergence per second."""
     if criterion.link is None:
         return None
     return (
-        "rate per second: -ln(1 - rate) divided by a round's time, which is the latency plus the bytes of each turn's "
-        f"busiest node at {criterion.link.rate_bit_s / 1e6:g} Mbit/s; computation, equal on all graphs, is not included"
+        "convergence per second: -ln(1 - convergence per round) divided by a round's time, which is the latency plus "
+        f"the bytes of each turn's busiest node at {criterion.link.rate_bit_s / 1e6:g} Mbit/s; computation, equal on "
+        "all graphs, is not included"
     )
 
 
 def _print_table(entries: "list[RankedTopology]", criterion: "Criterion") -> None:
-    titles = ["graph", "messages", "gap", "gamma", "n_W", "learning rate", "rate per round", "stable below"]
+    titles = ["graph", "messages", "gap", "gamma", "n_W", "learning rate", "convergence per round", "stable below"]
     rows = [
         [
             f"{position:>2} {entry.name}",
@@ -140,7 +150,7 @@ def _print_table(entries: "list[RankedTopology]", criterion: "Criterion") -> Non
         ]
         for position, entry in enumerate(entries, start=1)
     ]
-    print_table(titles + (["round", "rate per second"] if criterion.link is not None else []), rows)
+    print_table(titles + (["round", "convergence per second"] if criterion.link is not None else []), rows)
 
 
 def _format_ms(value: float) -> str:

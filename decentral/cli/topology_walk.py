@@ -41,28 +41,35 @@ def walk(
     kernel: Kernel = "srrw",
     alpha: Annotated[
         float | None,
-        typer.Option("--alpha", metavar="A", help="Strength of repulsion by visits (srrw, hdt); default: 10."),
+        typer.Option(
+            "--alpha", metavar="A", help="Strength of the repulsion from visited nodes (srrw, hdt); default: 10."
+        ),
     ] = None,
     target: Annotated[
         str | None,
-        typer.Option("--target", metavar="TARGET", help="Target: uniform, degree, or a file of one number per node."),
+        typer.Option(
+            "--target",
+            metavar="TARGET",
+            help="Target distribution: uniform, degree, or a file with one number per node.",
+        ),
     ] = None,
     steps: Annotated[
-        int, typer.Option("--steps", min=1, max=10_000_000, metavar="N", help="Visits of each token.")
+        int, typer.Option("--steps", min=1, max=10_000_000, metavar="N", help="Visits per token.")
     ] = 10_000,
     tokens: Annotated[
-        int, typer.Option("--tokens", min=1, max=10_000, metavar="N", help="Number of tokens, each simulated alone.")
+        int, typer.Option("--tokens", min=1, max=10_000, metavar="N", help="Number of tokens, simulated independently.")
     ] = 100,
     seed: Annotated[int, typer.Option("--seed", min=0, metavar="S", help="Seed of the tokens' paths.")] = 0,
     options: Annotated[
-        list[str] | None, typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, or weights=.")
+        list[str] | None,
+        typer.Option("-s", "--set", metavar="KEY=VALUE", help="Set an option of the graph, or its `weights`."),
     ] = None,
     json: AsJson = False,
     out: Annotated[
-        Path | None, typer.Option("-o", metavar="FILE", help="Picture file of the visits: .svg, .png or .pdf.")
+        Path | None, typer.Option("-o", metavar="FILE", help="Image file for a plot of the visits: .svg, .png or .pdf.")
     ] = None,
 ) -> None:
-    """Simulate tokens on a graph and show how fast their visits approach the target."""
+    """Simulate tokens that walk a graph, and show how fast their visit frequencies approach the target distribution."""
     check_output(out, PICTURE_SUFFIXES)
     _, topology = load_topology(name, nodes, options or (), mixes=kernel == "weighted")
     requested, others = _build_chains(topology, kernel, alpha, target)
@@ -194,7 +201,7 @@ def _print(walks: list[WalkResult], topology: "Topology") -> None:
         rows.append((one.label, *shown, shown_variance, _format_cover_time(one.survey)))
     out = stdout()
     tokens = len(walks[0].survey.visits)
-    out.print(f"  {topology.name}: {topology.nodes} nodes, {len(topology.edges)} edges; {tokens} tokens, each alone")
+    out.print(f"  {topology.name}: {topology.nodes} nodes, {len(topology.edges)} edges; {tokens} independent tokens")
     print_table(("walk", *distance_titles, "asymptotic variance", "visits to cover (10-90 %)"), rows)
     for line in _notes(walks, requested):
         out.print(line)
@@ -210,8 +217,9 @@ def _format_cover_time(survey: "WalkStatistics") -> str:
 def _notes(walks: list[WalkResult], requested: "Chain") -> list[str]:
     base = walks[0].analysis
     lines = [
-        "  TV: total variation distance between the shares of visits and the target, mean over the tokens;",
-        "  asymptotic variance: of the shares, summed over the nodes, times the number of visits, in the limit",
+        "  TV: total variation distance between the visit frequencies and the target, mean over the tokens;",
+        "  asymptotic variance: the limit of the number of visits times the frequencies' variance, summed over the "
+        "nodes",
     ]
     if base.gap is not None:
         without = "without its memory, " if requested.walk.has_memory else ""

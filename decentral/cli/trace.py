@@ -64,14 +64,14 @@ def parse_trace_rounds(trace: bool, trace_rounds: int | None) -> int | None:
     from decentral.runtime.timeline import DEFAULT_ROUNDS
 
     if not trace and trace_rounds is not None:
-        raise ConfigError(f"--trace-rounds {trace_rounds} without --trace; add --trace, or leave --trace-rounds out")
+        raise ConfigError(f"--trace-rounds {trace_rounds} without --trace; add --trace, or omit --trace-rounds")
     return (trace_rounds or DEFAULT_ROUNDS) if trace else None
 
 
 def _print(found: "TraceSummary") -> None:
     categories = [name for name in found.ranks[0].shares if any(rank.shares.get(name) for rank in found.ranks)]
     waited = "wait per message, by neighbor"
-    stdout().print(f"{found.label}, {found.nodes} nodes; shares of the time of all rounds")
+    stdout().print(f"{found.label}, {found.nodes} nodes; fractions of the total time of all rounds")
     rows = [_row(rank, categories) for rank in found.ranks]
     print_table(("node", "round", *categories, "overlap", waited), rows, [waited])
     if found.slowest_edge is not None:

@@ -46,7 +46,7 @@ def train(
     jitter: Jitter = None,
     loss: Loss = None,
 ) -> None:
-    """Train on real processes, one per node: as a rank if a launcher started this one, else by starting them here."""
+    """Train on real processes, one per node. Under a launcher, run as one rank; otherwise start all ranks locally."""
     with import_without_collection():
         from decentral.cli.straggler import add_straggler_override
         from decentral.cli.trace import parse_trace_rounds
@@ -95,4 +95,4 @@ def report_run(folder: Path, json: bool) -> None:
     if (folder / LEDGER_FILE).exists():
         for line in describe_run(comparison.methods[0]):
             stdout().print(line, soft_wrap=True)
-    stdout().print(f"recorded in {folder}; decentral report {folder} draws it")
+    stdout().print(f"recorded in {folder}; decentral report {folder} writes the report")

@@ -11,12 +11,12 @@ _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 
 
 def parse_rate(option: str, text: str) -> float:
-    """Parse a rate such as `100mbit` into bits per second.
+    """Parse a bandwidth such as `100mbit` into bits per second.
 
     Raises:
-        ConfigError: the text is not a rate, or zero.
+        ConfigError: the text is not a bandwidth, or zero.
     """
-    return _read(option, text, _BITS_S, "a rate such as 100mbit or 1gbit (bit, kbit, mbit, gbit)")
+    return _read(option, text, _BITS_S, "a bandwidth such as 100mbit or 1gbit (bit, kbit, mbit, gbit)")
 
 
 def parse_duration(option: str, text: str, *, zero: bool = False) -> float:

@@ -13,16 +13,16 @@ from decentral.synonyms import SHORT_OPTIMIZERS
 
 
 class Optimizer(OpenSection):
-    """The local optimizer of every node: any torch optimizer, by name or path; further keys are its options."""
+    """The local optimizer of every node: any PyTorch optimizer, by name or import path. Other keys are its options."""
 
     name: str = Field("torch.optim.SGD", pattern=r"^[A-Za-z_][\w.]*\.[A-Za-z_]\w*$")
     """Import path of a torch.optim.Optimizer, such as torch.optim.AdamW, or a short name, such as sgd, adamw, muon."""
     lr: float = Field(0.1, gt=0)
     """Learning rate."""
     schedule: LearningRate = Constant()
-    """Schedule of the learning rate: constant, step, inverse, cosine, linear or a file, with a warm-up."""
+    """Learning-rate schedule: constant, step, inverse, cosine, linear or a file, with an optional warm-up."""
     batch_scaling: Annotated[BatchScaling, NameShorthand] | None = None
-    """Rule by which the learning rate follows the batch size; by default it does not."""
+    """Rule that scales the learning rate with the batch size; none by default."""
 
     @field_validator("name", mode="before")
     @classmethod

@@ -8,37 +8,37 @@ from decentral.config.section import ByName, NameShorthand, Section
 
 
 class FixedBatch(Section):
-    """Batches keep `batch_size`; their samples are counted, for a comparison with sizes that adapt."""
+    """The batch size stays at `batch_size`. Samples are counted, for comparison with adaptive batch sizes."""
 
     name: Literal["none"]
 
 
 class GrowingBatch(Section):
-    """Batches begin with `batch_size` and grow in multiples of it."""
+    """The batch size starts at `batch_size` and grows in multiples of it."""
 
     max_size: int = Field(1024, ge=2, le=2**20)
-    """Largest size; no batch has more samples than its node."""
+    """Largest batch size. A batch never exceeds the number of samples on its node."""
     agree_every: int | None = Field(None, ge=1)
-    """Rounds after which each node takes the largest size that it or a neighbor asks for; sizes change only then. By
-    default each node follows its own gradients at once."""
+    """Rounds between changes of the batch size. Each node then takes the largest size that it or a neighbor requests.
+    By default each node adapts at once, from its own gradients."""
 
 
 class DiveBatch(GrowingBatch):
-    """After each epoch, a size in proportion to the diversity of the samples' gradients."""
+    """After each epoch, set the batch size in proportion to the diversity of the per-sample gradients."""
 
     name: Literal["divebatch"]
     delta: float = Field(0.02, gt=0)
-    """Share of an epoch that a batch gets if all gradients are orthogonal."""
+    """Batch size as a fraction of an epoch, if all gradients are orthogonal."""
     samples: int | None = Field(None, ge=2)
-    """Samples in an epoch; by default those of the node. A stream needs it."""
+    """Samples per epoch; by default the node's number of samples. Required for streamed data."""
 
 
 class NormTest(GrowingBatch):
-    """AdAdaGrad's test: a size at which the noise of a batch's gradient is at most eta times its norm."""
+    """AdAdaGrad's norm test: choose a batch size at which the gradient noise is at most eta times the gradient norm."""
 
     name: Literal["norm-test"]
     eta: float = Field(0.5, gt=0)
-    """The smaller, the larger the batches."""
+    """Tolerated ratio of noise to norm. Smaller values give larger batches."""
     every: int = Field(1, ge=1)
     """Number of batches from one test to the next."""
 
@@ -47,9 +47,9 @@ AdaptiveBatch = Annotated[DiveBatch | NormTest | FixedBatch, ByName, NameShortha
 
 
 class BatchScaling(Section):
-    """The learning rate follows the batch size."""
+    """Scaling of the learning rate with the batch size."""
 
     name: Literal["auto", "linear", "sqrt"] = "auto"
-    """auto: linear for SGD, sqrt for Adam and its kin."""
+    """auto: linear for SGD, sqrt for Adam and its variants."""
     reference: int | None = Field(None, ge=1, le=10**9)
-    """Batch size of a node for which `lr` holds; with `adaptive_batch` by default the first."""
+    """Per-node batch size to which `lr` applies; with `adaptive_batch`, by default the initial batch size."""

@@ -29,7 +29,7 @@ class ExponentialTime(Section):
 
     name: Literal["exponential"]
     least: float = Field(0.0, ge=0, lt=1)
-    """Minimum time, as a share of the mean."""
+    """Minimum time, as a fraction of the mean."""
 
 
 class TwoSpeedTime(Section):
@@ -39,11 +39,11 @@ class TwoSpeedTime(Section):
     slowdown: float = Field(10.0, gt=1)
     """Factor by which a slow gradient takes longer."""
     share: float = Field(0.1, gt=0, lt=1)
-    """Share of slow gradients."""
+    """Fraction of gradients that are slow."""
 
 
 class TraceTime(Section):
-    """Measured times from a text file of seconds, one line for each gradient, repeated from the top at its end."""
+    """Measured times in seconds from a text file, one line per gradient. The file repeats when it is exhausted."""
 
     name: Literal["trace"]
     file: Path
@@ -59,13 +59,14 @@ class Interval(Section):
     """A node, and when it is slow or down: once, from `from_s` to `until_s`, or at random intervals."""
 
     node: int = Field(ge=0)
-    """Number of the node."""
+    """Index of the node."""
     from_s: float = Field(0.0, ge=0)
-    """Earliest beginning, in seconds."""
+    """Earliest start, in seconds."""
     until_s: float | None = Field(None, gt=0)
     """End, in seconds; null for never."""
     every_s: float | None = Field(None, gt=0)
-    """Mean seconds from the end of one interval to the next, drawn at random; null for one interval from from_s on."""
+    """Mean seconds from the end of one interval to the next, drawn at random; null for one interval that starts at
+    from_s."""
     lasting_s: float | None = Field(None, gt=0)
     """Mean length of an interval in seconds, drawn at random; required with every_s."""
 
@@ -76,45 +77,48 @@ class SlowTime(Interval):
     slowdown: float | None = Field(None, gt=1)
     """Factor by which gradients take longer; null stops them."""
     cpu: float | None = Field(None, ge=0.01, lt=1)
-    """Share of one core, replacing slowdown and times. Needs root on Linux; simulated nodes are 1/cpu times slower."""
+    """Fraction of one CPU core, instead of `slowdown` and the interval. Needs root on Linux. A simulated node is 1/cpu
+    times slower."""
 
 
 class Crash(Interval):
-    """A node that is down: its current work is lost, and messages to it arrive when it is back.
+    """A node that is down: its current work is lost, and messages to it arrive when it rejoins.
 
-    With `transport.survive`, gossip in rounds goes on without it instead, and it comes back with a neighbor's model.
+    With `transport.survive`, synchronous gossip continues without the node, which rejoins with a neighbor's model.
     """
 
     rejoin: Literal["own", "neighbor"] = "own"
-    """State on return: its own or, for asynchronous methods, the model of the neighbor with the most steps. As in a
-    real run, up to four neighbors share the sending; the bytes count for the first."""
+    """State with which the node rejoins: its own or, for asynchronous methods, the model of the neighbor with the most
+    steps. As in a real run, up to four neighbors each send a part of it; all bytes are attributed to the first."""
 
 
 class LinkTime(LinkValues):
-    """Latency, rate and loss of one link, in both directions, if they differ from the other links'."""
+    """Latency, bandwidth and message loss of one link, in both directions, if they differ from the defaults."""
 
     loss: float | None = Field(None, ge=0, le=0.9)
-    """Share of lost messages; the clock's by default."""
+    """Fraction of messages that are lost; by default `clock.loss`."""
 
 
 class RealSize(Section):
-    """The model for which the simulated one stands in, with its steps on a GPU."""
+    """The larger, GPU-trained model that the simulated model represents."""
 
     parameters: float = Field(ge=1, le=1e13)
-    """Its number of trained parameters, such as 1e9."""
+    """Number of trained parameters, such as 1e9."""
     gradient_s: float = Field(gt=0)
-    """Seconds of its gradient at the fastest node; the clock's times are shorter or longer by the same factor."""
+    """Seconds per gradient of the larger model on the fastest node. The larger model's CPU times are scaled by the
+    ratio of the clock's gradient time to this one."""
     cores: float = Field(1.0, gt=0, le=8)
-    """Processor cores that the training leaves to each node's messages."""
+    """CPU cores that each node has free for communication."""
 
 
 class Clock(LinkSettings):
-    """Virtual time of simulated runs. What is not listed takes none; random times depend only on the run's seed."""
+    """Virtual time of simulated runs. Unlisted work takes no time, and random times depend only on the run's seed."""
 
     gradient_s: float | list[float] = Field(0.01)
     """Seconds per gradient; a list has one number for each node."""
     batch_size: int | None = Field(None, ge=1)
-    """Samples of a gradient that takes `gradient_s`; others take time in proportion. By default all take that."""
+    """Batch size to which `gradient_s` applies; other batch sizes take proportional time. By default every gradient
+    takes `gradient_s`."""
     varies: ComputeTime = ConstantTime()
     """Distribution of gradient times: constant, log-normal, exponential, two-speed, or a trace of measured ones."""
     stragglers: list[SlowTime] = Field([])
@@ -122,41 +126,45 @@ class Clock(LinkSettings):
     crashes: list[Crash] = Field([])
     """Nodes that are down, once or at random intervals."""
     network: GraphName = None
-    """Which pairs of nodes are links. graph: only the edges of the experiment's `topology`, over which all other
-    traffic is routed; the name or section of another topology does the same for that one. all-pairs: every pair. The
-    default is `graph` if all edges have a bandwidth and this section gives no bandwidth or latency, else all-pairs."""
+    """Which pairs of nodes have a link. graph: only the edges of the experiment's `topology`; traffic between other
+    pairs is routed over them. The name or section of another topology: only the edges of that graph. all-pairs: every
+    pair. The default is `graph` if all edges have a bandwidth and this section gives no bandwidth or latency, else
+    all-pairs."""
     latency_s: Latency = 0.001
     """Seconds that a message takes one way on any link, or a time such as 10ms."""
     rate_bit_s: Bandwidth = 1e9
     """Bits per second of each link in each direction, or a bandwidth such as 100mbit; null for no limit."""
     node_rate_bit_s: Bandwidth = None
-    """The same for each node's uplink, which all its links share; null for no limit."""
+    """Bandwidth of each node's uplink, which all its links share; null for no limit."""
     rates: MatrixSource | None = None
     """Matrix of bandwidths such as 100mbit, or its CSV file: a row for each sender, a column for each receiver. The
-    diagonal has the nodes' uplinks, and so has a single value. Empty cells have the opposite direction's, or the values
-    above."""
+    diagonal gives the nodes' uplinks; a single value sets all uplinks. An empty cell takes the value of the opposite
+    direction, or else that of the keys above."""
     latencies: MatrixSource | None = None
     """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form; or one value for all links."""
     preset: Preset | None = None
-    """A network that ships; `rates` and `latencies` replace its own."""
+    """A built-in network; `rates` and `latencies` override its values."""
     links: list[LinkTime] = Field([])
-    """Links with other values."""
+    """Overrides for individual links."""
     all_reduce: Literal["ring", "fastest"] = "ring"
-    """Algorithm of centralized methods and of merges: ring, as in gloo; fastest: the best of a ring, recursive halving
-    and all links at once, if need be with the slowest node as a leaf. A graph that is the network uses trees."""
+    """All-reduce algorithm of centralized methods and of the final average. ring: as in gloo. fastest: the best of a
+    ring, recursive halving, and sending over all links at once, with the slowest node as a leaf if that is faster. If
+    `network` is a graph, the all-reduce uses spanning trees."""
     real_size: RealSize | None = None
-    """A larger model that this one stands in for. Free-running streams get its processor time and its limits."""
+    """A larger model that the simulated one represents. Asynchronous streams are charged its CPU time, and have its
+    memory limits."""
     loss: float = Field(0.0, ge=0, le=0.9)
-    """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged.
+    """Fraction of messages and acknowledgments that each link loses. A message is resent until it is acknowledged.
     All-reduces lose nothing."""
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)
-    """The run fails if a node has waited for others, without a step, while the mean node took this many steps."""
+    """The run fails if a node has waited for others, without a step, while the nodes took this many steps on
+    average."""
     log: bool = False
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None
-    """Event log that replaces all times above."""
+    """Event log to replay; it overrides all times above."""
 
     @property
     def is_steady(self) -> bool:

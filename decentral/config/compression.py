@@ -8,31 +8,31 @@ from decentral.config.section import ByName, NameShorthand, Section
 
 
 class NoCompression(Section):
-    """All numbers, uncompressed."""
+    """No compression."""
 
     name: Literal["none"]
 
 
 class BF16(Section):
-    """Every number rounded to bfloat16: two bytes, relative error up to 2^-8."""
+    """Round every element to bfloat16: two bytes, relative error up to 2^-8."""
 
     name: Literal["bf16"]
 
 
 class FP16(Section):
-    """Every number rounded to float16: two bytes, relative error up to 2^-11; numbers beyond 65504 are refused."""
+    """Round every element to float16: two bytes, relative error up to 2^-11. Magnitudes above 65504 are an error."""
 
     name: Literal["fp16"]
 
 
 class Natural(Section):
-    """Every number rounded at random to one of the nearest powers of two: 9 bits of float32, unbiased."""
+    """Round every element stochastically to an adjacent power of two: 9 bits per float32 element, unbiased."""
 
     name: Literal["natural"]
 
 
 class Sign(Section):
-    """One bit for each number, and a norm."""
+    """One bit per element, plus a norm."""
 
     name: Literal["sign"]
     norms: Literal["tensor", "vector"] = "tensor"
@@ -40,33 +40,33 @@ class Sign(Section):
 
 
 class QSGD(Section):
-    """Integers of a few bits in units of a norm, rounded at random."""
+    """Stochastic quantization to a few bits, scaled by a norm."""
 
     name: Literal["qsgd"]
     bits: Literal[2, 4, 8] = 4
-    """Bits per number, including its sign."""
+    """Bits per element, including the sign."""
     levels: int | None = Field(None, ge=1, le=32_767)
-    """s of the paper, in place of bits: levels between 0 and the norm. Published programs call s = 2^b - 1 b bits, and
-    leave out the sign; 15 levels are 4 bits there, and 5 here."""
+    """Number of levels between 0 and the norm (s in the paper), instead of `bits`. Published code calls s = 2^b - 1
+    levels b bits, without counting the sign: 15 levels are 4 bits there, and 5 here."""
     per: Literal["vector", "tensor"] = "vector"
-    """Whether the whole vector has a norm, or each parameter tensor, as in most published programs."""
+    """Whether to use one norm for the whole vector, or one per parameter tensor, as most published code does."""
     norm: Literal["l2", "inf"] = "l2"
     """The 2-norm, as in QSGD, or the largest magnitude, as in LEAD (with blocks of 512)."""
     block: int = Field(0, ge=0, le=2**31 - 4, multiple_of=4)
-    """Numbers that share a norm; 0 for the whole vector."""
+    """Elements that share a norm; 0 for the whole vector."""
     unbiased: bool = True
-    """Whether the mean over many messages is the vector itself; false makes each message smaller instead, so that it is
-    closer to the vector, as methods with public copies need."""
+    """Whether the decoded vector equals the original in expectation. false scales it down instead, which reduces the
+    error, as methods with public copies require."""
 
 
 class Int8(Section):
-    """Bytes in units of each block's largest magnitude."""
+    """8-bit integers, scaled by the largest magnitude in each block."""
 
     name: Literal["int8"]
     block: int = Field(512, ge=4, le=2**31 - 4, multiple_of=4)
-    """Numbers that share a scale."""
+    """Elements that share a scale."""
     rounding: Literal["stochastic", "nearest"] = "stochastic"
-    """Rounding at random, which is unbiased, or to the nearest."""
+    """Stochastic rounding, which is unbiased, or rounding to nearest."""
 
 
 _OfValues = NoCompression | BF16 | FP16 | Int8 | QSGD | Natural | Sign
@@ -75,62 +75,62 @@ Values = Annotated[_OfValues, ByName, NameShorthand]
 
 class _Sparse(Section):
     values: Values = NoCompression(name="none")
-    """Compression of the numbers that are sent."""
+    """Compression of the values that are sent."""
 
 
 class _Counted(_Sparse):
     fraction: float | None = Field(None, gt=0, le=1)
-    """k as a share of all numbers; 0.01 by default, and at least one number."""
+    """k as a fraction of all elements; 0.01 by default. At least one element is sent."""
     k: int | None = Field(None, ge=1)
-    """k itself, in place of fraction; all numbers if there are fewer."""
+    """Number of elements to send, instead of `fraction`; all elements if there are fewer."""
     per: Literal["vector", "tensor"] = "vector"
-    """Whether k numbers are sent of the whole vector, or k of each parameter tensor, as in most published programs."""
+    """Whether to send k elements of the whole vector, or k per parameter tensor, as most published code does."""
 
 
 class TopK(_Counted):
-    """The k numbers of largest magnitude, exactly, with their indices in about 9 bits each."""
+    """Exactly the k elements of largest magnitude, with indices of about 9 bits each."""
 
     name: Literal["top-k"]
 
 
 class Threshold(_Counted):
-    """The k numbers of largest magnitude, compared by 7 bits of the significand."""
+    """The k elements of largest magnitude, compared by 7 bits of the significand."""
 
     name: Literal["threshold"]
 
 
 class BlockTopK(_Sparse):
-    """The largest numbers of each block."""
+    """The elements of largest magnitude in each block."""
 
     name: Literal["block-top-k"]
     block: int = Field(128, ge=1, le=65_536)
-    """Numbers in a block; up to 256, an index takes one byte, else two."""
+    """Elements per block. An index takes one byte for blocks of up to 256 elements, and otherwise two."""
     keep: int = Field(1, ge=1, le=65_536)
-    """Numbers sent of each block, at most `block`."""
+    """Elements sent per block, at most `block`."""
 
 
 class RandomK(_Counted):
-    """k random numbers."""
+    """k randomly chosen elements."""
 
     name: Literal["random-k"]
     shared: bool = True
-    """Whether all nodes send the same numbers in a round, which makes the compressor linear."""
+    """Whether all nodes choose the same elements in a round, which makes the compressor linear."""
     unbiased: bool = False
     """Whether values are multiplied by d / k, which makes them unbiased; otherwise the compressor is contractive."""
 
 
 class Sketch(Section):
-    """Signed sums of the numbers, with signs that all nodes share, which makes the compressor linear."""
+    """Signed sums of the elements, with signs that all nodes share, which makes the compressor linear."""
 
     name: Literal["sketch"]
     fraction: float = Field(0.01, gt=0, le=1)
-    """Number of sums, as a share of the numbers; at least one."""
+    """Number of sums, as a fraction of the number of elements; at least one."""
     unbiased: bool = False
     """Whether the compressor is unbiased; otherwise it is contractive."""
 
 
 class LowRank(Section):
-    """Two thin factors of each matrix of the model, from one step of power iteration, as in PowerSGD."""
+    """Two low-rank factors of each weight matrix, from one step of power iteration, as in PowerSGD."""
 
     name: Literal["low-rank"]
     rank: int = Field(1, ge=1, le=1024)

@@ -49,9 +49,9 @@ def read_matrix(source: MatrixSource, quantity: Quantity, nodes: int, folder: Pa
     except OSError as error:
         raise ConfigError(f"{source}: cannot be read ({error.strerror}); give a CSV file with a matrix") from error
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{source}: found no table of text; save it as CSV") from error
+        raise ConfigError(f"{source}: found no text table; save it as CSV") from error
     except csv.Error as error:
-        raise ConfigError(f"{source}: found no table of text ({error}); save it as CSV") from error
+        raise ConfigError(f"{source}: found no text table ({error}); save it as CSV") from error
     except ValueError as error:
         raise ConfigError(f"{source}: {error}" if isinstance(source, str) else str(error)) from error
     return [[values.get((i, j), values.get((j, i))) for j in range(nodes)] for i in range(nodes)]
@@ -98,7 +98,9 @@ def _read_file(path: Path, quantity: Quantity, nodes: int) -> dict[tuple[int, in
     except MissingUnitError as error:
         raise ValueError(f"{error}{_explain_missing_unit(quantity, ' ; '.join(headings))}") from error
     if quantity is LATENCIES and are_round_trips(links.heading, sheet.notes):
-        warnings.warn(f"{path.name} has round trips; half of each is the latency one way", Notice, stacklevel=2)
+        warnings.warn(
+            f"{path.name} has round-trip times; half of each is used as the one-way latency", Notice, stacklevel=2
+        )
         return {link: value / 2 for link, value in values.items()}
     return values
 

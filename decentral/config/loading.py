@@ -204,7 +204,9 @@ def _find_unindented_names(tree: dict[str, Any]) -> Iterator[Fault]:
         if tree.get(key, ...) is None and "name" in tree:
             with suppress(ValidationError):
                 TypeAdapter(kind).validate_python(tree["name"])
-                yield Fault(("name",), f"{format_value(tree['name'])} stands beside the empty {key}; indent it")
+                yield Fault(
+                    ("name",), f"{format_value(tree['name'])} is at the same level as the empty {key}; indent it"
+                )
 
 
 def _find_faults_of_sites(experiment: Experiment) -> Iterator[Fault]:
@@ -228,7 +230,7 @@ def _find_faults_of_sites(experiment: Experiment) -> Iterator[Fault]:
     if experiment.limit:
         yield Fault(("limit",), "found local data, which no process can simulate alone; remove limit")
     if experiment.transport.vacant:
-        yield Fault(("transport", "vacant"), "found local data, on which all nodes agree at the start; remove vacant")
+        yield Fault(("transport", "vacant"), "found local data, which needs all nodes at the start; remove vacant")
 
 
 def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
@@ -247,9 +249,9 @@ def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
     if not isinstance(experiment.data, Quadratics):
         return
     if experiment.partition is not None:
-        yield Fault(("partition",), "quadratics are split by nature, one problem per node; remove partition")
+        yield Fault(("partition",), "quadratics are already split, one problem per node; remove partition")
     if experiment.shift is not None:
-        yield Fault(("shift",), "quadratics differ between nodes by zeta2, about a known optimum; remove shift")
+        yield Fault(("shift",), "quadratics differ between nodes by zeta2, around a known optimum; remove shift")
     if isinstance(experiment.model, list):
         yield Fault(("model",), "found quadratics with a list of models; they have one optimum, so give one model")
     elif not isinstance(experiment.model, Linear | OwnCode):
@@ -267,9 +269,13 @@ def _find_unused_durations(experiment: Experiment) -> Iterator[Fault]:
     """Find durations without effect: evaluate_every_s without duration_s, or both if all methods run in rounds."""
     has_target = experiment.target is not None or (experiment.metric and experiment.metric.target) is not None
     if experiment.limit and not has_target and experiment.budget_s is None:
-        yield Fault(("limit",), "found neither a target nor budget_s, by which it is compared; give one of them")
+        yield Fault(
+            ("limit",), "found neither a target nor budget_s, one of which the comparison needs; give one of them"
+        )
     if None not in (experiment.duration_s, experiment.budget_s):
-        yield Fault(("duration_s",), "found budget_s too, which is the time of every method; remove one of the two")
+        yield Fault(
+            ("duration_s",), "found budget_s too, which sets the training time of every method; remove one of the two"
+        )
     if experiment.evaluate_every_s is not None and experiment.duration_s is None and experiment.budget_s is None:
         yield Fault(("evaluate_every_s",), "found no duration_s; without it, evaluations follow evaluate_every")
     entries = [*experiment.compare, *experiment.baselines]

@@ -8,7 +8,7 @@ from decentral.config.section import OWN_CODE, PRETRAINED, SECTION_LIST, NameSho
 
 
 class Logistic(Section):
-    """Logistic regression for two classes, with one weight for each feature, which begins at 0.
+    """Logistic regression for two classes, with one weight for each feature, initialized to 0.
 
     `optimizer.weight_decay` is its regularization lambda, as in the loss + lambda/2 ||x||^2.
     """
@@ -33,7 +33,7 @@ class MLP(Section):
     hidden: list[Annotated[int, Field(ge=1)]] = Field([64])
     """Widths of the hidden layers."""
     gain: float = Field(1.0, gt=0)
-    """Constant factor of the outputs, for optimizers that keep the norms of the weights."""
+    """Constant factor on the outputs, for optimizers that hold the weight norms fixed."""
 
 
 class CNN(Section):
@@ -50,7 +50,7 @@ class ResNet20(Section):
     name: Literal["resnet20"]
     norm: Literal["batch", "group", "evo"] = "group"
     """batch: BatchNorm, as published. group: GroupNorm with two groups. evo: EvoNorm-S0. The last two do not depend on
-    the other samples of a minibatch, and so suit nodes whose data differ."""
+    the other samples of a minibatch, and so suit non-IID data."""
 
 
 class GRU(Section):
@@ -58,43 +58,44 @@ class GRU(Section):
 
     name: Literal["gru"]
     width: int = Field(128, ge=1)
-    """Numbers of the embedding and of each layer's state."""
+    """Size of the embedding and of each layer's hidden state."""
     layers: int = Field(1, ge=1, le=64)
-    """Recurrent layers, one on top of the other."""
+    """Number of stacked recurrent layers."""
 
 
 class GPT(Section):
-    """A language model: a small transformer with causal attention and LayerNorm before each part of a block."""
+    """A language model: a small transformer with causal attention and pre-LayerNorm blocks."""
 
     name: Literal["gpt"]
     width: int = Field(64, ge=2)
-    """Numbers per position between blocks; `heads` must divide it."""
+    """Embedding dimension; `heads` must divide it."""
     heads: int = Field(4, ge=1)
     """Attention heads of each block."""
     layers: int = Field(2, ge=1, le=64)
-    """Blocks: attention, then a hidden layer of four times the width."""
+    """Number of blocks. Each has attention, then an MLP of four times the width."""
     dropout: float = Field(0.0, ge=0, lt=1)
-    """Share of a block's outputs dropped in training."""
+    """Dropout probability of a block's outputs."""
 
 
 class LoRA(Section):
-    """Low-rank adapters (Hu et al. 2022), through peft: only they and a new head are trained, and sent."""
+    """Low-rank adapters (Hu et al. 2022), through peft: only the adapters and a new head are trained and sent."""
 
     rank: int = Field(8, ge=1)
-    """r, the inner size of each adapter."""
+    """Rank r of each adapter."""
     alpha: float = Field(16.0, gt=0)
     """An adapter's output is multiplied by alpha / r."""
     modules: list[str] | None = Field(None, min_length=1)
-    """Names of the layers that get one, such as [q_proj, v_proj]; by default all linear ones but the output layer."""
+    """Names of the layers that get an adapter, such as [q_proj, v_proj]; by default all linear ones but the output
+    layer."""
 
 
 class Pretrained(Section):
-    """A model of Hugging Face's transformers, with the head that the targets need."""
+    """A model from Hugging Face Transformers, with the head that the targets need."""
 
     name: str
-    """Its name with the owner, such as distilbert/distilgpt2; or its folder, such as ./model."""
+    """Model ID, such as distilbert/distilgpt2, or a local folder, such as ./model."""
     lora: LoRA | None = None
-    """Adapters to train in place of all weights; `{}` has their defaults."""
+    """LoRA adapters to train instead of all weights; `{}` gives the defaults."""
 
 
 def get_model_tag(raw: Any) -> str | None:

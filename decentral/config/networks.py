@@ -97,14 +97,16 @@ GraphName = str | dict[str, Any] | None
 
 
 class LinkValues(Section):
-    """Bandwidth and latency of one link, in both directions, if they differ from the other links'."""
+    """Bandwidth and latency of one link, in both directions, if they differ from the defaults."""
 
     between: tuple[int, int]
     """The two nodes."""
     latency_s: Latency = 0.0
-    """Seconds that a message takes one way, or a time such as 10ms. An edge of a `network` keeps its own by default."""
+    """Seconds that a message takes one way, or a time such as 10ms. By default an edge of a `network` keeps its own
+    latency."""
     rate_bit_s: Bandwidth = None
-    """Bits per second, or a bandwidth such as 100mbit. By default unlimited, or as the edge of a `network` has it."""
+    """Bits per second, or a bandwidth such as 100mbit. By default an edge of a `network` keeps its own bandwidth, and
+    other links are unlimited."""
 
 
 class LinkSettings(Section):
@@ -222,7 +224,8 @@ class LinkSettings(Section):
             if edges is not None and link.between not in edges:
                 first, second = link.between
                 raise ConfigError(
-                    f"found a link between {first} and {second}, which the graph lacks; add the edge, or remove this",
+                    f"found a link between {first} and {second}, which the graph lacks; add the edge, or remove this "
+                    "link",
                     (*self.path, "links", index, "between"),
                 )
         rows = [
@@ -234,16 +237,16 @@ class LinkSettings(Section):
 
 
 class Network(LinkSettings):
-    """An emulated network, with the keys of `clock`. A plain text is a preset, a `network`, or `rates`."""
+    """An emulated network, with the keys of `clock`. A plain string is a preset, a `network`, or `rates`."""
 
     preset: Preset | None = None
-    """A network that ships; `rates` and `latencies` replace its own."""
+    """A built-in network; `rates` and `latencies` override its values."""
     rates: MatrixSource | None = None
     """Bandwidth of each node's uplink, such as 100mbit; or a matrix or its CSV file, as in `clock.rates`."""
     latencies: MatrixSource | None = None
     """One-way latency of all links, such as 10ms; or a matrix or its CSV file."""
     network: GraphName = None
-    """Which pairs of nodes are links, as in `clock.network`. A script gives its graph's file here."""
+    """Which pairs of nodes have a link, as in `clock.network`. In a script, give the graph's file here."""
     rate_bit_s: Bandwidth = None
     """Bandwidth of each link in each direction; unlimited by default."""
     latency_s: Latency = 0.0
@@ -251,7 +254,7 @@ class Network(LinkSettings):
     node_rate_bit_s: Bandwidth = None
     """Bandwidth of each node's uplink, which all its links share; unlimited by default."""
     links: list[LinkValues] = Field([])
-    """Links with other values."""
+    """Overrides for individual links."""
 
     @property
     def named_graph(self) -> GraphName:

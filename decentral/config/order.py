@@ -10,38 +10,38 @@ Pacing = Literal["linear", "quadratic", "root", "step", "exponential", "logarith
 
 
 class DefaultOrder(Section):
-    """The default: a new permutation in each epoch. Its last samples are skipped if they fill no minibatch."""
+    """The default: a new permutation in each epoch. An incomplete last minibatch is dropped."""
 
     name: Literal["default"]
 
 
 class WithReplacement(Section):
-    """Every sample of a minibatch is drawn independently from all of the node's."""
+    """Every sample of a minibatch is drawn independently from all samples of the node."""
 
     name: Literal["with-replacement"]
 
 
 class RandomReshuffling(Section):
-    """A new permutation in each epoch; a minibatch goes on into the next epoch, so that no sample is skipped."""
+    """A new permutation in each epoch; a minibatch continues into the next epoch, so that no sample is skipped."""
 
     name: Literal["random-reshuffling"]
 
 
 class SingleShuffle(Section):
-    """The same permutation in all epochs; a minibatch goes on into the next epoch, so that no sample is skipped."""
+    """The same permutation in all epochs; a minibatch continues into the next epoch, so that no sample is skipped."""
 
     name: Literal["single-shuffle"]
 
 
 class PacedOrder(Section):
-    """Samples are admitted little by little, in the order of their difficulty; random reshuffling follows."""
+    """Samples are admitted gradually, in order of difficulty; random reshuffling follows."""
 
     batches: int = Field(100, ge=1)
-    """Minibatches of a node after which all of its samples are admitted."""
+    """Number of minibatches after which all samples of a node are admitted."""
     start: float = Field(0.2, gt=0, le=1)
-    """Share of the samples that is admitted at first."""
+    """Fraction of the samples that is admitted at first."""
     pacing: Pacing = "linear"
-    """How the admitted share grows."""
+    """How the admitted fraction grows."""
     teacher_steps: int = Field(50, ge=0)
     """Steps of Adam that a copy of the initial model takes on the node's samples before the run; a sample's difficulty
     is its loss under that copy. 0 suits a pretrained model."""
@@ -50,13 +50,13 @@ class PacedOrder(Section):
 
 
 class EasyFirst(PacedOrder):
-    """Minibatches are drawn from a growing share of the easiest samples; random reshuffling follows."""
+    """Minibatches are drawn from a growing fraction of the easiest samples; random reshuffling follows."""
 
     name: Literal["curriculum"]
 
 
 class HardFirst(PacedOrder):
-    """Minibatches are drawn from a growing share of the hardest samples; random reshuffling follows."""
+    """Minibatches are drawn from a growing fraction of the hardest samples; random reshuffling follows."""
 
     name: Literal["anti-curriculum"]
 

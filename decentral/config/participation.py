@@ -9,17 +9,19 @@ from decentral.config.section import Section
 
 
 class Participation(Section):
-    """Nodes that take part now and then; absent ones compute and send nothing.
+    """Partial participation: absent nodes neither compute nor send.
 
     A number alone is the `fraction`, and a path alone the `trace`.
     """
 
     fraction: float = Field(1.0, gt=0, le=1)
-    """Share of all nodes in each draw, such as 0.1; with a trace they are drawn among those that are available."""
+    """Fraction of all nodes sampled in each draw, such as 0.1. With a trace, they are sampled among the available
+    nodes."""
     trace: Path | None = None
-    """Table with a line for each draw and a column for each node: 1 if it is available, else 0. It repeats."""
+    """Table with a line for each draw and a column for each node: 1 if it is available, else 0. The table repeats when
+    it is exhausted."""
     every: int | None = Field(None, ge=1)
-    """Rounds for which a draw holds: a multiple of the method's `every`, which is the default."""
+    """Rounds between draws: a multiple of the method's `every`, which is the default."""
 
     @property
     def is_full(self) -> bool:

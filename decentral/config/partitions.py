@@ -8,7 +8,7 @@ from decentral.config.section import ByName, NameShorthand, Section
 
 
 class IID(Section):
-    """A random split into parts of equal size (to one sample)."""
+    """A random split into parts of equal size (within one sample)."""
 
     name: Literal["iid"]
 
@@ -20,11 +20,11 @@ class Dirichlet(Section):
     alpha: float = Field(1.0, gt=0, le=1e6)
     """Small alpha: few classes on each node. Large alpha: nearly iid."""
     min_samples: int = Field(2, ge=1)
-    """Draw again until every node holds at least this many samples."""
+    """Resample until every node holds at least this many samples."""
 
 
 class Shards(Section):
-    """Samples sorted by label and cut into equal shards, which are dealt to the nodes (McMahan et al. 2017)."""
+    """Samples sorted by label and cut into equal shards, which are assigned to the nodes (McMahan et al. 2017)."""
 
     name: Literal["shards"]
     per_node: int = Field(2, ge=1)
@@ -35,7 +35,7 @@ class GroupedDirichlet(Section):
     """The Dirichlet split in the code of the quasi-global momentum paper (Lin et al. 2021), with bounded sizes.
 
     Each group of `group` nodes gets a random part of the samples, in proportion to its size. Within a group, a draw
-    from Dirichlet(alpha) spreads each class over the nodes that have less than an equal share so far.
+    from Dirichlet(alpha) spreads each class over the nodes that are still below the average size.
     """
 
     name: Literal["dirichlet-grouped"]
@@ -44,7 +44,7 @@ class GroupedDirichlet(Section):
     group: int = Field(10, ge=1)
     """Nodes per group; the last group has the rest."""
     min_share: float = Field(0.5, ge=0, lt=1)
-    """Draw again until every node holds at least this part of an equal share."""
+    """Resample until every node holds at least this fraction of the average number of samples."""
 
 
 class Quantity(Section):
@@ -54,17 +54,17 @@ class Quantity(Section):
     alpha: float = Field(1.0, gt=0, le=1e6)
     """Small alpha: few nodes hold nearly everything. Large alpha: equal sizes."""
     min_samples: int = Field(2, ge=1)
-    """Draw again until every node holds at least this many samples."""
+    """Resample until every node holds at least this many samples."""
 
 
 class PowerLaw(Section):
-    """Quantity skew: the k-th largest node holds a share in proportion to k^-exponent, the classes are iid."""
+    """Quantity skew: the size of the k-th largest node is proportional to k^-exponent, and the classes are iid."""
 
     name: Literal["power-law"]
     exponent: float = Field(1.0, ge=0, le=10)
     """0: equal sizes. 1: the second node holds half of what the first holds."""
     min_samples: int = Field(2, ge=1)
-    """Minimum samples of the smallest node; a split with fewer is refused."""
+    """Minimum samples of the smallest node; a split with fewer is an error."""
 
 
 class Natural(Section):
@@ -72,8 +72,8 @@ class Natural(Section):
 
     name: Literal["natural"]
     column: str | int | None = None
-    """Column of a table that names each row's origin, such as its site; it is no input. Each node is then tested on
-    the rows of its own origins."""
+    """Column of a table that names each row's origin, such as its site; it is not used as an input. Each node is then
+    tested on the rows of its own origins."""
 
 
 Partition = Annotated[
@@ -82,7 +82,7 @@ Partition = Annotated[
 
 
 class ImageShift(Section):
-    """Images with a rotation, contrast, brightness and noise of their own on each node, fixed for the run."""
+    """Each node gets its own rotation, contrast, brightness and noise of the images, fixed for the run."""
 
     name: Literal["images"]
     rotation: float = Field(0.0, ge=0, le=180)
@@ -98,7 +98,7 @@ class ImageShift(Section):
 
 
 class AffineShift(Section):
-    """Features with a scale and an offset of their own on each node, fixed for the run: x <- exp(s) x + t."""
+    """Each node gets its own scale and offset of the features, fixed for the run: x <- exp(s) x + t."""
 
     name: Literal["affine"]
     scale: float = Field(0.0, ge=0, le=5)

@@ -11,12 +11,12 @@ from decentral.config.section import ByName, NameShorthand, Section
 
 
 class Rate(Section, ABC):
-    """A factor on the learning rate, by the number of the round."""
+    """A factor on the learning rate, as a function of the round."""
 
     warmup: int = Field(0, ge=0)
-    """Rounds w over which the rate rises: the first have 1/w, 2/w, ... of the scheduled rate."""
+    """Number of warm-up rounds w. They use 1/w, 2/w, ... of the scheduled learning rate."""
     warmup_from: float | None = Field(None, gt=0)
-    """Learning rate of the first round, from which the warm-up rises in equal steps, as in Goyal et al. 2017."""
+    """Learning rate of the first round, from which the warm-up rises linearly, as in Goyal et al. 2017."""
 
     def factor(self, round: int, rounds: int, lr: float = 1.0) -> float:
         """Return the factor on `lr` in a round, 0, 1, 2, ..., of an experiment with `rounds` rounds."""
@@ -38,50 +38,52 @@ class Rate(Section, ABC):
 
 
 class Constant(Rate):
-    """The same rate in all rounds after the warm-up."""
+    """A constant learning rate after the warm-up."""
 
     name: Literal["constant"] = "constant"
 
 
 class Warmup(Rate):
-    """The rate rises to `lr` in equal steps, and stays there."""
+    """The learning rate rises linearly to `lr`, and stays there."""
 
     name: Literal["warmup"]
     warmup: int = Field(100, ge=1)
-    """Rounds over which the rate rises."""
+    """Number of warm-up rounds."""
 
 
 class Step(Rate):
-    """The rate drops by a factor at some rounds."""
+    """The learning rate drops by a factor at given rounds."""
 
     name: Literal["step"]
     at: list[Annotated[int, Field(ge=1)]] = Field(min_length=1)
-    """Numbers of completed rounds after which the rate drops."""
+    """Numbers of completed rounds after which the learning rate drops."""
     by: float = Field(0.1, gt=0, lt=1)
-    """Factor on the rate at each drop."""
+    """Factor on the learning rate at each drop."""
 
     def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
         return float(self.by ** sum(round >= drop for drop in self.at))
 
 
 class Inverse(Rate):
-    """The rate falls as 1/t, as strongly convex problems need it: in round t it is lr * offset / (offset + t)."""
+    """The learning rate decays as 1/t, as strongly convex problems need: in round t it is lr * offset / (offset +
+    t)."""
 
     name: Literal["inverse"]
     offset: float = Field(gt=0)
-    """Round in which the rate has halved. A paper's a / (t + b) is `offset: b` with `lr: a / b`."""
+    """Round in which the learning rate has halved. A paper's a / (t + b) is `offset: b` with `lr: a / b`."""
 
     def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
         return self.offset / (self.offset + round)
 
 
 class Falling(Rate):
-    """The rate falls from `lr` to `final` times `lr`."""
+    """The learning rate decays from `lr` to `final` times `lr`."""
 
     rounds: int | None = Field(None, ge=1)
-    """Rounds over which the rate falls, by default all of the experiment's; later rounds keep the final rate."""
+    """Rounds over which the learning rate decays, by default the whole experiment. Later rounds keep the final
+    value."""
     final: float = Field(0.0, ge=0, le=1)
-    """Final rate, as a share of `lr`."""
+    """Final learning rate, as a fraction of `lr`."""
 
     def _after_warmup(self, round: int, rounds: int) -> float:
         done = min(1.0, round / (self.rounds or rounds))
@@ -93,7 +95,7 @@ class Falling(Rate):
 
 
 class Cosine(Falling):
-    """The rate falls along half a cosine: slowly, fast, slowly (Loshchilov and Hutter 2017)."""
+    """Cosine decay of the learning rate (Loshchilov and Hutter 2017)."""
 
     name: Literal["cosine"]
 
@@ -102,7 +104,7 @@ class Cosine(Falling):
 
 
 class Linear(Falling):
-    """The rate falls in equal steps."""
+    """Linear decay of the learning rate."""
 
     name: Literal["linear"]
 
@@ -111,13 +113,13 @@ class Linear(Falling):
 
 
 class Refined(Rate):
-    """Factors from a file, as `decentral explain FILE --refine` writes it. The path alone stands for this section."""
+    """Factors from a file that `decentral explain FILE --refine` wrote. The path alone is short for this section."""
 
     name: Literal["refined"]
     file: str = Field(min_length=1)
     """Text file with one factor on `lr` on each line."""
     rounds: int | None = Field(None, ge=1)
-    """Rounds to which the factors are stretched, by default all of the experiment's; later rounds keep the last one."""
+    """Rounds to which the factors are stretched, by default the whole experiment. Later rounds keep the last factor."""
     _interpolate: Callable[[int, int], float] | None = PrivateAttr(default=None)
     _fingerprint: int = PrivateAttr(default=0)
 

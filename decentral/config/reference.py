@@ -7,7 +7,7 @@ from decentral.config.schema_sections import Key, Sections
 INTRODUCTION = """\
 # The experiment file
 
-The keys of an experiment file, with their types, defaults and meaning, generated from the program's own options.
+The keys of an experiment file, with their types, defaults and meaning. This page is generated from the code.
 
 ```yaml
 # ring.yaml
@@ -21,9 +21,10 @@ topology: ring
 
 - A section that only has a `name` can be written as that name: `topology: ring` is `topology: {name: ring}`.
 - `-s key=value` overrides one key on the command line: `-s optimizer.lr=0.05`, `-s partition=iid`.
-- Unknown keys are errors. The format is YAML 1.2: `no` is text, and `1e-3` a number. Anchors and tags are refused.
-  Tabs may separate, but not indent. The file is read as UTF-8 or UTF-16, and with a notice in Windows' code page.
-- Relative paths start in the folder of the file; graph files are also found in the current folder.
+- Unknown keys are errors. The format is YAML 1.2: `no` is text, and `1e-3` a number. Anchors and tags are not
+  supported. Tabs may separate values, but not indent. The file is read as UTF-8 or UTF-16, or else, with a notice, in
+  the Windows code page.
+- Paths are relative to the folder of the experiment file; graph files are also found in the current folder.
 """
 
 
@@ -83,7 +84,7 @@ def format_shared_table(shared: Mapping[Key, Sequence[str]]) -> list[str]:
     rows = []
     for key, titles in shared.items():
         users = ", ".join(title.rpartition(": ")[2] for title in titles)
-        meaning = f"{key.meaning} (Of {users}.)" if names.count(key.name) > 1 else key.meaning
+        meaning = f"{key.meaning} (Applies to {users}.)" if names.count(key.name) > 1 else key.meaning
         rows.append(_format_row([key.name, key.kind, meaning]))
     return ["| key | type | meaning |", "|---|---|---|", *rows]
 

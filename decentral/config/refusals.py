@@ -44,10 +44,8 @@ class UnfitGraphError(ConfigError):
 class Refusal:
     """One reason for which methods of an experiment cannot run.
 
-    Attributes:
-        labels: of the refused methods.
-        at: key path of the invalid value; None if it has none, or the reason begins with it.
-        fitting: None unless the methods are refused for their graph.
+    Attributes: labels: of the refused methods. at: key path of the invalid value; None if it has none, or the reason
+    begins with it. fitting: None unless the methods cannot run for their graph.
     """
 
     labels: tuple[str, ...]
@@ -109,7 +107,7 @@ def _format_one(refusal: Refusal, remark: str) -> str:
 def _format_several(refusals: Sequence[Refusal], remark: str) -> str:
     """Format a list of refusals, in which the methods that fit a graph follow all refusals for that graph."""
     count = len({label for refusal in refusals for label in refusal.labels})
-    heading = f"{count} methods are refused" if count > 1 else "1 method is refused"
+    heading = f"{count} methods cannot run" if count > 1 else "1 method cannot run"
     lines = [f"{heading} ({remark}):" if remark else f"{heading}:"]
     for fitting in dict.fromkeys(refusal.fitting for refusal in refusals):
         for refusal in refusals:

@@ -15,14 +15,14 @@ class GhostNoise(Section):
     size: int = Field(16, ge=1, le=4096)
     """Samples in a ghost batch; fewer give more noise."""
     eps: float = Field(1e-3, gt=0)
-    """Number added to the variances."""
+    """Constant added to the variances."""
     shift: bool = True
     """Whether channels are shifted."""
     scale: bool = True
     """Whether channels are scaled."""
     after: LayerNames | None = None
-    """Names of the layers whose outputs get noise, with * for any text. By default all normalization layers; in a model
-    without any, all linear and convolution layers but the last."""
+    """Names of the layers whose outputs get noise, with * as a wildcard. By default all normalization layers; in a
+    model without any, all linear and convolution layers but the last."""
 
 
 class Spectral(Section):
@@ -30,19 +30,19 @@ class Spectral(Section):
 
     name: Literal["spectral"]
     strength: float = Field(1e-3, gt=0)
-    """Factor of the penalty."""
+    """Weight of the penalty."""
     toward: Literal["start", "one"] = "start"
-    """Target: the values of the initial model; or 1, and 0 for biases, as in the paper."""
+    """What the penalty pulls toward: the singular values of the initial model, or 1 (0 for biases), as in the paper."""
     iterations: int | None = Field(8, ge=1)
     """Iterations of the power method for each gradient; null for exact singular values."""
 
 
 class Wasserstein(Section):
-    """A penalty on the change of the distribution of each parameter's numbers (Lewandowski et al. 2023)."""
+    """A penalty on the change of the distribution of each parameter tensor's values (Lewandowski et al. 2023)."""
 
     name: Literal["wasserstein"]
     strength: float = Field(1e-3, gt=0)
-    """Factor of the penalty."""
+    """Weight of the penalty."""
 
 
 def _expand_list(raw: Any) -> Any:

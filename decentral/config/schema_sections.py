@@ -11,18 +11,18 @@ TITLES = {
     "OwnCode": "own code",
     "TableFile": "data: a file",
     "DataFolder": "data: a folder",
-    "Pretrained": "model: a pretrained one",
-    "PassSchedule": "algorithm.schedule: by passes",
+    "Pretrained": "model: pretrained",
+    "PassSchedule": "algorithm.schedule: by sync interval",
     "FragmentSchedule": "algorithm.schedule: by fragments",
 }
 """Headings of sections that have no fixed name."""
 
 MEANINGS = {
-    "algorithm": "Method by which the nodes learn together.",
+    "algorithm": "Distributed training method.",
     "data": "Data set.",
     "model": "Model of every node; a list has one for each node, or for each equal group of consecutive nodes.",
     "optimizer": "Local optimizer of every node.",
-    "topology": "Graph, mixing weights and schedule.",
+    "topology": "Graph, mixing weights and graph schedule.",
     "transport": "Transport of messages between real processes.",
 }
 """Meanings of the keys whose sections describe themselves."""

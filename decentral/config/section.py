@@ -65,7 +65,7 @@ ByName = Discriminator("name")
 
 
 class OwnCode(OpenSection):
-    """The user's own function or class, as `module:function`; further keys are its keyword arguments."""
+    """Your own function or class, as `module:function`; other keys are its keyword arguments."""
 
     centralized: ClassVar[bool] = False
     has_topology: ClassVar[bool] = True

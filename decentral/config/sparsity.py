@@ -24,9 +24,9 @@ class Dense(Section):
 
 class _OfLayers(Section):
     layers: LayerNames | None = None
-    """Names of the layers that it applies to, with * for any text; by default all with a matrix or filters."""
+    """Names of the layers to apply it to, with * as a wildcard; by default all with a matrix or filters."""
     exclude: LayerNames | None = None
-    """Names of layers to leave out."""
+    """Names of layers to exclude."""
 
 
 class DPF(_OfLayers):
@@ -34,31 +34,31 @@ class DPF(_OfLayers):
 
     name: Literal["dpf"]
     amount: float = Field(0.9, ge=0, lt=1)
-    """Share of the weights that are 0 in the deployed model; biases and other vectors are not pruned."""
+    """Fraction of the weights that are 0 in the deployed model; biases and other vectors are not pruned."""
     every: int = Field(1, ge=1)
-    """Steps for which a mask holds. The paper's 16 saves time, but needs a small or falling learning rate."""
+    """Steps between updates of the mask. The paper's 16 saves time, but needs a small or decaying learning rate."""
     ramp: int = Field(0, ge=0)
-    """Steps over which the sparsity of training rises from 0; evaluations always have the whole amount."""
+    """Steps over which the sparsity during training rises from 0. Evaluations always use the full `amount`."""
     per: Literal["model", "tensor"] = "model"
-    """Whether weights compete in the whole model, or within each tensor."""
+    """Whether weights are ranked across the whole model, or within each tensor."""
     gossip: Literal["dense", "mask"] = "dense"
-    """What dsgd sends: all weights, or those of the deployed model. Centralized baselines send as they always do."""
+    """What dsgd sends: all weights, or those of the deployed model. Centralized baselines are not affected."""
     consensus_step: float | None = Field(None, gt=0, le=1)
-    """gamma, the factor on the mixing with gossip: mask; 0.3 by default."""
+    """Consensus step size gamma, for `gossip: mask`; 0.3 by default."""
 
 
 class Core(_OfLayers):
-    """A narrow core that is trained in turns with the whole network (Mohtashami, Jaggi and Stich 2022)."""
+    """A narrow core that is trained alternately with the whole network (Mohtashami, Jaggi and Stich 2022)."""
 
     name: Literal["core"]
     width: float = Field(0.5, gt=0, le=1)
-    """Share of each hidden layer's units in the core."""
+    """Fraction of each hidden layer's units in the core."""
     every: int = Field(2, ge=1)
-    """Every so many steps, the last one trains the core alone."""
+    """The last of every `every` steps trains only the core."""
     deployed: Literal["core", "full"] = "core"
     """The network that is evaluated and saved."""
     low_rank: bool = False
-    """Whether the core consists of the factors that `decentral.nn.add_low_rank` has given a model of your own."""
+    """Whether the core consists of the factors that `decentral.nn.add_low_rank` has added to your own model."""
 
 
 class TRP(_OfLayers):
@@ -66,11 +66,11 @@ class TRP(_OfLayers):
 
     name: Literal["trp"]
     energy: float = Field(0.99, gt=0, le=1)
-    """Share of the sum of squared singular values that a truncation keeps."""
+    """Fraction of the sum of squared singular values that a truncation keeps."""
     every: int = Field(20, ge=1)
     """Steps between truncations."""
     nuclear: float = Field(0.0, ge=0)
-    """Factor of the nuclear norm in the loss; above 0 it costs an SVD of each weight in every step."""
+    """Weight of the nuclear norm in the loss; above 0 it costs an SVD of each weight in every step."""
 
 
 SparsitySection = Annotated[Dense | DPF | Core | TRP, ByName, NameShorthand]

@@ -33,7 +33,7 @@ def decode_text(data: bytes) -> str:
     try:
         return decode(data, errors="replace")
     except UnicodeError as error:
-        raise RefusedError(f"the file is no text ({error}); save it as UTF-8") from error
+        raise RefusedError(f"the file is not text ({error}); save it as UTF-8") from error
 
 
 def parse_yaml(text: str) -> tuple[Any, dict[KeyPath, Position]]:

@@ -27,24 +27,25 @@ class Matchings(Section):
 
 
 class RandomMatchings(Section):
-    """One random neighbor per round: a maximal matching of the graph, drawn anew in each round."""
+    """One random neighbor per round: a maximal matching of the graph, resampled in each round."""
 
     name: Literal["random-matchings"]
     seed: int = Field(0, ge=0, lt=2**31)
-    """Seed of the draws, which are the same at all nodes."""
+    """Seed of the random matchings; all nodes sample the same ones."""
 
 
 class Matcha(Section):
-    """MATCHA, Wang et al. 2019: random matchings within a communication budget. Leave out `weights` and `scaling`."""
+    """MATCHA, Wang et al. 2019: random matchings within a communication budget. Omit `weights` and `scaling`."""
 
     name: Literal["matcha"]
     budget: float = Field(0.5, gt=0, le=1)
-    """Mean share of the matchings used in a round; 1 for all edges in every round."""
+    """Mean fraction of the matchings used in a round; 1 for all edges in every round."""
     weight: Literal["nonnegative", "published"] = "nonnegative"
     """Mixing weight of all edges. published: the fastest in expectation, as in the paper; a node with several active
-    edges may then have a negative weight of its own. nonnegative: the fastest that never makes one negative."""
+    edges may then have a negative self-weight. nonnegative: the fastest weight that keeps all self-weights
+    nonnegative."""
     seed: int = Field(0, ge=0, lt=2**31)
-    """Seed of the draws, which are the same at all nodes."""
+    """Seed of the random matchings; all nodes sample the same ones."""
 
 
 Schedule = Annotated[Static | Matchings | RandomMatchings | Matcha, ByName, NameShorthand]
@@ -55,28 +56,30 @@ def _spell_path(name: Any) -> Any:
 
 
 class Topology(OpenSection):
-    """A graph of nodes (groups, with algorithm hierarchical), its mixing weights, and its schedule."""
+    """A graph of nodes (groups, with algorithm hierarchical), its mixing weights, and its graph schedule."""
 
     name: Annotated[str, Field(min_length=1), BeforeValidator(_spell_path)]
-    """A name of `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
+    """A name from `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
     .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
     only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
-    `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of these. Or `auto`, which plans groups that
-    fit the network, with the options `graph`, `rates`, `latencies`, `preset` and `file`; or the .yaml file of such a
-    plan. A random graph is the same at every seed; with the option `seed: run`, it is drawn by each run's seed.
-    Any graph has the options `bandwidth` and `latency`, for its edges: one value for all, such as `100mbit`; the name
-    of their attribute; or a mapping with `attribute`, its `unit`, and a `default` for edges without it."""
+    `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of such edge lists. Or `auto`, which plans the
+    groups of `streaming` to fit the network, with the options `graph`, `rates`, `latencies`, `preset` and `file`; or
+    the .yaml file of such a plan. A random graph is the same at every seed; with the option `seed: run`, it is sampled
+    from each run's seed. Any graph has the options `bandwidth` and `latency`, for its edges: one value for all, such as
+    `100mbit`; the name of an edge attribute; or a mapping with `attribute`, its `unit`, and a `default` for edges
+    without it."""
     label: str | None = Field(None, min_length=1, max_length=60)
     """Name of the graph in tables and legends; by default `name`."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None
     """metropolis: 1/(1 + the larger degree of the two nodes). uniform: 1/(1 + degree), regular graphs only. given: the
-    edges' `weight`. column-stochastic: the sender's 1/(1 + degree), for push-sum. fastest: the least max(|l_2|, |l_n|),
-    to 1e-6, on up to 200 nodes and 1,000 edges. By default what a .py file names as WEIGHTS, else metropolis."""
+    edges' `weight`. column-stochastic: the sender's 1/(1 + degree), for push-sum. fastest: minimizes max(|l_2|, |l_n|),
+    the second largest eigenvalue magnitude, to within 1e-6, for up to 200 nodes and 1,000 edges. The default is the
+    `WEIGHTS` of a .py file, or else metropolis."""
     scaling: Literal["none", "lazy", "optimal"] | Annotated[float, Field(gt=0, le=2)] = "none"
-    """W_s = (1-s) I + s W in place of W. lazy: s = 1/2. optimal: the s with the fastest consensus, by the
-    spectrum, that keeps the diagonal of W_s nonnegative."""
+    """Replaces the mixing matrix W by W_s = (1-s) I + s W. lazy: s = 1/2. optimal: the s with the fastest consensus, by
+    the spectrum, that keeps the diagonal of W_s nonnegative."""
     schedule: Schedule = Static()
-    """Edges used in each round; all nodes compute the same schedule without communication."""
+    """Graph schedule: the edges used in each round. All nodes compute it identically, without communication."""
 
     @property
     def shown(self) -> tuple[str, dict[str, Any]]:

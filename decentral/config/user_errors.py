@@ -15,7 +15,7 @@ ADVICE = {
     "coroutine": "write `await` before the call",
     "cannot inherit non-frozen dataclass from a frozen one": "write @dataclass(frozen=True, kw_only=True)",
     "cannot inherit frozen dataclass from a non-frozen one": "only an Algorithm is frozen: a State has @dataclass",
-    "cannot assign to field": "options do not change: keep what does in a field of the State",
+    "cannot assign to field": "options are immutable: keep changing values in a field of the State",
     "'State' object has no attribute": "to keep more, let `init` return a State of your own with this field",
 }
 """What to do, by a part of Python's message, if that does not say it."""

@@ -6,8 +6,8 @@ from decentral.config.section import Section
 
 
 class Matching(Section):
-    """Weight matching (Ainsworth et al. 2022): hidden units are put into a common order before models are averaged."""
+    """Weight matching (Ainsworth et al. 2022): hidden units are aligned before models are averaged."""
 
     name: Literal["none", "evaluation", "mixing"]
-    """evaluation: for the averaged model, which is scored and exported; training is the same. mixing: also whenever
-    dsgd or fedavg averages, which should be rare, by their option every."""
+    """evaluation: only for the averaged model that is evaluated and exported; training is unchanged. mixing: also
+    whenever `dsgd` or `fedavg` averages, which their option `every` should make rare."""

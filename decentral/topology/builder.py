@@ -59,7 +59,7 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
         topology = Topology(section.name, merge_links(turns), schedule)
     elif section.schedule.name != "static":
         raise ConfigError(
-            f"{raw.source} has a schedule of its own, found schedule: {section.schedule.name}; leave it out"
+            f"{raw.source} has its own graph schedule, found schedule: {section.schedule.name}; remove `schedule`"
         )
     elif raw.turn_graph is not None:
         turns, topology = _build_with_user_schedule(raw, raw.turn_graph, section, nodes, weigh)
@@ -96,7 +96,7 @@ def take_given_graphs(graph: GraphOrTurns, section: config.Topology) -> RawTopol
 def check_no_options(section: config.Topology) -> None:
     """Raise ConfigError if the section of a graph that the user passes has options, which only a name can take."""
     for key in section.options:
-        raise ConfigError(f"found the option {key!r}; a graph that is given takes `weights`, `scaling` and `schedule`")
+        raise ConfigError(f"found the option {key!r}; a graph object takes only `weights`, `scaling` and `schedule`")
 
 
 def _collect_position_warnings(raw: RawTopology, links: nx.Graph) -> list[Warning]:
@@ -142,17 +142,19 @@ def _check_schedule(section: config.Topology, graph: nx.Graph, raw: RawTopology)
     if name != "static" and graph.is_directed():
         raise ConfigError(f"schedule: {name} pairs nodes and needs an undirected graph, found a directed one")
     if name == "random-matchings" and section.weights == "uniform":
-        raise ConfigError(f"schedule: {name} may leave nodes alone, and weights: uniform needs equal degrees")
+        raise ConfigError(
+            f"schedule: {name} may leave nodes without a partner, but weights: uniform needs equal degrees"
+        )
     if name != "matcha":
         return
     scaling = None if section.scaling == "none" else section.scaling
     for key, value in {"weights": section.weights, "scaling": scaling}.items():
         if value is not None:
-            raise ConfigError(f"schedule: matcha has a weight of its own, found {key}: {value}; leave {key} out")
+            raise ConfigError(f"schedule: matcha sets its own mixing weights, found {key}: {value}; remove {key}")
     if raw.weights not in (None, "metropolis"):
         raise ConfigError(
-            f"schedule: matcha has a weight of its own, and {raw.source} has weights: {raw.weights}; use "
-            "schedule: random-matchings"
+            f"schedule: matcha sets its own mixing weights, but {raw.source} has weights: {raw.weights}; use schedule: "
+            "random-matchings"
         )
 
 
@@ -175,8 +177,8 @@ def _build_with_user_schedule(
     for number, graph in enumerate(checked[:REPEATED_TURNS]):
         if graph_of(number).adj != graph.adj:
             raise ConfigError(
-                f"turn {number} of {raw.source} has other edges each time that it is asked for; every node must "
-                "get the same: draw from a generator that is seeded by the turn"
+                f"turn {number} of {raw.source} has different edges on each call, but every node must get the same "
+                "edges; draw from a generator that is seeded by the turn"
             )
     if is_disconnected(checked):
         warnings.warn(

@@ -26,8 +26,8 @@ def check_consensus(schedule: TopologySchedule) -> None:
     components = connected_components(unrolled, connection="strong", return_labels=False)
     if components > 1 or _compute_cycle_gcd(unrolled) > len(matrices):
         raise ConfigError(
-            "nodes that keep no weight for themselves only pass models on, so that no number of rounds makes all nodes "
-            "agree; give the edges less weight"
+            "nodes that keep no weight for themselves only forward models, so the nodes never reach consensus; give "
+            "the edges less weight"
         )
 
 

@@ -45,8 +45,8 @@ class ExtraGossip:
         found = spectrum(mean)
         if found.gap < EIGENVALUE_TOLERANCE / graph.nodes:
             raise ConfigError(
-                f"gossip with the mean matrix of {graph.name} does not bring all nodes together (rho = "
-                f"{1 - found.gap:.6f}); use a connected graph, or topology.scaling: lazy if two sides swap models"
+                f"gossip with the mean matrix of {graph.name} does not reach consensus (rho = {1 - found.gap:.6f}); "
+                "use a connected graph, or topology.scaling: lazy if two sides swap models"
             )
         return cls(mean, _count_hops(mean), found.second, 1 - found.gap)
 

@@ -341,8 +341,8 @@ def _collect_randomness_warnings(raw: RawTopology, again: RawTopology) -> Iterat
     ]
     if edges[0] != edges[1]:
         yield UserWarning(
-            f"{raw.source}: build returns other edges each time, so ranks and resumed runs have different graphs; "
-            "draw from a seeded generator"
+            f"{raw.source}: build returns different edges on each call, so ranks and resumed runs have different "
+            "graphs; draw from a seeded generator"
         )
 
 

@@ -31,6 +31,6 @@ def check_static_mixing(graph: Topology, method: str) -> None:
     """Raise ConfigError if the mixing matrix changes from turn to turn; `method` names what needs a static one."""
     if graph.schedule.period != 1:
         raise ConfigError(
-            f"the mixing matrix of {graph.name} changes from turn to turn, and {method} needs the same in all; leave "
-            "the schedule out, or use gradient-tracking or qg-dsgdm, which allow one"
+            f"the mixing matrix of {graph.name} changes from turn to turn, and {method} needs the same in all turns; "
+            "remove the graph schedule, or use gradient-tracking or qg-dsgdm, which support one"
         )

@@ -126,7 +126,9 @@ class _Reader:
                 return value
         ends = (self._graph.nodes[node] for node in edge)
         if self._coordinates and (value := compute_fiber_latency(ends, self._coordinates)) is not None:
-            self._origins[f"the nodes' `{self._coordinates[0]}` and `{self._coordinates[1]}`, by light in fiber"] = None
+            self._origins[
+                f"the nodes' `{self._coordinates[0]}` and `{self._coordinates[1]}`, at the speed of light in fiber"
+            ] = None
             self.used.update(self._coordinates)
             return value
         if self._default is not None:
@@ -142,7 +144,9 @@ class _Reader:
         elif str(data[source.attribute]).strip()[-1].isalpha():
             source = replace(source, unit=None)
         unit = f" in {source.unit}" if source.unit else ""
-        self._origins[f"`{source.attribute}`{unit}{', by light in fiber' if source.quantity is LENGTHS else ''}"] = None
+        self._origins[
+            f"`{source.attribute}`{unit}{', at the speed of light in fiber' if source.quantity is LENGTHS else ''}"
+        ] = None
 
     def _keep_fault(self, edge: Edge, source: LinkSource, value: Any, lacks_unit: bool) -> None:
         """Keep the first fault for later; raise it if the user has named the attribute."""

@@ -260,8 +260,8 @@ def _read_weight(graph: nx.Graph, i: int, j: int) -> Any:
     if not weight:
         found = "no weight" if weight is None else "weight 0, so nothing would flow along it"
         raise ConfigError(
-            f"edge {i}-{j} has {found}; weights: given needs a positive weight on every edge: give it one, leave the "
-            "edge out, or use weights: metropolis"
+            f"edge {i}-{j} has {found}; weights: given needs a positive weight on every edge: give it one, remove the "
+            "edge, or use weights: metropolis"
         )
     return weight
 

@@ -94,7 +94,7 @@ def find_network_graph(
             read_edge_links(graph)  # refuses invalid values, and edges that lack a bandwidth which others have
     if nodes > MAX_NODES:
         raise ConfigError(
-            f"found {nodes:,} nodes; a graph that is the network may have {MAX_NODES:,}: set it to {ALL_PAIRS}",
+            f"found {nodes:,} nodes; a network given as a graph may have at most {MAX_NODES:,}: set it to {ALL_PAIRS}",
             (*section.path, "network"),
         )
     return graph
@@ -116,7 +116,7 @@ def _select_topology(section: LinkSettings) -> config.Topology:
     given = section.network or GRAPH
     if given == GRAPH:
         if section.topology is None:
-            raise ConfigError("found graph, but links are made before a script names its graph; give its file", at)
+            raise ConfigError("found graph, but links are created before a script names its graph; give its file", at)
         return section.topology
     if isinstance(given, str) and (near := get_close_matches(given.lower(), (GRAPH, ALL_PAIRS), 1, cutoff=0.85)):
         raise ConfigError(f"found {given!r}; did you mean {near[0]!r}?", at)
@@ -138,7 +138,7 @@ def _load_topology(topology: config.Topology, nodes: int, folder: Path) -> nx.Gr
         if topology.name == AUTO:
             graph = gallery.read_request(topology, nodes, folder).graph
             if graph is None:
-                raise ConfigError("found auto without a `graph`, which could be the network; give it one")
+                raise ConfigError("found auto without a `graph` to use as the network; give it one")
             return graph
         raw = gallery.load_graphs(topology, nodes, folder)
         graphs = prepare_graphs(raw, nodes, keeps_partial_links=True)

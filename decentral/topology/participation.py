@@ -64,7 +64,8 @@ def count_drawn(section: Participation, nodes: int) -> int:
     """Return the section's share of some nodes, rounded; raise ConfigError if that is none."""
     if (count := int(section.fraction * nodes + 0.5)) == 0:
         raise ConfigError(
-            f"found {section.fraction:g}, which is none of {nodes} clients; give {1 / nodes:.3g} or more", section.path
+            f"found {section.fraction:g}, which selects none of the {nodes} clients; give {1 / nodes:.3g} or more",
+            section.path,
         )
     return count
 
@@ -79,7 +80,7 @@ def build_participation(
     """
     if section.every is not None and section.every % every:
         raise ConfigError(
-            f"found {section.every}; required: a multiple of the method's {every} local steps, or leave it out",
+            f"found {section.every}; required: a multiple of the method's {every} local steps, or omit it",
             (*section.path, "every"),
         )
     try:

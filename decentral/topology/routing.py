@@ -153,7 +153,7 @@ class GraphNetwork:
     def place_server(self) -> "GraphNetwork":
         """Return the network in which node 0, a method's parameter server, has changed places with `server`."""
         if self.server != 0:
-            text = f"node 0 is a method's server, so it changes places with node {self.server}, the best connected one"
+            text = f"node 0 is a method's server, so it swaps places with node {self.server}, the best connected one"
             warnings.warn(text, Notice, stacklevel=find_stack_level())
         nodes = [*range(self.nodes)]
         nodes[0], nodes[self.server] = self.server, 0

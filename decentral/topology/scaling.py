@@ -62,6 +62,6 @@ def _check_factor(factor: float, own: Floats) -> None:
     if factor > _largest_factor(own) * (1 + 1e-12):
         node = int(own.argmin())
         raise ConfigError(
-            f"scaling: {factor:g} leaves node {node} the weight {1 - factor * (1 - own[node]):.6g} of its own; at most "
+            f"scaling: {factor:g} leaves node {node} the self-weight {1 - factor * (1 - own[node]):.6g}; at most "
             f"{_largest_factor(own):.6g} is allowed here"
         )

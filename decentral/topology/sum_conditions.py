@@ -30,15 +30,15 @@ def check_push_sum(graph: Topology, delay: int = 0) -> None:
         immediate_weights = W.diagonal() if delay else row_sums(W)
         if immediate_weights.min() < 0:
             raise ConfigError(
-                f"in turn {turn} of {graph.name} node {int(np.argmin(immediate_weights))} has a negative weight of its "
-                f"own, which push-sum with messages {delay} round(s) late cannot divide by; leave out weight: published"
+                f"in turn {turn} of {graph.name} node {int(np.argmin(immediate_weights))} has a negative self-weight, "
+                f"which push-sum with messages {delay} round(s) late cannot divide by; remove weight: published"
             )
         if not immediate_weights.all():
             problem = f"receives what others send {delay} round(s) late" if delay else "receives nothing"
             raise ConfigError(
-                f"in turn {turn} of {graph.name} node {int(np.argmin(immediate_weights))} keeps nothing for "
-                f"itself and {problem}, so push-sum would divide 0 by 0; leave each node a "
-                "weight of its own, as weights: column-stochastic do"
+                f"in turn {turn} of {graph.name} node {int(np.argmin(immediate_weights))} keeps nothing for itself and "
+                f"{problem}, so push-sum would divide 0 by 0; give each node a positive self-weight, as weights: "
+                "column-stochastic does"
             )
 
 
@@ -55,7 +55,7 @@ def check_relay_sum(graph: Topology, trees: int | None = None) -> None:
     """
     period = graph.schedule.period
     if period is None:
-        raise ConfigError(f"RelaySum needs fixed trees, and {graph.name} draws its links anew in each turn; try tree")
+        raise ConfigError(f"RelaySum needs fixed trees, and {graph.name} resamples its links in each turn; try tree")
     for turn in range(period):
         _check_tree(graph.schedule.matrix(turn), graph.name if period == 1 else f"turn {turn} of {graph.name}")
     if trees is not None and period != trees:
@@ -76,6 +76,6 @@ def _check_tree(matrix: MixingMatrix, where: str) -> None:
     surplus = links - matrix.n + 1
     if surplus:
         raise ConfigError(
-            f"RelaySum needs a tree, found {surplus} edge(s) more than one has in {where}: sums would count nodes "
-            "twice; try tree"
+            f"RelaySum needs a tree, found {surplus} edge(s) too many in {where}: sums would count nodes twice; try "
+            "tree"
         )

@@ -38,7 +38,7 @@ def collect_weight_warnings(
     elif not chosen:
         unused = next(filter(None, map(_explain_unused_weights, weighted)), None)
         if unused is not None and section.schedule.name == "matcha":
-            unused = "`schedule: matcha` has a weight of its own"
+            unused = "`schedule: matcha` sets its own mixing weights"
         if unused is not None:
             yield Notice(f"{source}: the edges' weights are not used; {unused}")
 
@@ -65,8 +65,8 @@ def _describe_negligible_weights(graph: nx.Graph) -> str | None:
         return None
     i, j = found[0]
     return (
-        f"{len(found):,} of {len(weights):,} edges, such as {i}-{j}, have a weight of {weights[i, j]:g} and are edges "
-        "all the same; remove them if they are not meant as edges"
+        f"{len(found):,} of {len(weights):,} edges, such as {i}-{j}, have a weight of {weights[i, j]:g} but still "
+        "count as edges; remove them if they are not meant as edges"
     )
 
 
@@ -94,7 +94,7 @@ def _explain_given_weights(weighted: Sequence[nx.Graph], source: str) -> Iterato
         if missing and (own or source.endswith(".npy")):
             node = missing[0]
             yield (
-                f"no weight of its own for {len(missing):,} of {len(graph):,} nodes, such as node {node}, which keeps "
-                f"what its edges leave of 1: {kept[node]:g}"
+                f"no self-weight for {len(missing):,} of {len(graph):,} nodes, such as node {node}, which gets 1 minus "
+                f"the weights of its edges: {kept[node]:g}"
             )
             return

@@ -69,7 +69,7 @@ def test_a_table_of_some(decentral: Command) -> None:
     )
     assert done.code == 0
     head, copy, titles, row = done.out.splitlines()
-    assert head.startswith("1000 numbers of float64 on cpu (")
+    assert head.startswith("1000 elements of float64 on cpu (")
     assert copy.startswith("a copy takes ")
     assert titles.split()[:3] == ["compressor", "bytes", "ratio"]
     assert row.split()[:3] == ["sign", str(125 + 2 * 8), "56.7"]  # a matrix of 31 by 31, and the rest

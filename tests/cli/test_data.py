@@ -30,14 +30,14 @@ def test_the_seed_and_overrides_decide(decentral: Command, small: Path) -> None:
 
 def test_it_draws(decentral: Command, small: Path, tmp_path: Path) -> None:
     shown = decentral("data", "show", str(small), "-o", "who.svg")
-    assert "drawn in who.svg" in shown.out
+    assert "plot written to who.svg" in shown.out
     assert (tmp_path / "who.svg").read_text().startswith("<?xml")
     decentral("data", "show", str(small), "-o", "who.PNG")
     assert (tmp_path / "who.PNG").read_bytes().startswith(b"\x89PNG")
     wrong = decentral("data", "show", str(small), "-o", "who.gif")
     assert (wrong.code, wrong.line) == (2, "who.gif has the suffix '.gif'; required: .svg, .png or .pdf")
     nowhere = decentral("data", "show", str(small), "-o", "no/such/who.svg")
-    assert (nowhere.code, nowhere.line) == (2, "no folder no/such for who.svg; make it first")
+    assert (nowhere.code, nowhere.line) == (2, "no folder no/such for who.svg; create it first")
 
 
 @pytest.mark.parametrize(

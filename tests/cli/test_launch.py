@@ -62,7 +62,10 @@ def test_it_writes_beside_and_never_over(decentral: Command, small: Path) -> Non
     before = (small.parent / "small.mpirun.sh").read_text()
     (small.parent / "small.mpirun.hostfile").write_text("mine\n")
     again = decentral("launch", "small.yaml", "--with", "mpirun", "-s", "threads=2")
-    assert (again.code, again.line) == (2, "small.mpirun.sh exists; write over it with --force, or elsewhere with -o")
+    assert (again.code, again.line) == (
+        2,
+        "small.mpirun.sh exists; overwrite it with --force, or choose another file with -o",
+    )
     (small.parent / "small.mpirun.sh").unlink()
     assert "small.mpirun.hostfile exists" in decentral("launch", "small.yaml", "--with", "mpirun").line
     assert not (small.parent / "small.mpirun.sh").exists()
@@ -116,7 +119,7 @@ def test_a_shipped_experiment_keeps_its_name(decentral: Command, tmp_path: Path)
             "found --nodes and -s nodes=5, which both set nodes;",
         ),
         (("--with", "kubernetes"), "--with kubernetes needs --image"),
-        (("--with", "torchrun", "-o", "nowhere/a.sh"), "nowhere is no folder; make it first"),
+        (("--with", "torchrun", "-o", "nowhere/a.sh"), "nowhere is not a folder; create it first"),
     ],
 )
 def test_bad_input(decentral: Command, small: Path, arguments: tuple[str, ...], told: str) -> None:

@@ -31,15 +31,15 @@ def test_each_limit_is_predicted_for_70_billion_parameters(
 
 def test_the_experiments_own_model_gets_a_table(small: Path, decentral: Command) -> None:
     done = decentral("explain", str(small), *STREAMS, "--link", "1mbit", "--compute", "10ms")
-    assert "steps a pass" in done.out
+    assert "steps per sync" in done.out
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--parameters", "1e9", "--link", "1gbit"), "without --link RATE and --compute TIME"),
+        (("--parameters", "1e9", "--link", "1gbit"), "without --link BANDWIDTH and --compute TIME"),
         (("--parameters", "nan", "--link", "1gbit", "--compute", "1s"), "required: a number from 1"),
-        (("--parameters", "1e9", "--link", "1gbit", "--compute", "1s"), "is for free-running streams"),
+        (("--parameters", "1e9", "--link", "1gbit", "--compute", "1s"), "is for asynchronous `streaming`"),
     ],
 )
 def test_a_size_that_cannot_be_used_is_refused(

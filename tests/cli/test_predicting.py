@@ -73,7 +73,7 @@ def test_the_table_names_link_and_nodes_and_says_what_it_assumes(decentral: Comm
     assert "predicted step of 4 nodes, 100 Mbit/s each way, 1 ms one way:" in out
     assert "one rank per host, each like this machine" in out
     assert "measured here with 1 thread, one rank alone" in out
-    for column in ("compute", "communication", "of it hidden", "step", "efficiency", "over DDP"):
+    for column in ("compute", "communication", "overlapped", "step", "efficiency", "time / DDP"):
         assert column in out
     on_one = decentral("explain", str(small), "--link", "none", "--compute", "60ms").out
     assert "predicted step of 4 nodes on one host:" in on_one
@@ -95,14 +95,17 @@ def test_without_a_link_nothing_is_predicted(decentral: Command, small: Path) ->
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        (["--link", "100m"], "--link 100m: must be a rate such as 100mbit or 1gbit (bit, kbit, mbit, gbit), above"),
+        (
+            ["--link", "100m"],
+            "--link 100m: must be a bandwidth such as 100mbit or 1gbit (bit, kbit, mbit, gbit), above",
+        ),
         (["--link", "0mbit"], "--link 0mbit: must be a rate"),
         (["--link", "-1mbit"], "--link -1mbit: must be a rate"),
         (["--link", "1e400mbit"], "--link 1e400mbit: must be a rate"),
         (["--link", "1mbit", "--latency", "5"], "--latency 5: must be a time such as 10ms or 0.5s (us, ms, s)"),
         (["--link", "1mbit", "--compute", "0ms"], "--compute 0ms: must be a time such as 10ms or 0.5s (us, ms, s), ab"),
-        (["--latency", "1ms"], "--latency given without --link RATE"),
-        (["--compute", "1ms"], "--compute given without --link RATE"),
+        (["--latency", "1ms"], "--latency given without --link BANDWIDTH"),
+        (["--compute", "1ms"], "--compute given without --link BANDWIDTH"),
         (["--link", "none", "--latency", "1ms"], "--latency with --link none"),
     ],
 )

@@ -41,7 +41,7 @@ def test_all_refusals_are_listed_with_the_methods_that_fit(decentral: Command, f
         assert refusal["reason"].startswith("five.yaml:11:1: topology: ")
         assert refusal["reason"] in refused.err
         assert {"sgp", "async-gradient-push"} <= {*refusal["fitting_methods"]}
-    assert "5 methods are refused" in refused.err
+    assert "5 methods cannot run" in refused.err
     assert refused.err.count("methods that fit edges: sgp, ") == 1
 
 
@@ -56,7 +56,7 @@ def test_an_error_of_optimizer_or_model_hides_no_graph(decentral: Command, five:
 
 def test_refusals_of_compared_methods_say_that_train_runs(decentral: Command, five: str) -> None:
     refused = decentral("check", five, "-s", "algorithm=sgp")
-    assert "4 methods are refused (`decentral speedup` only: train accepts this file)" in refused.err
+    assert "4 methods cannot run (`decentral speedup` only: train accepts this file)" in refused.err
 
 
 @pytest.mark.parametrize("command", ["simulate", "train"])

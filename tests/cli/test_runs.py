@@ -195,7 +195,10 @@ def test_the_gallery_is_listed_and_shown(decentral: Command) -> None:
 
 def test_the_shipped_experiments_are_listed(decentral: Command, tmp_path: Path) -> None:
     summaries = decentral("list", "--json").json
-    assert summaries["quickstart"] == "Four processes learn handwritten digits by gossip, next to centralized training."
+    assert (
+        summaries["quickstart"]
+        == "Four processes learn handwritten digits by gossip, compared with centralized training."
+    )
     listed = decentral("list").out
     assert all(summary in listed for summary in summaries.values()), "each on one line"
     assert listed.startswith("First runs:\nquickstart")

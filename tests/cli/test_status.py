@@ -35,7 +35,7 @@ def write_reports(store: object) -> None:
 def test_a_member_tells_the_nodes(decentral: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DECENTRAL_SECRET", "common")
     with closing(JobStore.keep("", 5.0)) as job:
-        assert decentral("status", str(job.address)).out == "the job runs, and no node has begun to train yet\n"
+        assert decentral("status", str(job.address)).out == "the job is running, but no node has started training yet\n"
         write_reports(job.store)
         wait_until(lambda: any(node["host"] for node in ask_status(job.address)["nodes"][1:]))
         monkeypatch.setattr(status, "SILENT_S", 1e9)

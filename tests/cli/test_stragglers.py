@@ -71,14 +71,16 @@ def test_the_option_is_the_section_in_short(file: Path) -> None:
     "text", ["node=3", "node=3,slowdown=ten", "3,10", "node=3,slowdown=2,stall=1", "node=1,stall=1"]
 )
 def test_an_option_of_another_form_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match=f"--straggler {text}: .*required: node=I,slowdown=F, node=I,cpu=SHARE or "):
+    with pytest.raises(
+        ConfigError, match=f"--straggler {text}: .*required: node=I,slowdown=F, node=I,cpu=FRACTION or "
+    ):
         add_straggler_override([], [text])
 
 
 @pytest.mark.parametrize("override", ["stragglers=[{node: 1, slowdown: 2}]", "stragglers.0.slowdown=2"])
 def test_the_option_and_an_override_of_the_section_are_refused(override: str) -> None:
     """The option once won in silence, whatever their order."""
-    with pytest.raises(ConfigError, match=r"found --straggler and -s stragglers.*; leave one of them out"):
+    with pytest.raises(ConfigError, match=r"found --straggler and -s stragglers.*; omit one of them"):
         add_straggler_override(["rounds=2", override], ["node=3,slowdown=10"])
 
 

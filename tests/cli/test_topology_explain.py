@@ -23,7 +23,7 @@ def test_the_page_of_a_ring(decentral: Command) -> None:
         "second eigenvalue 0.9872, last -0.3333, spectral gap 0.0128",
         "divides it by e: 78",
         "messages per node and round 2, busiest node 2; of 40.0 MB each: 80.0 MB",
-        "with rate 0.1257; from 0.1649 on, E||x||^2 grows",
+        "with convergence rate 0.1257; from 0.1649 on, E||x||^2 grows",
         "its last eigenvalue -0.3333 not below -1/3",
     ):
         assert expected in result.out
@@ -71,7 +71,7 @@ def test_a_schedule_drawn_in_every_round(decentral: Command, tmp_path: Path) -> 
     )
     result = decentral("topology", "explain", "./g.py", "--nodes", "8")
     assert result.code == 0
-    assert "drawn anew in every round" in result.out
+    assert "resampled in every round" in result.out
     assert f"over {FEW_TURNS} sampled turns, an estimate" in result.out
     assert "busiest node 1" in result.out
 

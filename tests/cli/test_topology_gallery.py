@@ -51,7 +51,7 @@ def test_show_draws_a_schedule(decentral: Command) -> None:
         ("ring", "ring has the suffix ''; required: .svg, .png or .pdf"),
         (".", "is a folder; name a file in it"),
         ("folder.svg", "folder.svg is a folder; name a file in it"),
-        ("gone/ring.svg", "no folder gone for ring.svg; make it first"),
+        ("gone/ring.svg", "no folder gone for ring.svg; create it first"),
         ("file/ring.svg", "no folder file for ring.svg"),
         ("/proc/ring.svg", "/proc/ring.svg: cannot be written"),
     ],

@@ -15,7 +15,7 @@ def test_the_table(decentral: Command) -> None:
     assert "32 nodes, at most 5 neighbors in a round" in result.out
     first = result.out.splitlines()[2].split()
     assert (first[:3], first[7]) == (["1", "directed_exponential", "5"], "0.2495")
-    assert "ranked by the rate per round, not by the spectral gap" in result.out
+    assert "ranked by convergence per round, not by the spectral gap" in result.out
     assert "  star: its busiest node has 31 neighbors in a round, above 5" in result.out
 
 
@@ -37,7 +37,7 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
     result = decentral("topology", "rank", "--nodes", "16", *options, "-o", "rank.png")
     assert result.code == 0
     assert (tmp_path / "rank.png").read_bytes().startswith(b"\x89PNG")
-    assert ("per second: -ln(1 - rate)" in result.out) == ("--link" in options)
+    assert ("per second: -ln(1 - convergence per round)" in result.out) == ("--link" in options)
 
 
 @pytest.mark.parametrize(
@@ -50,10 +50,10 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
         (("--lr", "nan"), "lr=nan; required"),
         (("--noise", "0.5"), "noise=0.5; required"),
         (("--link", "1gbit"), "give --parameters or --model-bytes"),
-        (("--parameters", "1M"), "given without --link RATE"),
+        (("--parameters", "1M"), "given without --link BANDWIDTH"),
         (("--link", "fast", "--parameters", "1M"), "--link fast: must be a rate"),
         (("-o", "rank.gif"), "rank.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
-        (("-o", "gone/rank.svg"), "no folder gone for rank.svg; make it first"),
+        (("-o", "gone/rank.svg"), "no folder gone for rank.svg; create it first"),
     ],
 )
 def test_bad_input_gets_one_line(decentral: Command, options: tuple[str, ...], message: str) -> None:

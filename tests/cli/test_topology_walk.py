@@ -93,7 +93,7 @@ def test_the_picture_is_the_same_each_time_and_may_be_a_png(decentral: Command, 
         (("--target", "short.txt"), "the target has 2 numbers for 8 nodes"),
         (("--target", "zero.txt"), "the target of node 3 is 0"),
         (("-o", "visits.gif"), "visits.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
-        (("-o", "none/visits.svg"), "no folder none for visits.svg; make it first"),
+        (("-o", "none/visits.svg"), "no folder none for visits.svg; create it first"),
     ],
 )
 def test_mistakes(decentral: Command, tmp_path: Path, arguments: tuple[str, ...], line: str) -> None:

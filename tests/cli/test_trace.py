@@ -135,7 +135,7 @@ def test_what_is_no_trace_is_told_in_one_line(decentral: Command, tmp_path: Path
 def test_rounds_without_a_trace_are_refused(decentral: Command, small: Path) -> None:
     told = decentral("train", small.name, "--trace-rounds", "7")
     assert told.code == 2
-    assert told.line == "--trace-rounds 7 without --trace; add --trace, or leave --trace-rounds out"
+    assert told.line == "--trace-rounds 7 without --trace; add --trace, or omit --trace-rounds"
 
 
 def test_what_a_rank_is_asked_to_keep() -> None:

@@ -38,7 +38,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
 @for_each_row(
     ("content", "told"),
     [
-        (",100\n100,\n", "found '100' in line 1; required: a rate such as 100mbit; add the unit"),
+        (",100\n100,\n", "found '100' in line 1; required: a bandwidth such as 100mbit; add the unit"),
         ("MB/s,a,b\na,,100\nb,,\n", "MB/s may mean bits or bytes"),
         (",100MBps\n1gbit,\n", "found '100MBps' in line 1; required: a rate"),
         (",10ms\n1gbit,\n", "found '10ms'"),
@@ -49,7 +49,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
         (FILES["plain"], "found 3 rows of values; required: one for each of the 2 nodes"),
         ("1gbit,1gbit,1gbit\n1gbit,1gbit,1gbit\n", "found 3 cells in line 1"),
         ("", "found 0 rows"),
-        ('1gbit,"1gbit\n', "found no table"),
+        ('1gbit,"1gbit\n', "found no text table"),
     ],
 )
 def test_what_is_unclear_is_refused_with_its_place(tmp_path, content, told):

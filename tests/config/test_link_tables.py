@@ -160,7 +160,7 @@ def test_one_list_has_rates_and_latencies(tmp_path):
 @for_each_row(
     ("text", "quantity", "told"),
     [
-        ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", LATENCIES, "has round trips; half of each"),
+        ("from,to,rtt (ms)\nb,a,1\nb,c,2\na,c,3", LATENCIES, "has round-trip times; half of each"),
         ("from,to,Mbit/s\nb,a,1\nb,c,2\na,c,3", RATES, "nodes 0 to 2 are b, a, c"),
         ("from,to,Mbit/s\n0,1,5\n0,2,6", RATES, "has no value for 1 - 2; that means no limit"),
         ("host,Mbit/s\na,1\nb,n/a\nc,3", RATES, "has no value for b; that means no limit"),
@@ -181,7 +181,7 @@ def test_a_line_says_what_was_assumed(tmp_path, text, quantity, told):
         ("host,Mbit/s\na,1,5\nb,50\nc,10", RATES, "found 3 fields in line 2"),
         ("host,up (Mbit/s),down (Mbit/s)\na,1,2\nb,3,4\nc,5,6", RATES, "several columns that may hold a rate"),
         ("host,Mbit/s\na,#DIV/0!\nb,50\nc,10", RATES, "found '#DIV/0!' in line 2"),
-        ("host,Mbit/s\na,1\nb,2\nc,3\ntotal,6", RATES, "found rates of 4 hosts"),
+        ("host,Mbit/s\na,1\nb,2\nc,3\ntotal,6", RATES, "found bandwidths of 4 hosts"),
         ("host,ms\na,1\nb,2\nc,3", LATENCIES, "found one value for each host"),
         ("from,to,ms\na,b,1\na,c,2", RATES, "found no column with a rate"),
         ("from,to,Mbit/s\na,b,failed\na,c,2\nb,c,3", RATES, "found 'failed' in line 2"),

@@ -121,7 +121,7 @@ def test_overrides_reach_the_experiment_and_later_ones_win() -> None:
         ("targets: class", "7:1: targets: unknown value 'class'; did you mean 'classes'?"),
         (
             "partition: \nname: dirichlet",
-            "8:1: name: 'dirichlet' stands beside the empty partition; indent it",
+            "8:1: name: 'dirichlet' is at the same level as the empty partition; indent it",
         ),
         (
             "compare: [{topology: torus}, {label: a}]",
@@ -141,7 +141,7 @@ def test_overrides_reach_the_experiment_and_later_ones_win() -> None:
         ("seeds: [1, 2, 1]", "7:15: seeds.2: 1 is also seeds.0; one run is made per seed, so remove one"),
         (
             "data: quadratics\npartition: iid",
-            "7:1: partition: quadratics are split by nature, one problem per node; remove partition",
+            "7:1: partition: quadratics are already split, one problem per node; remove partition",
         ),
         (
             "data: quadratics\nmodel: mlp",

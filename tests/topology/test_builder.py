@@ -97,7 +97,7 @@ def test_the_published_weight_of_matcha() -> None:
     assert topology.row(0).weights == pytest.approx({0: -0.5} | dict.fromkeys(range(1, 7), 0.25), abs=1e-5)
     assert analyze_topology(topology).gap > analyze_topology(bounded).gap
     check_push_sum(topology)
-    with pytest.raises(ConfigError, match=r"node 0 has a negative weight of its own, .*; leave out weight: published"):
+    with pytest.raises(ConfigError, match=r"node 0 has a negative self-weight, .*; remove weight: published"):
         check_push_sum(topology, delay=1)
 
 
@@ -113,9 +113,15 @@ def test_the_published_weight_of_matcha() -> None:
         ),
         ({"schedule": RANDOM, "name": "directed_exponential"}, "schedule: random-matchings pairs nodes and needs an"),
         ({"schedule": "matchings", "name": "directed_exponential"}, "schedule: matchings pairs nodes and needs an und"),
-        ({"schedule": "matcha", "name": "base_k"}, "base_k.py has a schedule of its own, found schedule: matcha"),
-        ({"schedule": RANDOM, "name": "equi_dyn"}, "equi_dyn.py has a schedule of its own, found schedule: random-mat"),
-        ({"schedule": RANDOM, "weights": "uniform"}, "may leave nodes alone, and weights: uniform needs equal degrees"),
+        ({"schedule": "matcha", "name": "base_k"}, "base_k.py has its own graph schedule, found schedule: matcha"),
+        (
+            {"schedule": RANDOM, "name": "equi_dyn"},
+            "equi_dyn.py has its own graph schedule, found schedule: random-mat",
+        ),
+        (
+            {"schedule": RANDOM, "weights": "uniform"},
+            "may leave nodes without a partner, but weights: uniform needs equal degrees",
+        ),
         ({"schedule": {"name": "matcha", "budget": 0}}, "found 0; required: a number, above 0, at most 1"),
         ({"schedule": {"name": "matcha", "budget": 1.01}}, "found 1.01; required: a number, above 0, at most 1"),
         ({"schedule": {"name": "matcha", "seed": -1}}, "found -1; required: an integer, at least 0"),
@@ -177,7 +183,7 @@ def test_a_schedule_of_the_users_own(tmp_path: Path) -> None:
     assert topology.row(0, turn=2).weights == {0: 0.5, 3: 0.5}
     assert topology.schedule.kind == "symmetric"
     assert load("mine.py", 8, tmp_path, far=3, scaling="lazy").row(0, 2).weights == {0: 0.75, 3: 0.25}
-    assert "has a schedule of its own" in refused(name="mine.py", folder=tmp_path, schedule="matchings")
+    assert "has its own graph schedule" in refused(name="mine.py", folder=tmp_path, schedule="matchings")
 
 
 @for_each_row(
@@ -191,7 +197,7 @@ def test_a_schedule_of_the_users_own(tmp_path: Path) -> None:
         ("return [(0, 1, 0.5), (1, 0, 0.25)]", "has the edge 1-0 twice with different weights"),
         (
             "import random\n    i = random.randrange(nodes)\n    return [(i, (i + 1) % nodes)]",
-            "has other edges each time that it is asked for",
+            "has different edges on each call",
         ),
         ("return [] if turn < 5 else 1 / 0", "mine.py:10: ZeroDivisionError"),
     ],
@@ -229,7 +235,7 @@ def test_weights_by_which_nodes_never_agree() -> None:
     for graphs, nodes in ([cycle], 3), ([one, other], 4):
         for graph in graphs:
             nx.set_edge_attributes(graph, 1.0, "weight")
-        with pytest.raises(ConfigError, match="no number of rounds makes all nodes agree"):
+        with pytest.raises(ConfigError, match="the nodes never reach consensus"):
             of(graphs, nodes, weights="given")
     triangle = nx.complete_graph(3)
     nx.set_edge_attributes(triangle, 0.5, "weight")

@@ -75,7 +75,7 @@ def test_what_can_be_read_in_two_ways_is_refused(tmp_path: Path, text: str, mess
 SHIFTS = [np.roll(np.eye(7), shift, axis=1) for shift in range(7)]
 
 
-@pytest.mark.filterwarnings("ignore:.*(directed, since|second node applies|no weight of its own)")
+@pytest.mark.filterwarnings("ignore:.*(directed, since|second node applies|no self-weight)")
 @for_each_row("digits", ["%.3f", "%.5f", "%.4g"])
 @for_each_row(
     ("matrix", "kind"),

@@ -76,7 +76,7 @@ def test_who_may_run(topology: Topology, admitted: set[str]) -> None:
         (named("star", 8), "RelaySum", "what a node sends reaches all others after 2 rounds"),
         (named("double_binary_trees", 8, apart=True), "RelaySum", "relay-sgd with trees: 2"),
         (named("star", 6, schedule="matchings"), "RelaySum", "turn 0 of star does not connect all nodes"),
-        (random_matchings(6), "RelaySum", "draws its links anew"),
+        (random_matchings(6), "RelaySum", "resamples its links"),
         (one_peer_exponential(8), "RelaySum", "needs undirected links, found 1 -> 0 alone in turn 0"),
     ],
 )

@@ -44,7 +44,7 @@ def write_zoo(folder: Path, *edges: str) -> Path:
         (path_with({"capacity": 40}), {}, {"rate": 4e7}, "bandwidth 40 Mbit/s, from `capacity` in Mbit/s"),
         (path_with({"capacity": 40}, capacity_unit="Gbps"), {}, {"rate": 4e10}, "`capacity` in Gbps"),
         (path_with({"delay": 4}, delay_unit="ms"), {}, {"latency": 0.004}, "`delay` in ms"),
-        (path_with({"dist": 400}), {}, {"latency": 0.002}, "`dist` in km, by light in fiber"),
+        (path_with({"dist": 400}), {}, {"latency": 0.002}, "`dist` in km, at the speed of light in fiber"),
         (path_with({"dist": 400, "delay": "7 ms"}), {}, {"latency": 0.007}, "from `delay`"),
         (path_with({"Bandwidth (Gbit/s)": 2, "delay_us": 5}), {}, {"rate": 2e9, "latency": 5e-6}, "`delay_us` in us"),
         (path_with({"length": 3}), {}, {}, ""),
@@ -100,7 +100,7 @@ def test_a_file_of_the_zoo(tmp_path: Path) -> None:
     assert (rates[1, 0], rates[1, 2]) == (3e6, 5e6)
     assert latencies[0, 1] == pytest.approx(111.2 / 200_000, rel=1e-3)
     assert "`LinkSpeedRaw` in bit/s" in notices
-    assert "the nodes' `Latitude` and `Longitude`, by light in fiber" in notices
+    assert "the nodes' `Latitude` and `Longitude`, at the speed of light in fiber" in notices
     assert "not used" not in notices
 
 

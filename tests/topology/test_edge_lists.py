@@ -114,7 +114,7 @@ def test_formats_that_say_it_themselves_take_no_option(tmp_path: Path) -> None:
 
 def test_an_array_that_is_not_symmetric_is_directed(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.roll(np.eye(3), 1, axis=1))
-    with pytest.warns(Notice, match="3 edges, directed, since entries .* differ by up to 1: row i holds the nodes"):
+    with pytest.warns(Notice, match="3 edges, directed, since entries .* differ by up to 1: row i lists the nodes"):
         assert load(tmp_path / "a.npy", weights="uniform").row(0).to == (1,)
 
 

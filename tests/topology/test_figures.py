@@ -104,16 +104,16 @@ def _both_ends(curves):
 def test_a_schedule_is_a_strip_of_its_turns(matrix):
     figure = draw_topology(one_peer(3), matrix)
     assert titles(figure) == ["turn 0", "turn 1", "turn 2"]
-    assert heading(figure) == ["one-peer", "6 nodes, 15 edges, 3 turns over and over"]
+    assert heading(figure) == ["one-peer", "6 nodes, 15 edges, 3 turns, repeated"]
 
 
 def test_of_a_long_or_drawn_schedule_the_first_turns_are_shown():
     drawn = draw_topology(drawn_anew())
     assert titles(drawn) == [f"turn {turn}" for turn in range(MAX_FRAMES)]
-    assert heading(drawn)[1] == ("6 nodes, 15 edges, drawn anew in every turn; the first 8 are shown")
+    assert heading(drawn)[1] == ("6 nodes, 15 edges, resampled in every turn; the first 8 are shown")
     shortened = draw_topology(one_peer(5), frames=2)
     assert titles(shortened) == ["turn 0", "turn 1"]
-    assert "5 turns over and over; the first 2 are shown" in heading(shortened)[1]
+    assert "5 turns, repeated; the first 2 are shown" in heading(shortened)[1]
 
 
 def test_the_matrix_shows_what_each_node_applies_to_what_it_receives():

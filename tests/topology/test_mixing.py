@@ -208,7 +208,7 @@ def test_a_matrix_is_what_its_sums_make_it(entries, kind):
 
 
 def test_two_sides_that_swap_models_for_ever_are_refused():
-    with pytest.raises(ConfigError, match="only pass models on"):
+    with pytest.raises(ConfigError, match="only forward models"):
         build_topology(RawTopology([weighted((0, 1, 1.0))], "pair"), validate_sections(topology=GIVEN).topology, 2)
 
 

@@ -117,7 +117,7 @@ def test_parallel_links_with_different_weights_are_a_warning(tmp_path: Path) -> 
     with warnings.catch_warnings(record=True, action="always") as caught:
         assert Graph(str(tmp_path / "a.dot"), weights="given").matrix()[0, 1] == 0.25
     assert [warning.category for warning in caught] == [UserWarning]
-    assert "1 with another weight than the first" in str(caught[0].message)
+    assert "1 with a different weight; the first is used" in str(caught[0].message)
 
 
 @pytest.mark.parametrize(("name", "nodes"), [("karate", 34), ("davis", 32), ("florentine", 15), ("les_miserables", 77)])

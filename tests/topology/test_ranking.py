@@ -20,7 +20,7 @@ def test_by_the_rate_at_the_best_learning_rate() -> None:
     assert entries[3].learning_rate == pytest.approx(0.0914, abs=1e-3)
     sentence = explain_ranking(entries, Criterion())
     assert "not by the spectral gap" in sentence
-    assert "ring, number 4 by the rate per round, is number 6 of 6 by the gap" in sentence
+    assert "ring, number 4 by convergence per round, is number 6 of 6 by the gap" in sentence
 
 
 def test_what_does_not_exist_or_talks_too_much_is_left_out_with_the_reason() -> None:

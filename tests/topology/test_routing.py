@@ -75,6 +75,6 @@ def test_a_group_gets_relays_only_if_its_own_edges_do_not_connect_it() -> None:
 def test_a_server_moves_to_the_center_unless_it_is_there() -> None:
     star = to_network(nx.star_graph([3, 0, 1, 2, 4]))
     assert star.server == 3
-    with pytest.warns(Notice, match="changes places with node 3"):
+    with pytest.warns(Notice, match="swaps places with node 3"):
         assert np.array_equal(star.place_server().rates, to_network(nx.star_graph(4)).rates)
     assert to_network(nx.cycle_graph(5)).server == 0

@@ -82,7 +82,7 @@ def test_directed_weights_take_a_number_and_lazy() -> None:
 
 
 def test_a_factor_too_large_names_the_node_and_the_limit() -> None:
-    with pytest.raises(ConfigError, match=r"1\.9 leaves node 0 the weight -0\.266667 of its own; at most 1\.5 is"):
+    with pytest.raises(ConfigError, match=r"1\.9 leaves node 0 the self-weight -0\.266667; at most 1\.5 is"):
         scale_matrix(metropolis_matrix(nx.cycle_graph(8)), 1.9)
     assert scale_matrix(metropolis_matrix(nx.cycle_graph(8)), 1.5).to_dense().diagonal().max() == 0
 

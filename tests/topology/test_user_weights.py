@@ -89,24 +89,24 @@ def test_the_diagonal_counts() -> None:
 def test_weights_that_are_no_mixing_matrix() -> None:
     with pytest.warns(Notice, match=f"{UNUSED}; `weights: given` applies them if those of each node sum to 1"):
         of(nx.Graph([(0, 1, {"weight": 12}), (1, 2, {"weight": 31})]))
-    with pytest.warns(Notice, match=f"{UNUSED}; `schedule: matcha` has a weight of its own"):
+    with pytest.warns(Notice, match=f"{UNUSED}; `schedule: matcha` sets its own mixing weights"):
         of(nx.from_numpy_array(W), schedule="matcha")
 
 
 def test_an_edge_of_no_weight_is_an_edge_all_the_same() -> None:
     noisy = W.copy()
     noisy[0, 2] = noisy[2, 0] = 1e-17
-    with pytest.warns(UserWarning, match="1 of 3 edges, such as 0-2, have a weight of 1e-17 and are edges"):
+    with pytest.warns(UserWarning, match="1 of 3 edges, such as 0-2, have a weight of 1e-17 but still count as edges"):
         assert of(nx.from_numpy_array(noisy), weights="metropolis").neighbors(0) == (1, 2)
 
 
 def test_given_weights_that_make_another_matrix_than_the_files(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", W - np.diag(np.diag(W)))
-    with pytest.warns(Notice, match="no weight of its own for 3 of 3 nodes, such as node 0, which keeps .*: 0.8"):
+    with pytest.warns(Notice, match="no self-weight for 3 of 3 nodes, such as node 0, which gets .*: 0.8"):
         load(tmp_path, "a.npy", weights="given")
     some = nx.from_numpy_array(W)
     some.remove_edge(1, 1)
-    with pytest.warns(Notice, match="no weight of its own for 1 of 3 nodes, such as node 1, which keeps .*: 0.7"):
+    with pytest.warns(Notice, match="no self-weight for 1 of 3 nodes, such as node 1, which gets .*: 0.7"):
         of(some, weights="given")
 
 

@@ -97,7 +97,7 @@ def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, source: s
         if "," in amount.number or separator == ";":
             notices.append(f"{source}: {amount.number} in {cell.where} is read as {parse_number(amount.number, '.'):g}")
     if notices:
-        warnings.warn(f"{notices[0]}; if that is wrong, save it without separators of thousands", Notice, stacklevel=2)
+        warnings.warn(f"{notices[0]}; if that is wrong, save it without thousands separators", Notice, stacklevel=2)
     return "."
 
 

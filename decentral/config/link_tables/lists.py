@@ -174,7 +174,7 @@ def read_hosts(sheet: Sheet, quantity: Quantity, nodes: int, source: str) -> Lin
         heading = " ".join([*sheet.header[:-nodes], *sheet.rows[0].fields[:-nodes]])
         return Links({(node, node): cell for node, cell in enumerate(values)}, heading)
     if len(sheet.rows) != nodes:
-        raise ValueError(f"found rates of {len(sheet.rows)} hosts; required: a line for each of the {nodes} nodes")
+        raise ValueError(f"found bandwidths of {len(sheet.rows)} hosts; required: a line for each of the {nodes} nodes")
     names = sheet.list_column(0)
     is_numbered = sheet.width > 1 and is_numbering(names)
     values, heading = _choose_values(sheet, [0] if is_numbered or are_names(names) else [], quantity)

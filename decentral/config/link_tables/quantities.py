@@ -62,7 +62,7 @@ def _list_units_of_rates() -> dict[str, float]:
 
 RATES = Quantity(
     _list_units_of_rates(),
-    "a rate such as 100mbit",
+    "a bandwidth such as 100mbit",
     ("rate", "bitrate", "bandwidth", "bw", "throughput", "speed", "upload", "download", "up", "down"),
 )
 LATENCIES = Quantity(

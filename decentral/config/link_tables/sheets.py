@@ -86,7 +86,7 @@ def read_sheet(text: str, nodes: int) -> Sheet:
         csv.Error: the text is no table.
     """
     if "\0" in text:
-        raise csv.Error("it has bytes that no text has")
+        raise csv.Error("it contains binary data")
     lines = text.translate(SPACES | QUOTES).splitlines()
     comments = [line.strip().lstrip("#% ") for line in lines if _COMMENT.match(line)]
     lines = ["" if _COMMENT.match(line) or _MARKDOWN.fullmatch(line) else line for line in lines]

@@ -40,7 +40,7 @@ def _assess_by_check(method: str, check: Callable[[Topology], None], topology: T
 def _assess_gossip(analysis: TopologyAnalysis) -> tuple[bool, str]:
     if analysis.mixing == "column-stochastic":
         return False, "the rows of the mixing matrix do not sum to 1, so gossip would drift off the mean; use push-sum"
-    return True, f"the mixing matrix is {_describe_mixing(analysis)}, so gossip keeps the mean"
+    return True, f"the mixing matrix is {_describe_mixing(analysis)}, so gossip preserves the mean"
 
 
 def _assess_d2(analysis: TopologyAnalysis) -> tuple[bool, str]:

@@ -90,5 +90,5 @@ def check_gamma(gamma: float) -> None:
     """Raise ConfigError unless gamma is in [0, 1)."""
     if not 0 <= gamma < 1:
         raise ConfigError(
-            f"gamma={gamma:g}; required: 0 or more and below 1, the share of its past that the walk keeps per turn"
+            f"gamma={gamma:g}; required: 0 or more and below 1, the fraction of its past that the walk keeps per turn"
         )

@@ -14,7 +14,7 @@ from scipy.sparse import csr_array
 from decentral.topology.analysis.lanczos import run_lanczos
 from decentral.topology.stochastic_matrices import Floats, row_sums
 
-WORST_NODE_NOTE = "worst node: the worst of the 8 that average over the fewest others at first"
+WORST_NODE_NOTE = "worst node: the worst of the 8 nodes that initially average over the fewest others"
 
 Variance = Callable[[float], tuple[float, float | None]]
 """The walk's variance as a function of gamma: the mean over the nodes, and the worst node's."""

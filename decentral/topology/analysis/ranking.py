@@ -45,7 +45,8 @@ class Criterion:
 
 @dataclass(frozen=True)
 class RankedTopology:
-    """An entry of the ranking. `score` is the value ranked by: n_W, the rate per round, or -ln(1 - rate) per second."""
+    """An entry of the ranking. `score` is the value ranked by: n_W, convergence per round, or -ln(1 - rate) per
+    second."""
 
     name: str
     messages: int  # of the busiest node in a round
@@ -98,14 +99,14 @@ def explain_ranking(entries: Sequence[RankedTopology], criterion: Criterion) -> 
     rank_by_rate, rank_by_gap = (order.index(name) + 1 for order in names)
     example = ""
     if rank_by_gap > rank_by_rate:
-        criterion_text = "by n_W" if criterion.gamma is not None else "by the rate per round"
+        criterion_text = "by n_W" if criterion.gamma is not None else "by convergence per round"
         example = (
             f": {name}, number {rank_by_rate} {criterion_text}, is number {rank_by_gap} of {len(entries)} by the gap"
         )
     if criterion.gamma is not None:
         score = "n_W"
     else:
-        score = "the rate per round" if criterion.link is None else "the rate per second"
+        score = "convergence per round" if criterion.link is None else "convergence per second"
     return (
         f"ranked by {score}, not by the spectral gap, which describes only the last remaining disagreement{example}; "
         "n_W is the number of nodes whose gradients are averaged while they matter"

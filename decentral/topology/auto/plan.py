@@ -94,7 +94,7 @@ class Plan(Section):
     def to_yaml(self) -> str:
         """Return the text of its file."""
         lines = [
-            "# Give this file as `topology`. A group may also have `bits`; source, mbit_s and ms are for the reader."
+            "# Use this file as `topology`. A group may also have `bits`; source, mbit_s and ms are informational."
         ]
         lines += [f"nodes: {self.nodes}", f"source: {json.dumps(self.source)}", "groups:"]
         for group in self.groups:

@@ -124,8 +124,8 @@ class _Planner:
     def _assume_unmeasured(self, between: Floats) -> None:
         if not np.isnan(between).any():
             raise ConfigError(
-                f"found no links from node 0 to node {np.flatnonzero(self.clusters)[0]}, also through others; check "
-                "firewalls and transport.interface, and the edges of a given graph"
+                f"found no links from node 0 to node {np.flatnonzero(self.clusters)[0]}, direct or through other "
+                "nodes; check firewalls and transport.interface, and the edges of a given graph"
             )
         self.costs[np.isnan(between)] = self.costs[np.isfinite(self.costs)].max(initial=_LEAST_S)
 

@@ -43,7 +43,7 @@ class Request:
             raise ConfigError("found a directed graph for auto, whose streams need both directions; give a Graph")
         links = None
         if network.model_dump(exclude_defaults=True):
-            links = convert_table(network.read(nodes, folder), network.preset or "the given rates")
+            links = convert_table(network.read(nodes, folder), network.preset or "the given bandwidths")
         elif graph is not None and (of_edges := read_edge_links(graph)) is not None:
             links = Links(*of_edges, "the graph's edges")
         return cls(nodes, graph, links, file and folder / file)
@@ -72,7 +72,7 @@ def write_plan(plan: Plan, path: Path) -> None:
         (part := path.with_name(f".{path.name}.{token_hex(4)}")).write_text(plan.to_yaml(), encoding="utf-8")
         part.replace(path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be written ({error.strerror}); give a file in a folder of yours") from error
+        raise ConfigError(f"{path}: cannot be written ({error.strerror}); give a file in a writable folder") from error
 
 
 def convert_table(table: LinkTable, source: str) -> Links:

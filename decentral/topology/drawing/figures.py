@@ -98,7 +98,7 @@ def describe_topology(topology: Topology) -> str:
     period = topology.schedule.period
     if period == 1:
         return size
-    return f"{size}, " + ("drawn anew in every turn" if period is None else f"{period} turns over and over")
+    return f"{size}, " + ("resampled in every turn" if period is None else f"{period} turns, repeated")
 
 
 def _create_frames(count: int, grid: FrameGrid, bar: bool) -> tuple[Picture, list[Axes]]:

@@ -41,7 +41,7 @@ def _draw_curves(figure: Figure, entries: Sequence[RankedTopology]) -> None:
         axes.plot(LEARNING_RATES, heights, color=color, linewidth=width, zorder=zorder, label=label)
         if named and entry.rate is not None and entry.rate > 0:
             axes.plot(entry.learning_rate, entry.rate, "o", color=color, markersize=4, zorder=zorder)
-    axes.set(xscale="log", xlabel="learning rate", ylabel="rate: E||x||² shrinks by this share per round")
+    axes.set(xscale="log", xlabel="learning rate", ylabel="convergence rate: relative decrease of E||x||² per round")
     axes.set_ylim(0, 1.08 * max([entry.rate for entry in entries if entry.rate], default=1))
     axes.set_xlim(min(entry.learning_rate for entry in entries) / 10, 1)
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))

@@ -33,7 +33,7 @@ def draw(topology: Topology, width: int = 72, height: int = 36) -> str:
         ValueError: less than 16 characters or 8 lines.
     """
     if width < 16 or height < 8:
-        raise ValueError(f"width={width}, height={height}; a picture needs 16 characters by 8 lines or more")
+        raise ValueError(f"width={width}, height={height}; a drawing needs 16 characters by 8 lines or more")
     lines = _draw_graph(topology, width, height) or _draw_adjacency(topology, width, height)
     return "\n".join(line.rstrip() for line in lines)
 

@@ -174,7 +174,7 @@ def build_graph(
             graph.edges[i, j].setdefault(PARALLEL if (i, j) in firsts else REVERSE, []).append(data)
         listed.add((i, j))
     direction, doubtful = _describe_direction(listed, directed)
-    weights = f" ({other_weights:,} with another weight than the first, which counts)" if other_weights else ""
+    weights = f" ({other_weights:,} with a different weight; the first is used)" if other_weights else ""
     note = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
     return FileGraph(
         graph, direction, repeated=note, is_ambiguous=doubtful or other_weights > 0, lists_nodes=lists_nodes

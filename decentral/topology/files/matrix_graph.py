@@ -43,5 +43,5 @@ def build_matrix_graph(entries: Any) -> FileGraph:
         graph.add_edges_from(pairs)
     else:
         graph.add_weighted_edges_from((i, j, weight) for (i, j), weight in zip(pairs, values.tolist(), strict=True))
-    note = f", since entries [i, j] and [j, i] differ by up to {difference:.2g}: row i holds the nodes that i sends to"
+    note = f", since entries [i, j] and [j, i] differ by up to {difference:.2g}: row i lists the nodes that i sends to"
     return FileGraph(graph, "" if undirected else note)

@@ -35,7 +35,7 @@ def read_routes(section: config.Topology, nodes: int, folder: Path, graph: nx.Gr
             return read_graphs(gallery.load_graphs(section, nodes, folder), nodes)
         request = gallery.read_request(section, nodes, folder, graph)
         if request.file is not None:
-            _notify("topology.file changes nothing for spanning trees, which are packed anew in each run")
+            _notify("topology.file has no effect on spanning trees, which are recomputed in each run")
         routes = Routes.of_graph(request.graph or nx.complete_graph(nodes), is_auto=True)
         return routes if request.links is None else routes.with_links(request.links.rates, request.links.latencies)
 
@@ -52,11 +52,11 @@ def _check_section(section: config.Topology) -> None:
     if section.schedule.name != "static":
         raise ConfigError(
             f"found schedule: {section.schedule.name}, which changes the edges from round to round; spanning trees "
-            "require one fixed graph: leave it out"
+            "require one fixed graph: remove `schedule`"
         )
     for key, value in {"weights": section.weights, "scaling": section.scaling}.items():
         if value not in (None, "none"):
-            _notify(f"topology.{key} changes nothing for spanning trees, which use no mixing weights")
+            _notify(f"topology.{key} has no effect on spanning trees, which use no mixing weights")
 
 
 def _notify(text: str) -> None:

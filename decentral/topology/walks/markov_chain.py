@@ -162,6 +162,6 @@ def _read_target(target: Target, strengths: Floats) -> Floats:
         node = int((~valid).argmax())
         raise ConfigError(
             f"the target of node {node} is {weights[node]:g}; required: a finite number above 0, since a walk must "
-            "pass every node"
+            "visit every node"
         )
     return weights

@@ -82,8 +82,8 @@ class Walk:
             raise ConfigError(f"alpha is {self.alpha:g}; required: a finite number, 0 or more")
         if self.alpha and not self.has_memory:
             raise ConfigError(
-                f"kernel {self.kernel} has no memory of visits, found alpha {self.alpha:g}; leave alpha out, or use "
-                "kernel srrw or hdt"
+                f"kernel {self.kernel} has no memory of visits, found alpha {self.alpha:g}; omit alpha, or use kernel "
+                "srrw or hdt"
             )
         if not (isfinite(self.fake_visits) and self.fake_visits > 0):
             raise ConfigError(f"fake_visits is {self.fake_visits:g}; required: a finite number above 0")

@@ -70,8 +70,8 @@ class PopulationControl:
             raise ConfigError(f"tokens fork below {self.fork_below:g}; required: a finite number above 0")
         if self.fork_below >= self.tokens / 2:
             raise ConfigError(
-                f"tokens fork below {self.fork_below:g}, and half of the {self.tokens} initial ones is not more, so "
-                f"they would fork from the start on; required: less than {self.tokens / 2:g}, or more tokens"
+                f"tokens fork below {self.fork_below:g}, which is at least half of the {self.tokens} initial tokens, "
+                f"so they would fork from the start on; required: less than {self.tokens / 2:g}, or more tokens"
             )
         if self.drop_above is not None and not (isfinite(self.drop_above) and self.drop_above > self.fork_below):
             raise ConfigError(
