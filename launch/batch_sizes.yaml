@@ -1,4 +1,4 @@
-# Batch sizes that grow, against a fixed one: D-SGD on a ring, in virtual time.
+# Growing batch sizes against a fixed one: D-SGD on a ring, in virtual time.
 #   decentral speedup batch_sizes --simulated --tune
 # A message takes 5 ms, and the gradient of 4 samples 1 ms.
 nodes: 4

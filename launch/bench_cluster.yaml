@@ -1,4 +1,4 @@
-# The rows of `decentral bench cluster`. That has its own model, data and optimizer.
+# The methods that `decentral bench cluster` times. The command supplies its own model, data and optimizer.
 nodes: 4
 rounds: 100
 data: digits

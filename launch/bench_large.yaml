@@ -1,4 +1,4 @@
-# What streams cost with a large model: `decentral bench large`. That has its own model, data and optimizer.
+# The cost of `streaming` with a large model, for `decentral bench large`, which supplies model, data and optimizer.
 nodes: 2
 rounds: 100
 data: digits

@@ -1,4 +1,4 @@
-# What one step costs: `decentral bench step`. 5.0 million parameters, batch 64, four ranks.
+# The cost of one step, for `decentral bench step`: 5.0 million parameters, batch 64, four ranks.
 nodes: 4
 rounds: 1000
 batch_size: 64

@@ -1,4 +1,4 @@
-# Two of ten nodes lie: plain gossip and seven robust aggregation rules, on the complete graph.
+# Two of ten nodes are Byzantine: plain gossip and seven robust aggregation rules, on the complete graph.
 #   decentral speedup byzantine --simulated
 # The same rules against every attack, also on a dumbbell and on a ring with chords, in one table:
 #   python -m decentral.experiment.benchmarks.byzantine

@@ -1,5 +1,5 @@
-# Four nodes learn to predict the next character of Python's help texts, each from topics of its own.
-#   decentral simulate characters       # a minute of one core
+# Four nodes learn to predict the next character of Python's help texts, each from different topics.
+#   decentral simulate characters       # a minute on one core
 #   decentral data show characters      # which topics each node has
 # Always guessing a space is right in 17 % of all cases, and guessing by the last character alone in 27 %.
 nodes: 4

@@ -1,7 +1,7 @@
-# CHOCO-SGD that sends one number of a hundred, beside D-SGD that sends them all, on a ring of 8.
+# CHOCO-SGD that sends 1 % of the elements, against uncompressed D-SGD, on a ring of 8.
 #   decentral speedup choco_topk
 # The consensus step is larger than what `auto` finds for gossip alone, 0.038: gradients pull models together too.
-# Values go in bfloat16 and indices in 9 bits each, so a message has a hundredth of a model's bytes or less.
+# Values are sent in bfloat16 and indices in 9 bits each, so a message has a hundredth of a model's bytes or less.
 nodes: 8
 rounds: 1200
 batch_size: 32

@@ -1,6 +1,6 @@
 # What each compressor costs and saves: CHOCO-SGD with each of them, and D-SGD, on a ring of 8.
 #   decentral speedup compressors
-# The consensus step of each is searched for before the run; `decentral check compressors` prints them.
+# Each compressor's consensus step size is tuned before the run; `decentral check compressors` prints them.
 nodes: 8
 rounds: 600
 batch_size: 32

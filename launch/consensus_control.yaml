@@ -1,7 +1,7 @@
-# Consensus control in every phase of training, in the first, in the others, and in none, on a ring.
+# Consensus control on a ring: in all phases of training, only in the first, only in the later ones, and in none.
 #   decentral speedup consensus_control --simulated
-# Classes are skewed, and the learning rate drops twice. What the further steps cost is in each run's metrics.jsonl, under
-# `control`.
+# The data is non-IID, and the learning rate drops twice. Each run's metrics.jsonl has the cost of the extra gossip
+# steps, under `control`.
 nodes: 16
 rounds: 400
 batch_size: 16

@@ -1,4 +1,4 @@
-# The order in which nodes visit their samples, under D-SGD on a ring with skewed data.
+# The order in which nodes visit their samples, under D-SGD on a ring with non-IID data.
 #   decentral speedup data_order --simulated
 # `--tune` finds the same learning rate for all orders, in the middle of the grid.
 nodes: 8

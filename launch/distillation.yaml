@@ -1,4 +1,4 @@
-# Six nodes with three different models learn from each other's predictions, next to nodes that train alone.
+# Six nodes with three different models learn from each other's predictions, compared with training alone.
 #   decentral speedup distillation --simulated
 nodes: 6
 rounds: 600

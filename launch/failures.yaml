@@ -1,4 +1,4 @@
-# Eight nodes whose processes are killed while they train, and come back.
+# Eight nodes whose processes are killed during training, and rejoin.
 #   decentral chaos failures --kills 20 --every 30    # takes eleven minutes
 # Each gradient is 50 ms of sleep, so that the processes do not wait for a core.
 nodes: 8

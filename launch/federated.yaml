@@ -17,7 +17,7 @@ model: {name: mlp, hidden: [32]}
 optimizer: {lr: 0.1}
 
 algorithm: fedavg
-topology: complete                           # of gossip; the others have node 0 as their server
+topology: complete                           # for gossip; the other methods use node 0 as the server
 compare:
   - {label: SCAFFOLD, algorithm: scaffold}
   - {label: Mime, algorithm: {name: mime, momentum: 0.5}}

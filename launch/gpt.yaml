@@ -1,6 +1,6 @@
 # A small GPT of 1.2 million parameters learns to predict the next character of Python's help texts.
-#   decentral speedup gpt --simulated                             # half an hour of one core
-# Each node has topics of its own. Gossip and local SGD send 16 bits a number, in every 4th round.
+#   decentral speedup gpt --simulated                             # half an hour on one core
+# Each node has different topics. Gossip and local SGD send 16 bits per element, in every 4th round.
 nodes: 4
 rounds: 1000
 batch_size: 8                                 # windows of 64 characters

@@ -1,5 +1,5 @@
-# Eleven decentralized methods, each with its own learning rate, on digits with uneven classes.
-# One comparison for each graph and alpha, from 10, nearly even, to 0.1, a few classes on a node; then one table of all:
+# Eleven decentralized methods, each with its own learning rate, on non-IID digits.
+# One comparison for each graph and alpha, from 10 (nearly IID) to 0.1 (few classes per node); then one joint table:
 #
 #   for alpha in 10 1 0.1; do for graph in ring:16 davis:32; do
 #     decentral speedup heterogeneity --simulated --tune --out runs/heterogeneity/${graph%:*}-$alpha \
@@ -7,7 +7,8 @@
 #   done; done
 #   decentral report runs/heterogeneity/*/
 #
-# About 80 minutes of one core in all: 12 methods, 7 rates and 3 seeds, six times. Two loops side by side take two cores.
+# About 80 minutes on one core in all: 12 methods, 7 learning rates and 3 seeds, six times.
+# Two loops in parallel use two cores.
 nodes: 16
 rounds: 240
 batch_size: 16

@@ -1,5 +1,5 @@
-# Methods that communicate seldom or little, on text: what they reach, and the bytes.
-#   decentral speedup low_communication --simulated               # three minutes of one core
+# Methods that communicate rarely or send little, on text: model quality against bytes sent.
+#   decentral speedup low_communication --simulated               # three minutes on one core
 # Outer steps every 10 rounds, by an all-reduce (DiLoCo, FedAvg) or by gossip alone (GASLoC, NoLoCo, SparseLoCo), and a
 # part of the model in every round (SPARTA).
 nodes: 4

@@ -1,4 +1,4 @@
-# Sixteen nodes in data centers 20 ms apart, in virtual time: one partner a round against all-reduces.
+# Sixteen nodes in data centers 20 ms apart, in virtual time: one partner per round against all-reduce.
 #   decentral speedup many_nodes --simulated
 # An all-reduce uses the faster of two algorithms. Each method has the learning rate that `--tune` finds.
 nodes: 16

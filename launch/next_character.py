@@ -1,4 +1,4 @@
-"""The model of `unequal_links`: a perceptron of about 17,000 parameters that predicts the next character of a text."""
+"""The model of `unequal_links`: an MLP of about 17,000 parameters that predicts the next character of a text."""
 
 from pydoc_data.topics import topics
 

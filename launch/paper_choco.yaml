@@ -1,8 +1,8 @@
 # CHOCO-SGD: logistic regression on epsilon, as in Koloskova, Stich and Jaggi 2019 (arXiv:1902.00340).
 #   decentral speedup paper_choco --simulated -s data.file=$PWD/epsilon_normalized.bz2
-# The file is in the LIBSVM collection. The settings are those of the authors' program: with m = 400,000 samples and
-# d = 2,000 features, the regularization is 1/m, and the rate 0.1 m / (t + d). For their second split, add
-# -s 'partition={name: shards, per_node: 1}'. paper_choco_small.yaml shows the effect in minutes.
+# The file is in the LIBSVM collection. The settings are those of the authors' code: with m = 400,000 samples and
+# d = 2,000 features, the regularization is 1/m, and the learning rate 0.1 m / (t + d). For their second split,
+# add -s 'partition={name: shards, per_node: 1}'. paper_choco_small.yaml shows the effect in minutes.
 nodes: 9
 rounds: 10 epochs
 evaluate_every: 0.1 epochs
@@ -19,7 +19,7 @@ optimizer: {lr: 20, weight_decay: 0.0000025, schedule: {name: inverse, offset: 2
 label: D-SGD
 algorithm: dsgd
 topology: ring
-# The authors' program mixes the copies from before the step, which is not the default order.
+# The authors' code mixes the public copies from before the step, which is not the default order.
 compare:
   - label: CHOCO, top 1 %
     algorithm:

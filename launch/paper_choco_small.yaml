@@ -1,4 +1,4 @@
-# The small form of paper_choco: with a hundredth of the numbers, CHOCO-SGD converges nearly as D-SGD does.
+# A small version of paper_choco: sending 1 % of the elements, CHOCO-SGD converges nearly as fast as D-SGD.
 #   decentral speedup paper_choco_small --simulated
 nodes: 9
 rounds: 12 epochs
@@ -15,7 +15,7 @@ optimizer: {lr: 0.2, weight_decay: 0.03, schedule: {name: inverse, offset: 150}}
 label: D-SGD
 algorithm: dsgd
 topology: ring
-# The authors' program mixes the copies from before the step, which is not the default order.
+# The authors' code mixes the public copies from before the step, which is not the default order.
 compare:
   - label: CHOCO, top 1 %
     algorithm:

@@ -1,7 +1,7 @@
 # Speed-up against delay: one slow node among 16, as in Lian, Zhang, Zhang and Liu 2018 (arXiv:1710.06952) for AD-PSGD.
 #   decentral sweep paper_delay --simulated -s device=cuda -s data.root=$PWD/cifar-10-batches-py
 # The paper times real GPUs; here a step takes 12.5 ms of virtual time, and AD-PSGD runs as long as 164 epochs take
-# without a slow node. The authors publish no program, and these settings have not been checked against the paper's
+# without a slow node. The authors publish no code, and these settings have not been checked against the paper's
 # text. paper_delay_small.yaml shows the effect in minutes.
 nodes: 16
 rounds: 164 epochs

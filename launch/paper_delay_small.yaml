@@ -1,4 +1,4 @@
-# The small form of paper_delay: one slow node holds up all-reduce and D-PSGD, and hardly AD-PSGD.
+# A small version of paper_delay: one slow node stalls all-reduce and D-PSGD, but hardly affects AD-PSGD.
 #   decentral sweep paper_delay_small --simulated
 nodes: 16
 rounds: 100

@@ -1,7 +1,7 @@
 # D-SGD across graphs: the experiment of Vogels, Hendrikx and Jaggi 2022 (arXiv:2206.03093) on Fashion-MNIST.
 #   decentral sweep paper_graphs --simulated -s device=cuda
-# The settings are those of the authors' program. Its nodes all draw from the whole training set, where each has a
-# random 64th here; it tries rates at half these distances, and scores a moving average of one node's models.
+# The settings are those of the authors' code. Its nodes all sample from the whole training set, whereas here each has
+# a random 64th. Its grid of learning rates is twice as fine, and it evaluates a moving average of one node's models.
 # paper_graphs_small.yaml shows the effect in minutes.
 nodes: 64
 rounds: 25 epochs

@@ -1,4 +1,4 @@
-# The small form of paper_graphs: better connected graphs allow larger learning rates, whatever their spectral gap.
+# A small version of paper_graphs: better connected graphs allow larger learning rates, whatever their spectral gap.
 #   decentral sweep paper_graphs_small --simulated
 nodes: 32
 rounds: 150

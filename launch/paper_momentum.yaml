@@ -1,7 +1,7 @@
-# Quasi-global momentum: ResNet-20 on unevenly divided CIFAR-10, as in Lin et al. 2021 (arXiv:2102.04761).
+# Quasi-global momentum: ResNet-20 on non-IID CIFAR-10, as in Lin et al. 2021 (arXiv:2102.04761).
 #   decentral sweep paper_momentum --simulated -s device=cuda -s data.root=$PWD/cifar-10-batches-py
-# The settings are those of the authors' program. Its example has this rate at alpha 1; to choose each method's rate for
-# each alpha, add --tune. paper_momentum_small.yaml shows the effect in minutes.
+# The settings are those of the authors' code. Its example uses this learning rate at alpha 1; add --tune to tune it
+# for each method and alpha. paper_momentum_small.yaml shows the effect in minutes.
 nodes: 16
 rounds: 300 epochs
 evaluate_every: 10 epochs

@@ -1,6 +1,6 @@
-# The small form of paper_momentum: the more the nodes' classes differ, the more quasi-global momentum gains.
+# A small version of paper_momentum: the more the nodes' classes differ, the more quasi-global momentum gains.
 #   decentral sweep paper_momentum_small --simulated
-# Each of the three decentralized methods has the rate, of three or four, that was best at alpha 0.1 with other seeds.
+# Each of the three decentralized methods uses the best of three or four learning rates at alpha 0.1, with other seeds.
 nodes: 32
 rounds: 15 epochs
 evaluate_every: 15 epochs

@@ -1,8 +1,9 @@
 # RelaySGD's figure 2: steps to an error of 1e-6 on random quadratics, as in Vogels et al. 2021 (arXiv:2110.04175).
 #   decentral sweep paper_relay --simulated
-# A label has the published steps, from the authors' notebook for that figure: 24 nodes, their seed 0. The learning rates
-# are theirs too. The notebook prints half of each, since its search halves a rate before it records it.
-# Gossip cannot reach that error at a large rate if the nodes' optima differ, so the authors give it another problem.
+# Each label gives the published steps, from the authors' notebook for that figure: 24 nodes, their seed 0.
+# The learning rates are theirs too. The notebook prints half of each, since its search halves a learning rate before
+# recording it. If the nodes' optima differ, gossip cannot reach that error at a large learning rate, so the authors
+# give it another problem.
 nodes: 24
 rounds: 600
 evaluate_every: 1

@@ -2,7 +2,7 @@
 #   decentral sweep paper_saturation --simulated --tune
 # The paper explains both points of saturation by one parameter of the data, which `decentral explain --noise` estimates.
 # We have read only its abstract, so the problems and all settings are ours.
-# One node runs SGD. A delay of 15 steps stands for 16 asynchronous workers, and a batch of 16 for 16 synchronous ones.
+# One node runs SGD. A delay of 15 steps represents 16 asynchronous workers, and a batch of 16 as many synchronous ones.
 nodes: 1
 rounds: 1000
 batch_size: 1

@@ -2,7 +2,7 @@
 #   bzcat ijcnn1.bz2 | head -n 889 > ijcnn1.889
 #   decentral speedup paper_tokens --simulated -s data.file=$PWD/ijcnn1.889 -s topology=$PWD/soc-wiki-Vote.mtx
 # Each of the 889 nodes of the graph, which the Network Repository has, holds one sample of ijcnn1, from the LIBSVM
-# collection. The authors publish no program, and these settings have not been checked against the paper's text.
+# collection. The authors publish no code, and these settings have not been checked against the paper's text.
 # It takes an hour on one core; paper_tokens_small.yaml shows the effect in minutes.
 nodes: 889
 rounds: 20                                    # 100,000 visits
@@ -16,7 +16,7 @@ data: {name: libsvm, file: ijcnn1.889}
 model: logistic
 optimizer: {lr: 1, weight_decay: 1}
 
-# The steps fall as t^-0.9, and the weights of visits as t^-0.8, which are the defaults. With `route: letters`, only
+# By default the step size decays as t^-0.9, and the weight of a visit as t^-0.8. With `route: letters`, only
 # the node that holds the token computes its next hop, which is faster in a simulation; the walk is the same.
 label: alpha 0
 algorithm: {name: sa-srrw, route: letters, alpha: 0, visits: 5000}

@@ -1,4 +1,4 @@
-# The small form of paper_tokens: the stronger a walk is repelled by its past, the nearer it comes to the optimum.
+# A small version of paper_tokens: the more self-repellent a walk is, the closer it gets to the optimum.
 #   decentral speedup paper_tokens_small --simulated
 # A step uses all samples of its node, so the walk is the only noise, as in the paper.
 nodes: 34
@@ -14,7 +14,7 @@ partition: {name: shards, per_node: 1}
 model: linear
 optimizer: {lr: 1, weight_decay: 1}
 
-# The steps fall as t^-0.9, and the weights of visits as t^-0.8, which are the defaults. With `route: letters`, only
+# By default the step size decays as t^-0.9, and the weight of a visit as t^-0.8. With `route: letters`, only
 # the node that holds the token computes its next hop, which is faster in a simulation; the walk is the same.
 label: alpha 0
 algorithm: {name: sa-srrw, route: letters, alpha: 0, visits: 200}

@@ -1,8 +1,8 @@
-# Differential privacy for each image on four nodes: DP-SGD, private gradient descent and DIFF2 at the same budget.
+# Per-image differential privacy on four nodes: DP-SGD, private gradient descent and DIFF2 at the same budget.
 #   decentral speedup privacy --simulated
 # The noise is secret, so no two runs are equal.
-# Rates and norms of the first three private methods are the best of 8, 8 and 18 settings at another seed; the last
-# three have half of those rates.
+# The learning rates and clipping norms of the first three private methods are the best of 8, 8 and 18 settings at
+# another seed; the last three use half of those learning rates.
 nodes: 4
 rounds: 100
 batch_size: 64                                # of dp-sgd, on average; diff2 takes all samples

@@ -1,4 +1,4 @@
-# Eight least-squares problems with a known common optimum: what a constant learning rate costs.
+# Eight least-squares problems with a known common optimum: the bias of a constant learning rate.
 #   decentral simulate quadratics
 # Decentralized SGD stops short of the optimum, by a bias that grows with the data's heterogeneity zeta2 and with the
 # learning rate; exact averaging does not.

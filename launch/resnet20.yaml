@@ -1,7 +1,7 @@
 # ResNet-20 learns Fashion-MNIST on a ring of 16 nodes.
 #   decentral simulate resnet20
-# It needs `apt install dataset-fashion-mnist`, and a quarter of an hour on one core, of which a third goes into testing
-# every node's model. paper_momentum.yaml has the same model on CIFAR-10.
+# It needs `apt install dataset-fashion-mnist`, and a quarter of an hour on one core, of which a third goes into
+# evaluating every node's model. paper_momentum.yaml has the same model on CIFAR-10.
 nodes: 16
 rounds: 1.5 epochs
 evaluate_every: 1.5 epochs

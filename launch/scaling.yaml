@@ -1,12 +1,12 @@
-# Strong and weak scaling of the five families and DDP on a graph of your own, from 1 to 32 nodes in virtual time.
+# Strong and weak scaling of the five families and DDP on your own graph, from 1 to 32 nodes in virtual time.
 #   decentral sweep scaling --simulated
-# Each node's line carries the model, in 32 bits, in the time of a gradient of 128 samples. No method is tuned.
+# Sending the float32 model over a node's uplink takes as long as a gradient of 128 samples. No method is tuned.
 sweep:
   scaling: [strong, weak]
   nodes: [1, 2, 4, 8, 16, 32]
 
 nodes: 1
-batch_size: 128                               # of a round under strong scaling, of each node under weak scaling
+batch_size: 128                               # global under strong scaling, per node under weak scaling
 rounds: 60
 evaluate_every: 3
 seeds: [0, 1, 2]

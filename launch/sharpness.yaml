@@ -1,5 +1,5 @@
 # Does gossip end in flatter minima than all-reduce?
-# Small batches, then 8 times larger ones at 8 times the rate:
+# Small batches, then 8 times larger ones at 8 times the learning rate:
 #
 #   decentral speedup sharpness --simulated --out runs/sharpness/small
 #   decentral speedup sharpness --simulated --out runs/sharpness/large -s batch_size=32 -s optimizer.lr=0.8

@@ -1,4 +1,4 @@
-# Eight cloud regions (Yuan et al. 2022), scaled to the ratios of a billion parameters and steps of 1 s.
+# Eight cloud regions (Yuan et al. 2022), scaled to the communication ratio of a billion parameters and 1 s steps.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_cloud_regions --simulated --tune
 nodes: 8
@@ -43,7 +43,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

@@ -1,4 +1,4 @@
-# Nodes that come and go: all but the first are down for a sixth of the time. A model takes 8 steps over each line.
+# Nodes fail and rejoin: all but the first are down for a sixth of the time. A model takes 8 steps over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_come_and_go --simulated --tune
 nodes: 8
@@ -35,7 +35,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

@@ -1,4 +1,4 @@
-# Fast equal links: a model of 16 bits takes a 50th of a step over each line.
+# Fast equal links: a 16-bit model takes a 50th of a step over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_fast_links --simulated --tune
 nodes: 8
@@ -27,7 +27,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

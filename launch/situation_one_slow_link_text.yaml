@@ -1,4 +1,4 @@
-# One slow link: a model of 16 bits takes 100 steps over the last node's line, and 4 over the others. The task is text.
+# One slow link: a 16-bit model takes 100 steps over the last node's uplink, and 4 over the others. Text task.
 #   apt install dict-gcide
 #   decentral speedup situation_one_slow_link_text --simulated --tune
 nodes: 8
@@ -27,7 +27,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

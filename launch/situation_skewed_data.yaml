@@ -1,4 +1,4 @@
-# Skewed data: each node has few classes. A model of 16 bits takes 8 steps over each line.
+# Non-IID data: each node has few classes. A 16-bit model takes 8 steps over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_skewed_data --simulated --tune
 nodes: 8
@@ -28,7 +28,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

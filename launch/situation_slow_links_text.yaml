@@ -1,4 +1,4 @@
-# Equal slow links: a model of 16 bits takes 100 steps over each line. The task is text.
+# Equal slow links: a 16-bit model takes 100 steps over each uplink. Text task.
 #   apt install dict-gcide
 #   decentral speedup situation_slow_links_text --simulated --tune
 nodes: 8
@@ -27,7 +27,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

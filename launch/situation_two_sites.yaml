@@ -1,4 +1,4 @@
-# Two sites: a model of 16 bits takes 4 steps over each line, and 400 over each link between the sites.
+# Two sites: a 16-bit model takes 4 steps over each uplink, and 400 over each link between the sites.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_two_sites --simulated --tune
 nodes: 8
@@ -35,7 +35,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

@@ -1,4 +1,4 @@
-# Unequal speeds: four nodes are 2, 2, 4 and 8 times slower. A model of 16 bits takes 8 fast steps over each line.
+# Unequal speeds: four nodes are 2, 2, 4 and 8 times slower. A 16-bit model takes 8 fast steps over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_unequal_speeds --simulated --tune
 nodes: 8
@@ -28,7 +28,7 @@ compare:
   - label: pairs
     algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
-baselines:                                    # with the settings from which their trials begin
+baselines:                                    # with the initial settings of their tuning
   - label: DDP
     algorithm: {name: allreduce, compression: bf16}
   - label: local SGD

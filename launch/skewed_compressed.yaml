@@ -1,4 +1,4 @@
-# Quasi-global momentum with one bit a number, against CHOCO-SGD at equal bytes, on nodes with few classes each.
+# Quasi-global momentum with one bit per element, against CHOCO-SGD at equal bytes, on nodes with few classes each.
 #   decentral speedup skewed_compressed --simulated --tune
 # `--tune` chooses the learning rates; each compressed method runs with two consensus steps.
 nodes: 8

@@ -1,4 +1,4 @@
-# Eight nodes that each have few classes of images, in virtual time: momentum that suits gossip against averaging.
+# Eight nodes with non-IID images, in virtual time: momentum methods for gossip against centralized averaging.
 #   decentral speedup skewed_data --simulated
 # Messages take 5 ms, and gradients 20 ms. Each method has the learning rate that `--tune` finds.
 nodes: 8

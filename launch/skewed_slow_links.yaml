@@ -1,4 +1,4 @@
-# Skewed data on equal slow links: each node has few classes, and a model of 16 bits takes 100 steps over each line.
+# Non-IID data on equal slow links: each node has few classes, and a 16-bit model takes 100 steps over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup skewed_slow_links --simulated --tune
 nodes: 8
@@ -25,7 +25,7 @@ clock:
 algorithm: {name: streaming, outer_momentum: 0.8}
 topology: auto
 baselines:
-  - label: 16 bits                            # Streaming DiLoCo, with its default of 16 bits and with few
+  - label: 16 bits                            # Streaming DiLoCo, with its default of 16 bits and with fewer
     algorithm: {name: streaming-diloco, outer_lr: 1, outer_momentum: 0.6}
     topology: complete
     optimizer: {name: sgd, lr: 0.12, momentum: 0, schedule: {name: linear, warmup: 50}}
@@ -37,6 +37,6 @@ baselines:
     algorithm: {name: tree-allreduce, bits: 1, every: 4}
     topology: complete
     optimizer: {name: sgd, lr: 0.2, momentum: 0.9, schedule: {name: linear, warmup: 50}}
-  - algorithm: allreduce                      # one node with all samples, which sends nothing
+  - algorithm: allreduce                      # a single node with all samples and no communication
     nodes: 1
     optimizer: {name: sgd, lr: 0.03, momentum: 0.9, schedule: {name: linear, warmup: 50}}

@@ -1,4 +1,4 @@
-# Four hosts whose links are slower than a step: gossip and centralized training with the same compressions and pauses.
+# Four hosts on slow links: gossip against centralized training, with the same compression and local steps.
 #   decentral speedup slow_links --netlab 4 --rate 100mbit
 # The model has 1.1 million parameters. Each method has its own learning rate, found by `--tune`.
 nodes: 4
@@ -12,7 +12,7 @@ data: mnist-5k
 model: {name: mlp, hidden: [1024, 256]}
 optimizer: {lr: 0.05, momentum: 0.9}
 algorithm: {name: dsgd, order: adapt-while-communicate, compression: bf16, every: 4}
-topology: {name: ring, schedule: matchings}   # one partner a round
+topology: {name: ring, schedule: matchings}   # one partner per round
 baselines:
   - algorithm: {name: ddp, compression: low-rank, rank: 8}
   - algorithm: {name: fedavg, compression: bf16, every: 4}

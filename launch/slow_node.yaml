@@ -1,9 +1,9 @@
-# One of eight nodes is ten times slower, in virtual time: a method that does not wait against centralized training.
+# One of eight nodes is ten times slower, in virtual time: an asynchronous method against centralized training.
 #   decentral speedup slow_node --simulated
-# Each node has a connection of 1 Gbit/s, which the hub of `fedbuff` shares among all others.
+# Each node has a 1 Gbit/s uplink. With `fedbuff`, all other nodes share the parameter server's uplink.
 nodes: 8
 rounds: 60
-duration_s: 8                                 # of the methods that do not wait
+duration_s: 8                                 # of the asynchronous methods
 batch_size: 32
 evaluate_every: 4
 evaluate_every_s: 0.4

@@ -20,7 +20,7 @@ compare:
   - {label: dpf, sparsity: dpf}
   - {label: dpf masked, sparsity: {name: dpf, gossip: mask}}
   - {label: dpf every 16, sparsity: {name: dpf, every: 16}}
-  # The first mask, which prunes nothing, holds to the end.
+  # The first mask, which prunes nothing, stays in place to the end.
   - {label: pruned afterwards, sparsity: {name: dpf, ramp: 1, every: 1000000}}
   - {label: core, sparsity: {name: core, width: 0.25}}
   - {label: trp, sparsity: {name: trp, energy: 0.95, exclude: 3}}

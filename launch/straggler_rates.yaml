@@ -1,9 +1,9 @@
-# What one node that is ten times slower costs the others, with eight processes.
+# How much one node that is ten times slower reduces the throughput of the others, with eight processes.
 #   decentral speedup straggler_rates --nproc 8 --straggler node=3,slowdown=10 --predict
 # Each gradient is 0.2 s of sleep, so that the processes do not wait for a core. Asynchronous methods run for 20 s, the
 # others for ten rounds.
-# The table and the report have each node's steps per second, and the report how stale was what they used; so has
-# comparison.json for each run, and metrics.jsonl as they grew (free_run).
+# The table and the report give each node's steps per second, and the report also gives the staleness. comparison.json
+# has both for each run, and metrics.jsonl has them over time (free_run).
 name: straggler_rates
 nodes: 8
 rounds: 10

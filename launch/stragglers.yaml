@@ -1,4 +1,4 @@
-# What slow nodes cost, with waiting and without: one is ten times slower, and one stops at random.
+# Synchronous and asynchronous methods with stragglers: one node is ten times slower, and one pauses at random.
 #   decentral speedup stragglers --nproc 8 --predict
 #   decentral speedup stragglers --nproc 8 --predict -s stragglers=[]
 # Gradients are 20 ms of sleep, so that the processes do not wait for a core. Asynchronous methods run for 16 s, the others
@@ -29,7 +29,7 @@ topology: ring
 compare:
   - {algorithm: swift, optimizer: {lr: 0.8}}
   - {algorithm: async-gradient-push, optimizer: {lr: 0.8}}
-  - {algorithm: async-sgd, topology: star, optimizer: {lr: 0.2}}    # its bias to fast nodes' data is warned of
+  - {algorithm: async-sgd, topology: star, optimizer: {lr: 0.2}}    # warns of its bias toward fast nodes' data
   - algorithm: dsgd
   - algorithm: delayed-dsgd
 baselines:

@@ -1,4 +1,4 @@
-# Eight nodes train a perceptron on Fashion-MNIST, over lines on which a model takes 8 steps.
+# Eight nodes train an MLP on Fashion-MNIST; sending the model over an uplink takes 8 steps.
 #   apt install dataset-fashion-mnist
 #   decentral simulate streaming_images
 nodes: 8

@@ -1,25 +1,25 @@
-# Four processes learn Python's help texts over emulated lines, of which one is slow.
+# Four processes learn Python's help texts over emulated uplinks, of which one is slow.
 #   decentral speedup unequal_links
-# A model of 16 bits takes 33 steps over the slow line, as one of 40 M parameters does over 20 Mbit/s with steps of 1 s.
+# A 16-bit model takes 33 steps over the slow uplink, like 40 M parameters over 20 Mbit/s with steps of 1 s.
 # Each method's settings were chosen by trials at seeds 7 to 10, of which Streaming DiLoCo had the most.
 nodes: 4
-budget_s: 2.16                                # for each method, at each seed
-rounds: 120                                   # the steps that fit if nothing is sent
+budget_s: 2.16                                # per method and seed
+rounds: 120                                   # the steps that fit without communication
 least_gradient_s: 0.018                       # so that four nodes do not wait for two cores
 evaluate_every_s: 1.08
 batch_size: 4
-seeds: [0, 1, 2, 3, 4, 5]                     # fewer than six cannot show a difference
+seeds: [0, 1, 2, 3, 4, 5]                     # a significant difference needs at least six
 metric: loss
 limit: true
 diagnostics: []
 
-data: {name: pydoc-topics, context: 32, test_fraction: 0.002}     # more text than a run can learn by heart
+data: {name: pydoc-topics, context: 32, test_fraction: 0.002}     # more text than a run can memorize
 model: next_character:Perceptron
 optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 
 algorithm:
   name: streaming
-  budget: 1                                   # messages may take the processor, while the steps sleep
+  budget: 1                                   # communication may use a whole core, since steps sleep
   fragment: 4200                              # fewer messages, for two cores
 topology: auto
 baselines:
@@ -34,7 +34,7 @@ baselines:
     algorithm: {name: tree-allreduce, bits: 1, every: 3}
     topology: complete
     optimizer: {name: adam, lr: 0.045, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
-  - algorithm: allreduce                      # one node with all samples, which sends nothing
+  - algorithm: allreduce                      # a single node with all samples and no communication
     nodes: 1
     optimizer: {name: adam, lr: 0.03, betas: [0.9, 0.99], fused: true, schedule: {name: linear, warmup: 10}}
 

@@ -1,4 +1,4 @@
-# Does it help to put hidden units into one order before a rare average? All nodes start from one model.
+# Does it help to align hidden units when models are averaged only rarely? All nodes start from one model.
 #   decentral speedup weight_matching --simulated
 nodes: 4
 rounds: 600

@@ -1,17 +1,21 @@
-"""Base-(k+1) graph: a cycle of graphs of degree at most k whose product is the exact mean, for any number of nodes.
+"""Base-(k+1) graph: a periodic sequence of graphs of degree at most k that averages exactly, for any number of nodes.
 
-At most 2 log n / log(k + 1) + 2 turns, with given weights (Takezawa et al. 2023, arXiv:2305.11420, algorithms 1 to 3):
+A period has at most 2 log n / log(k + 1) + 2 turns, with their own mixing weights (Takezawa et al. 2023,
+arXiv:2305.11420, algorithms 1 to 3):
 
-- Hyper-Hypercube, where n = n_1 n_2 ... with factors up to k + 1: in turn l those average who differ in digit l alone.
-- Simple Base: n = a_1 (k + 1)^p_1 + a_2 (k + 1)^p_2 + ..., p_1 > p_2 > ...; part l has a_l pieces of (k + 1)^p_l nodes.
-  First each part averages. Then part 1, 2, ... in turn gives to whoever is in later parts, so that the exact mean is
-  that of all later parts and that of each of its own pieces, over which it is spread last.
-- Base: n = p q, where p takes all factors up to k + 1: p blocks of q average by Simple Base, then by Hyper-Hypercube
-  those who have the same place in all blocks; or Simple Base of all n, where that is as short.
+- Hyper-Hypercube, for n = n_1 n_2 ... with factors up to k + 1: in turn l, the nodes whose indices differ only in
+  digit l average with each other.
+- Simple Base, for n = a_1 (k + 1)^p_1 + a_2 (k + 1)^p_2 + ... with p_1 > p_2 > ...: part l has a_l pieces of
+  (k + 1)^p_l nodes. First each part averages internally. Then parts 1, 2, ... exchange in order with the nodes of the
+  later parts, so that each of the part's pieces, and the later parts together, have the global mean. Finally each piece
+  averages internally.
+- Base, for n = p q, where p has all factors up to k + 1: each of p blocks of q nodes averages by Simple Base. Then the
+  nodes at the same position in all blocks average by Hyper-Hypercube. If Simple Base on all n nodes takes no more
+  turns, it is used instead.
 
-So some nodes have no neighbor in some turns, while others still average. With `idle=False`, as in the authors' program,
-these repeat turns of their own part, and those that do not give average among each other. They have equal models if
-nobody trains, so the mean is as exact; if nodes train, their models stay closer together.
+Some nodes therefore have no neighbor in some turns. With `idle=False`, as in the authors' code, these nodes repeat
+turns of their own part, and the nodes that do not exchange with another part average with each other. Without training
+their models are already equal, so the average stays exact; with training, their models stay closer together.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,7 +31,7 @@ Turn = dict[tuple[int, int], float]
 
 
 def build(nodes: int, *, k: int = 1, idle: bool = True) -> list[nx.Graph]:
-    """`k` is the most neighbors that a node has in a turn; `idle=False` gives neighbors to almost all in every turn."""
+    """`k` is the maximum degree in a turn; with `idle=False`, almost all nodes have neighbors in every turn."""
     if k < 1:
         raise ValueError(f"k={k}; a node needs 1 neighbor or more in a turn")
     turns = (base if idle else busy_base)(list(range(nodes)), k + 1) or [{}]

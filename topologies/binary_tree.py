@@ -1,8 +1,8 @@
-"""Binary tree of RelaySGD's experiments: node i hangs on node i // 2, and node 0 on node 1, the root.
+"""Binary tree from the RelaySGD paper: the parent of node i is i // 2, and node 0 is attached to the root, node 1.
 
-With n a power of 2, as there, nodes 1..n-1 are a binary tree whose levels are all full (Vogels et al. 2021,
-arXiv:2110.04175): diameter 8 with 32 nodes, and a gap of 0.0101. `tree` has the same rule for nodes counted from 1, and
-so no node above the root.
+If n is a power of 2, as in the paper, nodes 1..n-1 form a perfect binary tree (Vogels et al. 2021, arXiv:2110.04175).
+With 32 nodes the diameter is 8, and the spectral gap 0.0101. `tree` applies the same rule to nodes counted from 1, and
+so has no extra node at the root.
 """
 
 import networkx as nx

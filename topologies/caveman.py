@@ -1,7 +1,7 @@
-"""Connected caveman graph: cliques on a circle, each with one edge turned towards the clique before it.
+"""Connected caveman graph: cliques on a circle, each with one edge rewired to the previous clique.
 
-The model of tight groups with few ties between them (Watts 1999, Networks, dynamics and the small-world phenomenon):
-much averaging inside, little between.
+It models tight groups with few ties between them (Watts 1999, Networks, dynamics and the small-world phenomenon).
+Averaging is fast within a clique, and slow between cliques.
 """
 
 from itertools import combinations, pairwise
@@ -11,7 +11,7 @@ import networkx as nx
 
 
 def build(nodes: int, *, caves: int | None = None) -> nx.Graph:
-    """`caves` cliques, of equal size or one apart; sqrt(nodes) of them, rounded down, unless given."""
+    """`caves` is the number of cliques, by default floor(sqrt(nodes)). Their sizes differ by at most one."""
     caves = isqrt(nodes) if caves is None else caves
     if not 1 <= caves <= nodes:
         raise ValueError(f"caves={caves} for nodes={nodes}; required: 1 to nodes")

@@ -1,7 +1,7 @@
-"""Complete graph: every node talks to every other.
+"""Complete graph: every node is a neighbor of every other node.
 
-Weights 1/n, so one gossip step is the exact mean: all eigenvalues but the first are 0. It is all-reduce in gossip's
-clothes, with n (n - 1) / 2 edges.
+All weights are 1/n, so one gossip step gives the exact mean, like an all-reduce: all eigenvalues but the first are 0.
+The graph has n (n - 1) / 2 edges.
 """
 
 import networkx as nx

@@ -1,7 +1,7 @@
 """Directed exponential graph: node i sends to i + 2^k for every 2^k below n.
 
-Weights 1 / (1 + ceil(log2 n)), doubly stochastic; gap about 1 / log n (Ying et al. 2021, arXiv:2110.13363). Half the
-messages of `exponential`, its undirected form.
+All weights are 1 / (1 + ceil(log2 n)), so the mixing matrix is doubly stochastic. The spectral gap is about 1 / log n
+(Ying et al. 2021, arXiv:2110.13363). It needs half the messages of `exponential`, its undirected form.
 """
 
 import networkx as nx

@@ -1,9 +1,10 @@
-"""Epidemic graph: in each turn every node sends to a few others, drawn anew from all (de Vos et al. 2023).
+"""Epidemic graph: in each turn every node sends to a few others, chosen at random (de Vos et al. 2023).
 
-Balanced, EL-Oracle: a random regular graph, so that whoever sends to a node receives from it, weights 1 / (s + 1). Else
-EL-Local: each node draws s recipients for itself, and receives from s others in the mean, at times from none. That
-matrix is column-stochastic, each node sharing out 1 / (s + 1): it is for push-sum, and for algorithm epidemic, which
-takes the plain mean of what came. Any two nodes may meet, so each is linked to all others.
+With `balanced` (EL-Oracle), each turn is a random regular graph: a node receives from the nodes to which it sends, with
+weights 1 / (s + 1). Otherwise (EL-Local), each node samples its own s recipients, and receives from s others on
+average, sometimes from none. That matrix is column-stochastic, with weights 1 / (s + 1). Use it with push-sum, or with
+the algorithm `epidemic`, which takes the unweighted mean of what it received. Any two nodes may be paired, so each node
+needs a link to all others.
 
 Reference: arXiv:2310.01972, which advises s = log2 n.
 """
@@ -15,7 +16,7 @@ WEIGHTS = "column-stochastic"
 
 
 def build(nodes: int, *, recipients: int | None = None, balanced: bool = True, seed: int = 0) -> nx.Graph:
-    """Whoever may meet; `recipients` is s, 2 unless given, and `seed` that of the draws."""
+    """`recipients` is s, 2 by default; `seed` seeds the choice of recipients."""
     s = _recipients(nodes, recipients)
     if balanced and s * nodes % 2:
         raise ValueError(f"recipients={s} and nodes={nodes} are both odd, which no graph allows; change one of them")

@@ -1,10 +1,10 @@
-"""EquiDyn graph: one partner in each turn, at a random offset that is the same for all (Song et al. 2022).
+"""EquiDyn graph: one partner in each turn, at a random offset that all nodes share (Song et al. 2022).
 
-Directed, OD-EquiDyn: node i receives from i + u, W = (1 - eta) I + eta A(u), where A(u) gives weight (n - 1) / n to
-i + u and 1 / n to i. Undirected, OU-EquiDyn: from a random start on, i and i + u pair up if both are free, with weight
-eta (n - 1) / n. Directed and with eta = 1/2, the mean square distance to the mean shrinks in a turn to about half for
-every n, 0.469 with 16 nodes and 0.498 with 256 (EquiTopo, arXiv:2210.07881). Any two nodes may meet, so each is linked
-to all others.
+If directed (OD-EquiDyn), node i receives from i + u, and W = (1 - eta) I + eta A(u), where A(u) gives weight (n - 1) /
+n to i + u and 1 / n to i. If undirected (OU-EquiDyn), nodes i and i + u pair up if both are free, beginning at a random
+node, with weight eta (n - 1) / n. In the directed graph with eta = 1/2, a turn about halves the mean square distance to
+the mean, for every n: the factor is 0.469 with 16 nodes and 0.498 with 256 (EquiTopo, arXiv:2210.07881). Any two nodes
+may be paired, so each node needs a link to all others.
 """
 
 import networkx as nx
@@ -14,7 +14,7 @@ WEIGHTS = "given"
 
 
 def build(nodes: int, *, eta: float = 0.5, directed: bool = False, seed: int = 0) -> nx.Graph:
-    """Whoever may meet; `eta` is how far a turn goes, and `seed` that of the draws."""
+    """`eta` is the step size of a turn; `seed` seeds the offsets."""
     if not 0 < eta <= 1:
         raise ValueError(f"eta={eta}; required: more than 0, at most 1")
     if seed < 0:

@@ -1,8 +1,8 @@
-"""EquiStatic graph: each node mixes with those at some random offsets, the same for all (Song et al. 2022).
+"""EquiStatic graph: each node mixes with the nodes at a few random offsets, which all nodes share (Song et al. 2022).
 
-W is the mean over M offsets u of A(u), in which node i gives weight (n - 1) / n to i + u and 1 / n to itself;
-undirected, of A(u) and its transpose. With M about log n the gap does not shrink with n (EquiTopo, arXiv:2210.07881).
-Drawn again until connected.
+W is the mean over M offsets u of A(u), in which node i gives weight (n - 1) / n to i + u and 1 / n to itself. The
+undirected graph also averages A(u) with its transpose. With M about log n the spectral gap does not shrink with n
+(EquiTopo, arXiv:2210.07881). The graph is resampled until it is connected.
 """
 
 from math import ceil, gcd, log2
@@ -14,7 +14,7 @@ WEIGHTS = "given"
 
 
 def build(nodes: int, *, offsets: int | None = None, directed: bool = False, seed: int = 0) -> nx.Graph:
-    """`offsets` is M, ceil(log2 n) unless given; an offset that is drawn twice counts twice."""
+    """`offsets` is M, by default ceil(log2 n); an offset that is sampled twice counts twice."""
     drawn = _connecting(nodes, ceil(log2(nodes)) if offsets is None else offsets, Random(seed))
     graph = nx.empty_graph(nodes, create_using=nx.DiGraph if directed else nx.Graph)
     for offset in drawn:

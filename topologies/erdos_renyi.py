@@ -1,7 +1,7 @@
 """Erdos-Renyi graph: each pair of nodes is an edge with probability p, independently.
 
-Connected with high probability when p exceeds ln n / n (Erdos and Renyi 1960); the default is twice that. Drawn again
-until connected.
+It is connected with high probability when p exceeds ln n / n (Erdos and Renyi 1960); the default is twice that. The
+graph is resampled until it is connected.
 """
 
 from math import log
@@ -13,7 +13,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
-    """The graph of `seed`, the same on every machine; `p` is 2 ln n / n, at most 1, unless given."""
+    """`p` is by default 2 ln n / n, at most 1. A `seed` gives the same graph on every machine."""
     if p is None:
         p = min(1.0, 2 * log(nodes) / nodes)
     if not 0 <= p <= 1:

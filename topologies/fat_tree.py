@@ -1,8 +1,9 @@
-"""Fat tree: the hosts of a data center of k-port switches, k^3 / 4 of them; the switches themselves are no nodes.
+"""Fat tree: the k^3 / 4 hosts of a data center with k-port switches. The switches themselves are not nodes.
 
-k pods of k/2 edge switches of k/2 hosts each (Al-Fares, Loukissas and Vahdat 2008). A host talks to the hosts of its
-switch, to those of its place under the other switches of its pod, and to those of its place in the other pods: degree
-2 k - 3, diameter 3, and weights 1 / (2 k - 2). The gap is k / (4 (k - 1)) for k > 2, above 1/4 at any size.
+There are k pods, each with k/2 edge switches of k/2 hosts (Al-Fares, Loukissas and Vahdat 2008). A host's neighbors are
+the other hosts of its switch, the hosts at the same position under the other switches of its pod, and the hosts at the
+same position in the other pods. The degree is 2 k - 3, the diameter 3, and all weights are 1 / (2 k - 2). For k > 2 the
+spectral gap is k / (4 (k - 1)), above 1/4 at any size.
 """
 
 from itertools import combinations, product

@@ -1,7 +1,7 @@
-"""Geographic graph: the nodes are places, and those within a radius of each other are linked.
+"""Geographic graph: the nodes are locations, and nodes within a radius of each other are linked.
 
-Random places in the unit square make the random geometric graph, connected with high probability above the radius
-sqrt(ln n / (pi n)) (Gupta and Kumar 1998); its gap shrinks as radius^2 (Boyd et al. 2005).
+Random locations in the unit square give the random geometric graph, which is connected with high probability above the
+radius sqrt(ln n / (pi n)) (Gupta and Kumar 1998); its spectral gap shrinks as radius^2 (Boyd et al. 2005).
 """
 
 import csv
@@ -19,14 +19,15 @@ HEADERS = (["x", "y"], ["latitude", "longitude"])
 
 
 def build(nodes: int, *, radius: float | None = None, seed: int = 0, places: Path | None = None) -> nx.Graph:
-    """Links by distance.
+    """Link all nodes within `radius` of each other.
 
     Args:
-        nodes: how many.
-        radius: how far a link reaches, in the unit of the places; in km where they are latitudes and longitudes.
-            Unless given, sqrt(ln n / (pi n)) times the longer side of them all, then 5 % more until all are connected.
-        seed: of random places in the unit square, the same on every machine.
-        places: a .csv in place of random ones: a row for each node, in their order, under the header x,y or
+        nodes: the number of nodes.
+        radius: the longest link, in the unit of the coordinates, or in km for latitudes and longitudes. By default it
+            starts at sqrt(ln n / (pi n)) times the longer side of the bounding box, and grows in steps of 5 % until
+            the graph is connected.
+        seed: the seed of the random locations in the unit square, which are the same on every machine.
+        places: a .csv file of locations to use instead: one row per node, in order, with the header x,y or
             latitude,longitude.
     """
     if radius is not None and not 0 < radius < inf:

@@ -1,8 +1,8 @@
-"""Groups with a complete graph inside and a graph between them, which take turns: inside, then between.
+"""Hierarchical graph: turns within complete groups alternate with turns over a graph between the groups.
 
-A turn inside is the exact mean of each group. A turn between links members of the same place in neighboring groups, so
-that groups of equal size mix as the outer graph's nodes do; with fewer `links` less is sent between groups, and group
-means mix more slowly by links / size. Nodes 0, 1, ... are the first group, and so on.
+An inner turn computes the exact mean of each group. An outer turn links the members at the same position in neighboring
+groups, so that groups of equal size mix like the nodes of the outer graph. With fewer `links`, less is sent between
+groups, and the group means mix more slowly, by the factor links / size. Groups consist of consecutive nodes.
 """
 
 from math import isqrt
@@ -21,10 +21,11 @@ def build(
     links: int | None = None,
     inner: int = 1,
 ) -> list[nx.Graph]:
-    """A cycle of `inner` turns inside and one between.
+    """A period has `inner` turns within the groups, and one turn between them.
 
-    `groups` is how many, of sizes as equal as may be, about sqrt(n) unless given; or the size of each. `links` members
-    of a group, the first ones, talk to those of the next, as many as both groups have unless given.
+    `groups` is the number of groups of nearly equal size, by default about sqrt(n), or a list of their sizes. The first
+    `links` members of a group are linked to those of each neighboring group; by default as many as the smaller group
+    has.
     """
     sizes = _sizes(nodes, isqrt(nodes) if groups is None else groups)
     if links is not None and links < 1:

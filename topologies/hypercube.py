@@ -1,6 +1,7 @@
 """Hypercube: the nodes are the corners of a cube in log2 n dimensions; neighbors differ in one bit.
 
-Eigenvalues 1 - 2 k / (d + 1) for k = 0..d with d = log2 n, so the gap is 2 / (d + 1), at both ends of the spectrum.
+The eigenvalues are 1 - 2 k / (d + 1) for k = 0..d with d = log2 n, so the spectral gap is 2 / (d + 1), at both ends of
+the spectrum.
 """
 
 import networkx as nx

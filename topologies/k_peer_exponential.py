@@ -1,8 +1,8 @@
-"""k-peer exponential graph: in turn t node i receives from i + j (k + 1)^t for j = 1..k, over and over.
+"""k-peer exponential graph: in turn t node i receives from i + j (k + 1)^t for j = 1..k, periodically.
 
-Directed, weights 1 / (k + 1), floor(log n / log(k + 1)) turns. Where n is a power of k + 1 the product of a period is
-the exact mean; elsewhere it is off by max_i |sin(pi i m / n) / (m sin(pi i / n))| in spectral norm, m = (k + 1)^turns
-(Niwa et al. 2025). For n = 17 and k = 2, this formula gives 0.602.
+The graph is directed, with weights 1 / (k + 1) and floor(log n / log(k + 1)) turns. If n is a power of k + 1, one
+period gives the exact mean. Otherwise its error in spectral norm is max_i |sin(pi i m / n) / (m sin(pi i / n))|, with m
+= (k + 1)^turns (Niwa et al. 2025). For n = 17 and k = 2, this formula gives 0.602.
 """
 
 from itertools import count, takewhile
@@ -13,7 +13,7 @@ WEIGHTS = "uniform"
 
 
 def build(nodes: int, *, k: int = 1) -> list[nx.DiGraph]:
-    """`k` neighbors to receive from, and as many to send to, in each turn."""
+    """In each turn a node receives from `k` neighbors, and sends to `k`."""
     if k < 1:
         raise ValueError(f"k={k}; a node has 1 neighbor or more in each turn")
     if nodes == 1:

@@ -1,7 +1,7 @@
 """Zachary's karate club: a real social network of 34 members, shortly before the club split in two (Zachary 1977).
 
-34 nodes, 78 edges, degree 1 to 17. Node 0 is the instructor, node 33 the president; how often two members met is left
-out. Metropolis weights have the second eigenvalue 0.9688 and the last -0.0799.
+It has 34 nodes, 78 edges and degrees 1 to 17. Node 0 is the instructor, and node 33 the president. The original edge
+weights are omitted. Metropolis weights have the second eigenvalue 0.9688 and the last -0.0799.
 """
 
 import networkx as nx

@@ -1,6 +1,6 @@
 """Les Miserables: the characters of Hugo's novel, an edge for any two who appear in one chapter (Knuth 1993).
 
-77 nodes, 254 edges, degree 1 to 36; the hub is node 10, Jean Valjean, and how many chapters two share is left out.
+It has 77 nodes, 254 edges and degrees 1 to 36; the hub is node 10, Jean Valjean. The original edge weights are omitted.
 Metropolis weights have the second eigenvalue 0.9927 and the last -0.0534.
 """
 

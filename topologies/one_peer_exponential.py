@@ -1,7 +1,7 @@
-"""One-peer exponential graph: in turn t node i sends to i + 2^t alone, t = 0, 1, ... below log2 n, over and over.
+"""One-peer exponential graph: in turn t node i sends only to i + 2^t, for t = 0, 1, ... below log2 n, periodically.
 
-Directed, weights 1/2. Where n is a power of two the product of a period is the exact mean (Ying et al. 2021,
-arXiv:2110.13363); elsewhere it is not, by 0.354 with 6 nodes (Frobenius norm), where that of `base_k` is.
+The graph is directed, with weights 1/2. If n is a power of two, one period gives the exact mean (Ying et al. 2021,
+arXiv:2110.13363). Otherwise it does not: with 6 nodes the error is 0.354 (Frobenius norm). `base_k` is always exact.
 """
 
 import networkx as nx

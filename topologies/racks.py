@@ -1,7 +1,7 @@
 """Two-level data center: every rack is complete inside, and some nodes of each are linked to other racks.
 
-The rack map of a cluster whose switches are fast and whose uplinks are not: all but a few edges stay inside a rack.
-Racks are numbered in the order of their nodes: with racks: [4, 4, 2] the first rack holds 0..3, the last 8..9.
+It models a cluster with fast switches within racks and slow links between them: all but a few edges stay inside a rack.
+Racks consist of consecutive nodes: with racks: [4, 4, 2] the first rack holds 0..3, the last 8..9.
 """
 
 from itertools import accumulate, combinations, pairwise
@@ -20,13 +20,13 @@ def build(
     between: Literal["ring", "path", "star", "complete"] = "ring",
     uplinks: int = 1,
 ) -> nx.Graph:
-    """A graph of cliques.
+    """Each rack is a clique.
 
     Args:
-        nodes: in all racks together.
-        racks: how many, their sizes then equal or one apart; or the size of each. sqrt(nodes), rounded down.
-        between: the graph of the racks; the first rack is the star's hub.
-        uplinks: so many nodes of a rack, the first ones, are each linked to those of their place in other racks.
+        nodes: the total number of nodes.
+        racks: the number of racks of nearly equal size, by default floor(sqrt(nodes)), or a list of their sizes.
+        between: the graph between the racks; in a star, the first rack is the hub.
+        uplinks: how many nodes of a rack, the first ones, are linked to the same positions in neighboring racks.
     """
     sizes = _sizes(nodes, racks)
     if not 1 <= uplinks <= min(sizes):

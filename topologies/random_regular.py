@@ -1,7 +1,7 @@
 """Random regular graph: every node has the same degree, the edges are drawn at random.
 
-An expander with high probability: the second eigenvalue of the adjacency is close to 2 sqrt(degree - 1) (Friedman
-2008), so the gap does not shrink with n. Drawn again until connected.
+It is an expander with high probability: the second eigenvalue of the adjacency matrix is close to 2 sqrt(degree - 1)
+(Friedman 2008), so the spectral gap does not shrink with n. The graph is resampled until it is connected.
 """
 
 from random import Random
@@ -12,7 +12,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
-    """The graph of `seed`, the same on every machine."""
+    """A `seed` gives the same graph on every machine."""
     if not 0 <= degree < nodes:
         raise ValueError(f"degree={degree} for nodes={nodes}; every node has 0 to nodes-1 neighbors: lower degree")
     if degree * nodes % 2:

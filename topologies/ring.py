@@ -1,7 +1,7 @@
-"""Ring: every node talks to its two neighbors on a circle.
+"""Ring: every node has two neighbors on a circle.
 
-Weights 1/3 each. Eigenvalues (1 + 2 cos(2 pi k / n)) / 3, so the gap shrinks as 1/n^2; every even ring has the last
-eigenvalue -1/3. Two nodes share one edge.
+All weights are 1/3. The eigenvalues are (1 + 2 cos(2 pi k / n)) / 3, so the spectral gap shrinks as 1/n^2; every even
+ring has the last eigenvalue -1/3. A ring of two nodes has one edge.
 """
 
 import networkx as nx

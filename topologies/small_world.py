@@ -1,7 +1,7 @@
 """Small world: a ring of near neighbors, some of whose edges are rewired to random nodes.
 
-A few long edges shorten the diameter from n / neighbors to about log n (Watts and Strogatz 1998). Drawn again until
-connected.
+A few long edges shorten the diameter from n / neighbors to about log n (Watts and Strogatz 1998). The graph is
+resampled until it is connected.
 """
 
 import networkx as nx
@@ -10,7 +10,7 @@ TRIES = 100
 
 
 def build(nodes: int, *, neighbors: int = 4, rewire: float = 0.1, seed: int = 0) -> nx.Graph:
-    """Each node's `neighbors` nearest, each edge rewired with probability `rewire`; `seed` fixes the draw."""
+    """Link each node to its `neighbors` nearest nodes, and rewire each edge with probability `rewire`, using `seed`."""
     if neighbors % 2 or not 2 <= neighbors < nodes:
         raise ValueError(f"neighbors={neighbors} for nodes={nodes}; required: even, from 2 to nodes-1")
     if not 0 <= rewire <= 1:

@@ -62,7 +62,7 @@ def plan(settings: Settings) -> tuple[Any, str]:
 
 
 def describe_mixer(name: str, options: Mapping[str, Any], mixer: str) -> str:
-    """Return whether a method with a mixer is published, runs without a paper, or is refused."""
+    """Return whether a method with a mixer is published, runs without a paper, or is not supported."""
     kind = class_of(mixer)
     if Guarantee.ERROR_FEEDBACK in kind.guarantees:
         options = {**options, "compression": "sign"}
@@ -75,7 +75,7 @@ def describe_mixer(name: str, options: Mapping[str, Any], mixer: str) -> str:
             continue
         if type(getattr(method.parts[1], "inner", method.parts[1])) is kind:
             return "no paper" if NO_PAPER in label else "published"
-    return "refused"
+    return "no"
 
 
 def is_accepted(settings: Settings) -> bool:
@@ -117,7 +117,7 @@ def build_table_of_settings() -> str:
             answers = tuple(is_accepted(settings | keys(settings["algorithm"])) for keys in FURTHER_KEYS.values())
             entries.setdefault(answers, []).append(name_entry(name, options))
     rows = [
-        [", ".join(names), *("yes" if answer else "refused" for answer in answers)]
+        [", ".join(names), *("yes" if answer else "no" for answer in answers)]
         for answers, names in sorted(entries.items(), reverse=True)
     ]
     return format_table(["methods", *FURTHER_KEYS], rows)

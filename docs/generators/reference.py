@@ -56,7 +56,12 @@ def build_commands() -> str:
 
 
 def build_graphs() -> str:
-    parts = ["# Graph gallery", NOTE, "The names of `topology`, with their options."]
+    parts = [
+        "# Graph gallery",
+        NOTE,
+        "These are the built-in values of `topology`, with their options. n is the number of nodes. A *turn* is one "
+        "graph in the sequence of a time-varying topology.",
+    ]
     parts += ["![Twelve graphs of the gallery](../pictures/graphs.png)"]
     for path in sorted((ROOT / "topologies").glob("[a-z]*.py")):
         tree = ast.parse(path.read_text())
@@ -71,7 +76,7 @@ def build_graphs() -> str:
 
 
 def build_experiments() -> str:
-    introduction = "Commands take these names in place of a file, as in `decentral speedup quickstart`."
+    introduction = "Commands accept these names instead of a file, as in `decentral speedup quickstart`."
     parts = ["# Shipped experiments", NOTE, f"{introduction} The files are in `launch/`; `decentral list` shows them."]
     for purpose, summaries in summarize_shipped_experiments().items():
         rows = [f"| `{name}` | {summary} |" for name, summary in summaries.items()]

@@ -3,14 +3,14 @@
     python launch/netlab run      --hosts 4 --rate 100mbit -- COMMAND ...     the command, once on every host
     python launch/netlab torchrun --hosts 4 --rate 100mbit -- -m decentral train FILE
     python launch/netlab mpirun   --hosts 4 --rate 100mbit -- PROGRAM ...
-    python launch/netlab check    --rate 100mbit                              what the links really do
-    python launch/netlab clean                                                remove what a killed lab has left
+    python launch/netlab check    --rate 100mbit                              measure the links
+    python launch/netlab clean                                                remove the remains of a killed lab
 
-Hosts are network namespaces, named host0, host1, ... and joined by one shaped link each to a switch. Needs root and
-Linux with `ip` and `tc` (Debian's iproute2); netem is neither needed nor used. Standard library alone, but
-decentral reads a matrix of rates or latencies.
+Hosts are network namespaces named host0, host1, ..., each connected to a switch by a traffic-shaped uplink. The lab
+needs root, and Linux with `ip` and `tc` (Debian's iproute2); it does not use netem. It needs only Python's standard
+library, and decentral if you give a matrix of bandwidths or latencies.
 
-Exit codes: the command's own (of the host that failed first), 2 bad input, 3 the machine cannot make a lab, 130
+Exit codes: the command's own (of the host that failed first), 2 bad input, 3 the machine cannot create a lab, 130
 interrupted.
 """
 
@@ -142,12 +142,16 @@ def _parser() -> ArgumentParser:
         if name != "clean":
             _add_link(verb)
         if name == "check":
-            verb.add_argument("--seconds", type=float, default=3.0, help="per measurement (3)")
-            verb.add_argument("--json", action="store_true", help="one JSON document")
+            verb.add_argument("--seconds", type=float, default=3.0, help="seconds per measurement (default: 3)")
+            verb.add_argument("--json", action="store_true", help="print one JSON document")
         elif name != "clean":
             _add_running(verb)
     verbs.choices["run"].add_argument(
-        "--env", action="append", default=[], metavar="NAME=VALUE", help="for the command; {host} is the host's number"
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="environment variable for the command; {host} is replaced by the host's index",
     )
     end = verbs.add_parser("probe")
     end.add_argument("role")
@@ -158,36 +162,42 @@ def _parser() -> ArgumentParser:
 
 _HELP = {
     "run": "Run a command on every host at once; RANK, WORLD_SIZE and MASTER_ADDR are set.",
-    "torchrun": "Run torchrun on every host, one rank each; what follows -- goes to torchrun.",
-    "mpirun": "Run mpirun on the first host, with one rank on each.",
-    "check": "Measure rate and round trip between two hosts.",
-    "clean": "Remove labs whose process is gone.",
+    "torchrun": "Run torchrun on every host, one rank each; the arguments after -- go to torchrun.",
+    "mpirun": "Run mpirun on the first host, with one rank per host.",
+    "check": "Measure bandwidth and round-trip time between two hosts.",
+    "clean": "Remove labs whose process has exited.",
 }
 
 
 def _add_link(verb: ArgumentParser) -> None:
     few = 2 if verb.prog.endswith("check") else 4
-    verb.add_argument("--hosts", type=int, default=few, help="how many (%(default)s)")
-    verb.add_argument("--rate", help="of each host's link, in each direction, such as 100mbit, or a matrix or CSV file")
-    verb.add_argument("--latency", help="one way, from host to host, such as 10ms, or a matrix or CSV file")
-    verb.add_argument("--jitter", help="the latency varies by plus or minus this")
-    verb.add_argument("--burst", help="time at its rate that a link may send at once; longer takes less processor")
-    verb.add_argument("--loss", help="of packets, such as 0.1%%")
+    verb.add_argument("--hosts", type=int, default=few, help="number of hosts (default: %(default)s)")
+    verb.add_argument(
+        "--rate", help="uplink bandwidth per host and direction, such as 100mbit, or a matrix or CSV file"
+    )
+    verb.add_argument("--latency", help="one-way latency between hosts, such as 10ms, or a matrix or CSV file")
+    verb.add_argument("--jitter", help="random variation of the latency, plus or minus")
+    verb.add_argument("--burst", help="burst size of a link, as a time at full bandwidth; longer bursts use less CPU")
+    verb.add_argument("--loss", help="packet loss, such as 0.1%%")
     verb.add_argument(
         "--cut",
         action="append",
         default=[],
         metavar="HOST@TIME[+TIME]",
-        help="pull a host's cable at a time after the start, for a time or for ever: 3@20s+5s",
+        help="disconnect a host some time after the start, for a duration or permanently: 3@20s+5s",
     )
 
 
 def _add_running(verb: ArgumentParser) -> None:
-    verb.add_argument("--prefix", choices=("others", "all", "none"), default="others", help="whose lines are marked")
-    verb.add_argument("--end-together", action="store_true", help="when one host's command fails, end the others")
-    verb.add_argument("--report", type=Path, metavar="FILE", help="write there, as JSON, how each command ended")
-    verb.add_argument("--debian", action="store_true", help="with /etc/hosts and docker0 as on most Debian hosts")
-    verb.add_argument("--dry-run", action="store_true", help="check the options and the machine, and make nothing")
+    verb.add_argument(
+        "--prefix", choices=("others", "all", "none"), default="others", help="hosts whose output lines get a prefix"
+    )
+    verb.add_argument("--end-together", action="store_true", help="when one host's command fails, stop the others")
+    verb.add_argument(
+        "--report", type=Path, metavar="FILE", help="JSON file to which each command's exit status is written"
+    )
+    verb.add_argument("--debian", action="store_true", help="set up /etc/hosts and docker0 as on most Debian hosts")
+    verb.add_argument("--dry-run", action="store_true", help="check the options and the machine, and create nothing")
 
 
 def _split(words: Sequence[str]) -> tuple[list[str], list[str]]:

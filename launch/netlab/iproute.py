@@ -15,7 +15,7 @@ TUN = "/dev/net/tun"
 def require(routed: bool) -> None:
     """Raises LabError unless this machine and this user can make a lab. It makes nothing."""
     if os.geteuid() != 0:
-        raise LabError("netlab makes network namespaces and shapes their links, which needs root: run it with sudo")
+        raise LabError("netlab creates network namespaces and shapes their links, which needs root: run it with sudo")
     for name in _FROM:
         program(name)
     if routed and not os.path.exists(TUN):
@@ -50,7 +50,7 @@ def shape(namespace: str, interface: str, rate_bit_s: float, burst_bytes: int, l
         if "kind is unknown" not in str(error) and "No such file" not in str(error):
             raise
         raise LabError(
-            "this kernel has no tbf queueing discipline (CONFIG_NET_SCH_TBF, module sch_tbf), which keeps --rate; "
+            "this kernel has no tbf queueing discipline (CONFIG_NET_SCH_TBF, module sch_tbf), which enforces --rate; "
             "netem is neither needed nor used"
         ) from error
 

@@ -151,7 +151,7 @@ class Jobs:
             elif isinstance(key.data, Lab):
                 self._selector.unregister(key.fd)
                 os.close(key.fd)
-                raise LabError("the router has died, and the links with it; it said why above")
+                raise LabError("the router has died, and the links with it; see its error above")
             elif not key.data.pump():
                 self._selector.unregister(key.fileobj)
         return bool(happened)

@@ -145,7 +145,7 @@ class Lab:
         )
         assert self.router.stdout is not None
         if self.router.stdout.readline() != "ready\n":
-            raise LabError("the router could not make its TUN devices; it said why above")
+            raise LabError("the router could not create its TUN devices; see its error above")
 
     def _plug(self, host: int) -> None:
         peer = f"peer name {INTERFACE} netns {self.names.namespace(host)}"

@@ -80,7 +80,7 @@ class Link:
         """In words, such as `100 Mbit/s, 10 ms one way`."""
         parts = [] if self.rate_bit_s is None else [f"{self.rate_bit_s / 1e6:g} Mbit/s each way"]
         parts += [] if self.latency_s is None else [f"{1e3 * self.latency_s:g} ms one way"]
-        parts += [] if self.rates is None else ["a matrix of rates"]
+        parts += [] if self.rates is None else ["a matrix of bandwidths"]
         parts += [] if self.latencies is None else ["a matrix of latencies"]
         parts += [] if self.jitter_s is None else [f"jitter {1e3 * self.jitter_s:g} ms"]
         parts += [] if self.loss is None else [f"{100 * self.loss:g}% of packets lost"]
@@ -90,7 +90,7 @@ class Link:
 
 def rate(text: str) -> float:
     """`100mbit` in bits per second."""
-    value = _read("--rate", text, _BITS, "a rate such as 100mbit or 1gbit (bit, kbit, mbit, gbit)")
+    value = _read("--rate", text, _BITS, "a bandwidth such as 100mbit or 1gbit (bit, kbit, mbit, gbit)")
     if not _SLOWEST_BIT_S <= value <= _FASTEST_BIT_S:
         raise LabError(f"--rate {text}: must lie between 8kbit and 100gbit", BAD_INPUT)
     return value
@@ -116,7 +116,7 @@ def matrix(option: str, text: str, hosts: int) -> Matrix:
         from decentral.config.matrix_source import MatrixSource
         from decentral.errors import ConfigError
     except ImportError as error:
-        raise LabError(f"{option}: decentral reads matrices; run the lab with the Python that has it") from error
+        raise LabError(f"{option}: reading a matrix needs decentral; run the lab with a Python that has it") from error
     source: MatrixSource = text
     if text.lstrip().startswith("["):
         rows = [[cell.strip(" \n'\"") for cell in row.split(",")] for row in re.findall(r"\[([^][]*)\]", text)]
@@ -137,7 +137,7 @@ def share(text: str) -> float:
     """`0.1%` as a number from 0 to below 1."""
     value = _read("--loss", text, {"%": 0.01}, "a percentage such as 0.1%")
     if value >= 1:
-        raise LabError(f"--loss {text}: must be below 100%; to pull a cable use --cut HOST@TIME", BAD_INPUT)
+        raise LabError(f"--loss {text}: must be below 100%; to disconnect a host use --cut HOST@TIME", BAD_INPUT)
     return value
 
 
