@@ -9,9 +9,11 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 .PHONY: test-gpu test-gpu-stand-in docs lint bench clean
 
 run: $(VENV)/compiled
-	@echo "Four processes train for two minutes, on an emulated line over which their model"
-	@echo "takes 2.5 steps. Where it takes less than one step, keep DDP."
-	@$(BIN)/decentral speedup cluster_line
+	@echo "Six processes train on two sites, joined by one emulated link that takes 60"
+	@echo "steps to send the model. Each of nine methods trains for 13 s, at one seed."
+	@echo "For six seeds: $(BIN)/decentral speedup two_sites -s 'seeds=[0,1,2,3,4,5]'"
+	@echo "On a fast link, all-reduce wins instead: see docs/results/two-sites.md."
+	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled
 	$(MAKE) --no-print-directory -j 2 lint test-quick
@@ -124,15 +126,16 @@ $(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
 
-# Compiles the modules and numba's loops once. Otherwise each of four ranks would, on few cores.
+# Compiles the modules and numba's loops once. Otherwise each of six ranks would, on few cores.
 # A short simulation imports the modules, but does without the loops.
 $(VENV)/compiled: $(VENV)/installed
 	@echo "compiling, once"
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
 	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
-	$(BIN)/decentral speedup cluster_line --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.2 \
-		-s clock.gradient_s=0.02 > $@.log 2>&1 || { cat $@.log; exit 1; }; wait
+	$(BIN)/python -c 'from decentral.compression.fusion.tree_codec import load_kernels; load_kernels(1); load_kernels(16)' & \
+	$(BIN)/decentral speedup two_sites --simulated --out $@.run -s limit=false -s budget_s=0.2 > $@.log 2>&1 \
+		|| { cat $@.log; exit 1; }; wait
 	@rm -r $@.run $@.log && touch $@
 
 # The tables of step times in docs/results, into bench/: half an hour, on a quiet machine, as root for the network lab.

@@ -8,7 +8,7 @@ from os import environ
 
 from decentral import moved_modules
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _MODULES = {
     "decentral.experiment.api.experiments": ("simulate", "speedup", "train"),

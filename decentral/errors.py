@@ -153,6 +153,10 @@ class Notice(UserWarning):
     """Information about how an input was read: issued by `warnings.warn` and printed as a plain line, not an error."""
 
 
+class MethodNotice(Notice):
+    """Information about how a method differs from its paper, or changes the optimizer."""
+
+
 def find_stack_level() -> int:
     """Return the `stacklevel` at which a warning of the caller names the user's line."""
     frame, level = sys._getframe(1), 1

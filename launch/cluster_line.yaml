@@ -1,6 +1,6 @@
-# `schedule: auto` and the five families beside DDP, on four processes with an emulated line. `make run` shows this.
+# `schedule: auto` and the five families beside DDP, on four processes with emulated uplinks.
 #   decentral speedup cluster_line
-# Model and line are a cluster's, scaled down: the model takes 2.5 steps over the line, as one of 300 M parameters does
+# Model and uplink are a cluster's, scaled down: sending the model takes 2.5 steps, as it does for 300 M parameters
 # over 10 Gbit/s with steps of 0.4 s. `schedule: auto` has the optimizer that is best for DDP. The other methods have
 # their own, from up to seven simulated trials at seeds 7 and 8. Only `schedule: auto` and DDP run at all seeds, so
 # that the comparison takes two minutes. Remove a method's `first_seeds` to get its confidence interval.

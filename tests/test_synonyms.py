@@ -107,7 +107,7 @@ def test_what_is_missing_is_missing_and_its_nearest_exists(names_of_files: set[s
     for nearest, names in MISSING.items():
         kind = next((kind for kind in (METHODS, OPTIMIZERS, RULES) if nearest in kind), [nearest])
         for name in names:
-            expected = f"; decentral does not have {name}, and the nearest of its kind is {nearest!r}"
+            expected = f"; decentral does not have {name}; the closest alternative is {nearest!r}"
             assert suggest_name(name.lower(), kind) == expected
 
 
@@ -118,7 +118,7 @@ def test_a_hint_does_not_lead_to_a_similar_name_of_another_meaning() -> None:
     for name in ("fedbabu", "fedexp", "d-admm", "gossipgrad", "swarm-sgd"):
         assert suggest_name(name, METHODS).startswith("; known: "), name
     assert suggest_name("median", ["mean", "krum"]) == "; known: krum, mean"
-    assert suggest_name("lion", SHORT_OPTIMIZERS).endswith("the nearest of its kind is 'rotational-lion'")
+    assert suggest_name("lion", SHORT_OPTIMIZERS).endswith("the closest alternative is 'rotational-lion'")
     assert suggest_name("median", METHODS) == "; did you mean 'robust' with of: dsgd and aggregation: median?"
 
 

@@ -41,15 +41,15 @@ def speedup(
     nproc: Nproc = None,
     out: Out = None,
     resume: Annotated[
-        Path | None, typer.Option("--resume", metavar="RUN", help="Go on in this folder, and repeat no finished run.")
+        Path | None, typer.Option("--resume", metavar="RUN", help="Resume in this folder, and skip finished runs.")
     ] = None,
     continue_: Annotated[
-        bool, typer.Option("--continue", help="The same, if a comparison has begun in --out.")
+        bool, typer.Option("--continue", help="Like --resume, if --out already holds a comparison.")
     ] = False,
     json: AsJson = False,
     simulated: Simulated = False,
     predict: Annotated[
-        bool, typer.Option("--predict", help="Then simulate the runs by the file's `clock:`, and compare the times.")
+        bool, typer.Option("--predict", help="Also simulate the runs with the file's `clock:`, and compare the times.")
     ] = False,
     tune: Tune = False,
     straggler: Stragglers = None,
@@ -109,7 +109,7 @@ def _check_predict(loaded: "LoadedExperiment", tune: bool) -> None:
     from decentral.experiment.prediction.comparison import check_predictable
 
     if tune:
-        raise ConfigError("--predict with --tune, which would choose the rates again; tune first, then set the rates")
+        raise ConfigError("--predict with --tune, which would choose new learning rates; tune first, then set them")
     with loaded.document.locate_errors():
         check_predictable(loaded.experiment)
 
@@ -134,7 +134,7 @@ def _predict(file: Path, loaded: "LoadedExperiment", overrides: list[str], folde
 
 def _refuse_when_simulated(options: dict[str, object]) -> None:
     if given := [option for option, value in options.items() if value is not None]:
-        raise ConfigError(f"{' '.join(given)} with --simulated, which starts no processes; leave one of them out")
+        raise ConfigError(f"{' '.join(given)} with --simulated, which starts no processes; omit one of them")
 
 
 def report_comparison(folder: Path, json: bool) -> None:

@@ -4,11 +4,11 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 PURPOSES = {
-    "First runs": "quickstart cluster_line five_families own_graph unequal_links",
+    "First runs": "two_sites quickstart cluster_line five_families own_graph unequal_links",
     "Tasks to build on": "characters gpt resnet20 quadratics streaming_images",
     "Gossip and graphs": "topologies relay hierarchical consensus_control sharpness",
     "Compression": "choco_topk compressors low_communication slow_links",
-    "Skewed data and momentum": "heterogeneity skewed_*",
+    "Non-IID data and momentum": "heterogeneity skewed_*",
     "Tokens, stragglers and failures": "srrw_tokens slow_node straggler* failures",
     "Scaling": "scaling many_nodes",
     "Experiments of papers": "paper_*",

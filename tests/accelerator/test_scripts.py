@@ -25,11 +25,8 @@ def test_the_readme_trains_with_four_ranks_and_one_gpu(
     blocks = [text for _, _, text, _ in BLOCK.findall((ROOT / "README.md").read_text())]
     (tmp_path / "train.py").write_text(next(text for text in blocks if text.startswith("# train.py")))
     output = run_job("train.py", 4, tmp_path, launcher)
-    # Only lines of ranks and accuracies, which may be interleaved; the log of `schedule: auto` has times.
-    printed = " ".join(re.findall(r"^[\d. ]+$", output, re.MULTILINE))
-    accuracies = re.findall(r"0\.\d+|1\.0", printed)
-    assert accuracies
-    assert min(map(float, accuracies)) > 0.9
+    (loss,) = re.findall(r"loss (\d\.\d{4})", output)
+    assert float(loss) < 0.01
     assert not (IS_ON_STAND_IN and read_records("context"))
 
 

@@ -51,8 +51,8 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     if "apt install" in result.out + result.complaints:
         pytest.skip("its data is not installed")
     assert (result.code, result.json["ok"]) == (0, True)
-    told = [line.partition(": nodes hold different data")[0] for line in result.complaints.splitlines()]
-    expected = ("no paper has qg-dsgdm with compression=sign", "no paper has fedbuff", "streaming steps ")
+    told = [line.partition(": the data is non-IID")[0] for line in result.complaints.splitlines()]
+    expected = ("no paper describes qg-dsgdm with compression=sign", "no paper describes fedbuff", "streaming steps ")
     told = [line for line in told if not line.removeprefix("decentral: ").startswith(expected)]
     biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more jobs"
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
@@ -60,20 +60,20 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     costs["situation_skewed_data"] = [biased.replace("async-sgd", "fedbuff")]
     costs["five_families"] = [  # on its slow lines, these two need fewer bytes than their papers send
         "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=False",
-        "decentral: no paper has qg-dsgdm with compression=bf16 and every=24, so no proof covers it",
-        "decentral: no paper has sa-srrw with compression=bf16 and every=12, so no proof covers it",
+        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=24, so no proof covers it",
+        "decentral: no paper describes sa-srrw with compression=bf16 and every=12, so no proof covers it",
     ]
     costs["cluster_line"] = [line.replace("=24", "=8").replace("=12", "=27") for line in costs["five_families"]]
     costs["own_graph"] = [
-        "decentral: the graph is the network, so tree-allreduce in 16 bits stands for the baseline ddp",
+        "decentral: the graph is the network, so tree-allreduce in 16 bits replaces the baseline ddp",
         *(line.replace("=24", "=9").replace("=12", "=9") for line in costs["five_families"]),
-        "decentral: no paper has ad-psgd with compression=bf16 and every=2, so no proof covers it",
+        "decentral: no paper describes ad-psgd with compression=bf16 and every=2, so no proof covers it",
     ]
     costs["scaling"] = costs["five_families"][:1]
     costs["paper_momentum_small"] = ["decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=True"]
     costs["resnet20"] = [
         "decentral: warning: model resnet20 has BatchNorm: its running statistics are not averaged in training, "
-        "and each node normalizes by its own samples, which harms if the nodes' data differ; prefer GroupNorm"
+        "and each node normalizes by its own samples, which hurts on non-IID data; prefer GroupNorm"
     ]
     assert told == costs.get(name, []), "it compares what that costs"
 
@@ -217,12 +217,15 @@ def test_the_baselines_of_a_file_with_survive_run_without_it(decentral: Command,
     ("overrides", "line"),
     [
         (["transport=nccl"], "this rank computes on the CPU; set device: cuda, or use auto"),
-        (["transport=nccl", "device=cuda", "algorithm=swift"], "swift is asynchronous: NCCL's links need both ends"),
+        (
+            ["transport=nccl", "device=cuda", "algorithm=swift"],
+            "swift is asynchronous: its nodes do not wait for each other, but NCCL needs both ends",
+        ),
         (
             ["transport=nccl", "device=cuda", "algorithm={name: mcgd, route: letters}", "optimizer.momentum=0"],
-            "NCCL receives only from a named one; use",
+            "NCCL receives only from a specified rank; use",
         ),
-        (["checkpoint={every_s: 1}"], "dsgd ring runs in rounds: give every"),
+        (["checkpoint={every_s: 1}"], "dsgd ring runs for a number of rounds, so set `every`"),
         (["compare=[{topology: rnig}]"], "'ring'? (`decentral speedup` only: train accepts this file)"),
         (["topology=auto", "transport.emulate=[1mbit, 2mbit]"], "transport.emulate.rates: found a list of 2"),
         (["topology=auto", "clock={rates: [1mbit, 2mbit]}"], "clock.rates: found a list of 2"),
@@ -242,7 +245,7 @@ def test_what_only_plans_needs_no_gpu(decentral: Command, small: Path, verb: str
 def test_groups_must_divide_the_nodes(decentral: Command, small: Path) -> None:
     result = decentral("check", str(small), "-s", "algorithm={name: hierarchical, group: 3}")
     assert result.code == 2
-    assert result.line.endswith("nodes: 4 do not fall into groups of 3; group must divide nodes")
+    assert result.line.endswith("nodes: 4 cannot be split into groups of 3; group must divide nodes")
     assert "algorithm.group" in result.line
 
 

@@ -32,7 +32,7 @@ def test_what_an_attempt_without_a_checkpoint_left_is_kept(tmp_path: Path) -> No
 
 def test_a_run_that_another_command_trains_is_left_alone(tmp_path: Path) -> None:
     create_run_folder(tmp_path, "run")
-    with lock_run_folder(tmp_path), pytest.raises(ConfigError, match="another command runs in"):
+    with lock_run_folder(tmp_path), pytest.raises(ConfigError, match="another command is running in"):
         clear_begun_run(tmp_path, continues=True)
     assert [path.name for path in tmp_path.iterdir()] == ["started.json"]
 
@@ -40,7 +40,7 @@ def test_a_run_that_another_command_trains_is_left_alone(tmp_path: Path) -> None
 def test_a_complete_run_without_a_checkpoint_is_not_repeated(tmp_path: Path) -> None:
     create_run_folder(tmp_path, "run")
     (tmp_path / "comparison.json").touch()
-    with pytest.raises(ConfigError, match="is complete, and has no checkpoint to go on from; give another --out"):
+    with pytest.raises(ConfigError, match="is complete, and has no checkpoint to resume from; give another --out"):
         find_begun_run(tmp_path, continues=True)
     assert find_begun_run(tmp_path, continues=False) is None
 
@@ -54,10 +54,13 @@ def test_a_job_submitted_three_times(small: Path, decentral: Command) -> None:
     verb, *options = TRAIN
     anew = decentral(verb, small.name, *options, "-s", "checkpoint.every=6")
     assert anew.code == 0, anew.err
-    assert "started again: without a checkpoint the run begins anew; run.attempt-1 has the last attempt" in anew.err
+    assert (
+        "restarted: there is no checkpoint, so the run starts from scratch; the last attempt is in run.attempt-1"
+        in anew.err
+    )
     further = decentral(verb, small.name, *options, "-s", "checkpoint.every=6", "-s", "rounds=9")
     assert further.code == 0, further.err
-    assert "started again: the run goes on from round 6" in further.err
+    assert "restarted: the run resumes from round 6" in further.err
 
 
 def test_it_needs_a_folder(small: Path, decentral: Command) -> None:
@@ -73,8 +76,8 @@ def test_ddp_which_has_no_checkpoints_begins_anew(small: Path, decentral: Comman
     verb, *options = TRAIN
     done = decentral(verb, small.name, *options, "-s", "algorithm=ddp")
     assert done.code == 0, done.err
-    assert "without a checkpoint the run begins anew; run.attempt-1 has the last attempt" in done.err
+    assert "there is no checkpoint, so the run starts from scratch; the last attempt is in run.attempt-1" in done.err
     assert (run / "comparison.json").exists()
     again = decentral(verb, small.name, *options, "-s", "algorithm=ddp")
     assert again.code == 2
-    assert "run is complete, and has no checkpoint to go on from; give another --out" in again.err
+    assert "run is complete, and has no checkpoint to resume from; give another --out" in again.err

@@ -28,7 +28,7 @@ def _mixed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "code", "words"),
     [
-        ("algorithm=dsgd", 2, "found 2 different models; dsgd needs the same at all nodes"),
+        ("algorithm=dsgd", 2, "found 2 different models; dsgd needs the same model on all nodes"),
         ("baselines=[{algorithm: ddp}]", 2, "set baselines: [{algorithm: alone}]"),
         ("nodes=5", 2, "model: found 2 models for 5 nodes"),
         ("model=[]", 2, "model: found []; required: a list, not empty"),
@@ -44,7 +44,7 @@ def _mixed(tmp_path: Path) -> None:
         ("topology.weights=uniform", 0, "uses no mixing weights"),
         ("algorithm.compression=sign", 2, "compression: unknown key"),
         ("algorithm={name: consensus-control, of: feddf, target: 1}", 2, "but feddf may have different models"),
-        ("algorithm.warmup=3", 0, "from round 7 on, and the run has 6"),
+        ("algorithm.warmup=3", 0, "from round 7 on, but the run has only 6"),
         ("diagnostics=[edges];compare=[];baselines=[]", 0, "edges cannot be measured"),
     ],
 )

@@ -43,7 +43,7 @@ def test_one_rank_that_a_scheduler_ends_takes_all_to_the_next_cut_and_they_go_on
         assert [process.returncode for process in processes] == [143] * NODES, told
     reached = CheckpointStore(run).list_rounds()[-1]
     cut = run / "checkpoints" / checkpoint_name(reached)
-    assert f"round {reached} is checkpointed: go on with `decentral train {small.name}" in told[0]
+    assert f"round {reached} is checkpointed: resume with `decentral train {small.name}" in told[0]
     assert "SIGTERM" not in told[1]
     assert 30 < reached <= max(steps(cut))
     assert mass(cut) == pytest.approx(NODES, abs=1e-9)

@@ -46,10 +46,10 @@ def test_only_a_missing_node_with_the_secret_and_the_experiment_joins(decentral:
         assert refuse(decentral, "--node", "4").startswith("--node 4: no such node; the job has nodes 0 to 3")
         assert refuse(decentral).startswith("all 4 nodes of the job have a process")
         with use_environment({SECRET_VARIABLE: "wrong"}):
-            assert "another secret than the job" in refuse(decentral)
+            assert "a different secret than the job" in refuse(decentral)
         assert job.endpoint.refusals == 1
         small.write_text(small.read_text().replace("rounds: 12", "rounds: 13"))
-        assert "reads another experiment" in refuse(decentral)
+        assert "reads a different experiment" in refuse(decentral)
 
 
 def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> None:
@@ -58,13 +58,13 @@ def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> No
     with running(small) as job:
         left_by_a_kill = file.read_text()
         job.open_ending().report_exit(0, Fate.FINISHED)
-        assert refuse(decentral).startswith("the job in run is over; ")
-    assert refuse(decentral).startswith("the job in run is over, or runs without transport.survive")
+        assert refuse(decentral).startswith("the job in run has ended; ")
+    assert refuse(decentral).startswith("the job in run has ended, or runs without transport.survive")
     file.write_text(left_by_a_kill.replace('"id": "', '"id": "earlier'))
     with use_environment({SECRET_VARIABLE: "made"}):
-        assert refuse(decentral).startswith("the job in run is over, or does not answer at 127.0.0.1:")
+        assert refuse(decentral).startswith("the job in run has ended, or does not answer at 127.0.0.1:")
     file.write_text("{")
-    assert "was not written by this program" in refuse(decentral)
+    assert "was not written by decentral" in refuse(decentral)
 
 
 def test_a_method_that_rules_it_out_is_not_joined(
@@ -72,7 +72,7 @@ def test_a_method_that_rules_it_out_is_not_joined(
 ) -> None:
     monkeypatch.setattr(DSGD, "can_rejoin", False)
     with running(small, "algorithm=dsgd"):
-        assert "nodes of dsgd cannot come back" in refuse(decentral)
+        assert "nodes of dsgd cannot rejoin" in refuse(decentral)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_a_method_that_rules_it_out_is_not_joined(
         ("{vacant: [1]}", "vacant nodes without survive"),
         ("{survive: true, vacant: [0]}", "an integer, at least 1"),
         ("{survive: true, vacant: [4]}", "required: different nodes from 1 to 3"),
-        ("{survive: true, name: nccl}", "survive over nccl, which ends with the first failure; use auto"),
+        ("{survive: true, name: nccl}", "`survive` does not support nccl, which stops at the first failure; use auto"),
     ],
 )
 def test_settings_are_refused_before_the_start(decentral: Command, small: Path, transport: str, line: str) -> None:

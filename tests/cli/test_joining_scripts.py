@@ -50,9 +50,9 @@ def test_a_newcomer_is_told_what_is_wrong(decentral: Command) -> None:
         assert "required: HOST:PORT" in refuse("supervise", "--join", "localhost", "train.py")
         assert "(unknown host)" in refuse("supervise", "--join", "a..b:29400", "train.py")
         line = refuse("supervise", "--join", str(job.address), "train.py")
-        assert line.endswith(f"runs an experiment, not a script; join it by `decentral join {job.address}`")
+        assert line.endswith(f"runs an experiment, not a script; join it with `decentral join {job.address}`")
         with use_environment({"DECENTRAL_SECRET": "other"}):
-            assert "another secret than the job" in refuse("join", str(job.address))
+            assert "a different secret than the job" in refuse("join", str(job.address))
         with use_environment({"DECENTRAL_SECRET": ""}):
             assert refuse("join", str(job.address)).startswith("found no DECENTRAL_SECRET")
         job.close()

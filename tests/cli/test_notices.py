@@ -69,5 +69,5 @@ def test_explain_says_that_it_cannot_dry_run_a_method_that_trains(decentral: Com
     options = "-s", "algorithm=tests.cli.test_notices:Clipped", "-s", "rounds=2"
     explained = decentral("explain", str(small), *options)
     assert explained.code == 2
-    assert "Clipped cannot be dry-run on tensors without numbers: " in explained.err.splitlines()[-1], explained.err
+    assert "Clipped cannot be dry-run on tensors without data: " in explained.err.splitlines()[-1], explained.err
     assert decentral("simulate", str(small), *options).code == 0

@@ -80,7 +80,7 @@ def test_runs_say_it_once_and_record_it(own, tmp_path: Path) -> None:  # type: i
     assert result.err.count("targets of") == 1
     assert "test accuracy" in result.out
     result = own("simulate", "one-hot", "--out", "one")
-    assert "decentral: this runs one method at seed 0; `decentral speedup` runs seeds 1 too\n" in result.err
+    assert "decentral: this command runs one method at seed 0; `decentral speedup` runs seeds 1 too\n" in result.err
     assert result.err.count(said) == 1
     data = loads((tmp_path / "one" / "data.json").read_text())
     assert (data["targets"], len(data["classes"])) == ("3 classes, from one-hot rows", 3)

@@ -48,7 +48,7 @@ def test_a_preempted_job_is_resumed_and_ends_as_if_it_never_was(small: Path, dec
         assert process.returncode == 143, err
         assert list_alive(nodes) == []
     (reached,) = CheckpointStore(folder / "run").list_rounds()
-    assert f"the newest checkpoint is of round {reached}: go on with `decentral train" in err
+    assert f"the newest checkpoint is from round {reached}: resume with `decentral train" in err
     settings = (small.name, "-s", "nodes=2", "-s", f"rounds={reached + 9}")
     code, _, err = finished(folder, "train", *settings, "--resume", "run")
     assert code == 0, err
@@ -80,7 +80,7 @@ def test_a_job_that_is_preempted_twice_ends_as_if_it_never_was(dropping: Path) -
             _, err = process.communicate(timeout=100)
             assert process.returncode == 143, err
             reached = CheckpointStore(run).list_rounds()[-1]
-            assert f"the newest checkpoint is of round {reached}: go on with `decentral train" in err
+            assert f"the newest checkpoint is from round {reached}: resume with `decentral train" in err
             assert err.count("SIGTERM") == 1, err
             assert "Traceback" not in err
             assert list_alive(nodes) == []
@@ -156,7 +156,7 @@ def test_a_damaged_file_ends_all_ranks_with_2(dropping: Path, decentral: Command
     with ranks(folder, 2, "train", dropping.name, *overrides, "--resume", "run") as processes:
         told = [process.communicate(timeout=100)[1] for process in processes]
         assert [process.returncode for process in processes] == [2, 2], told
-    assert all("round-00000004/node-1.safetensors: torn or changed" in text for text in told)
+    assert all("round-00000004/node-1.safetensors: truncated or changed" in text for text in told)
 
 
 DYING = """
@@ -196,9 +196,9 @@ def test_torchrun_starts_a_job_again_that_goes_on_or_begins_anew(small: Path) ->
         said[last] = done.stderr
         models.add((folder / f"run-{last}" / "models" / "node-1.safetensors").read_bytes())
     assert len(models) == 1
-    assert "started again" not in said[99]
-    assert "decentral: started again: the run goes on from round 10\n" in said[15], said[15]
-    assert "run-5.attempt-1 has the last" in said[5], said[5]
+    assert "restarted: " not in said[99]
+    assert "decentral: restarted: the run resumes from round 10\n" in said[15], said[15]
+    assert "run-5.attempt-1" in said[5].partition("the last attempt is in ")[2], said[5]
 
 
 BUSY = """
@@ -261,6 +261,6 @@ def test_two_torchruns_meet_again_whichever_rank_has_failed(rendezvous: str, doo
             host.terminate()
             host.wait()
     assert [host.returncode for host in hosts] == [0, 0], told
-    assert "started again: the run goes on from round 10" in "".join(told)
+    assert "restarted: the run resumes from round 10" in "".join(told)
     if rendezvous == "c10d":  # a meeting that fails would be hidden by the busy host's unused restart
         assert "".join(told).count("failed (exitcode:") == 1, told

@@ -111,7 +111,7 @@ REFUSED = {
     "model=private_code:normalized": "found BatchNorm2d",
     "model=private_code:branching": "torch.func cannot compute",
     "data={name: 'private_code:stream'}": "found a stream",
-    "precision=bf16": "no mixed precision",
+    "precision=bf16": "does not support mixed precision",
     "transport.survive=true": "dp-sgd needs every node",
 }
 

@@ -36,5 +36,5 @@ def test_hosts_that_stay_idle_are_told_unless_the_number_of_processes_was_given(
     monkeypatch.setitem(os.environ, "SLURM_JOB_NUM_NODES", "2")
     ((category, text),) = told(small, None)
     assert category is Notice
-    assert "Slurm's job has 2 hosts" in text
+    assert "the Slurm job has 2 hosts" in text
     assert told(small, 4) == []

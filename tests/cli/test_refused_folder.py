@@ -58,7 +58,7 @@ def test_the_folder_of_a_command_that_may_still_prepare_is_taken(
 ) -> None:
     folder = begin(tmp_path / "run")
     start = read_start(folder)
-    with lock_run_folder(folder), pytest.raises(ConfigError, match="another command runs in"):
+    with lock_run_folder(folder), pytest.raises(ConfigError, match="another command is running in"):
         create_run_folder(folder, "run")
 
     def refuse(*_: object) -> None:

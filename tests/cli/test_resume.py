@@ -72,7 +72,7 @@ def test_sigterm_ends_a_run_with_143_after_a_checkpoint_and_says_how_to_go_on(
     first = decentral("simulate", str(small), *OWN, "--out", "run", "--json")
     assert first.code == 143
     assert first.json["exit_code"] == 143
-    assert f"go on with `decentral simulate {small} -s algorithm=signaled:Signaled --resume run`" in first.err
+    assert f"resume with `decentral simulate {small} -s algorithm=signaled:Signaled --resume run`" in first.err
     assert "round 6 is checkpointed" in first.err
     assert signal.getsignal(signal.SIGTERM) is handler
     signaled("SIGTERM", 9)
@@ -120,13 +120,13 @@ def test_what_resume_refuses_in_one_line(decentral: Command, small: Path) -> Non
         assert "--from round-3 without --resume" in refused("--from", "round-3", verb=verb)
         changed = refused("--resume", "run", "-s", "optimizer.lr=0.3", verb=verb)
         assert changed.startswith("-s optimizer.lr=0.3: optimizer.lr: found 0.3; the checkpoint has 0.2")
-    assert "neither checkpointed nor resumed" in refused(*CHECKPOINTED, "-s", "algorithm=ddp", verb="train")
+    assert "cannot be checkpointed or resumed" in refused(*CHECKPOINTED, "-s", "algorithm=ddp", verb="train")
     damaged = small.parent / "run" / "checkpoints" / "round-00000012" / "node-3.json"
     damaged.write_text("{}")
     for verb in ("simulate", "train"):
         line = refused("--resume", "run", verb=verb)
-        assert "round-00000012/node-3.json: torn or changed: sha256 44136fa3" in line
-        assert "--from round-10 goes on from there" in line
+        assert "round-00000012/node-3.json: truncated or changed: sha256 44136fa3" in line
+        assert "--from round-10 resumes from it" in line
 
 
 def test_a_run_that_is_under_way_is_not_resumed_by_a_second_command(decentral: Command, small: Path) -> None:
@@ -134,7 +134,7 @@ def test_a_run_that_is_under_way_is_not_resumed_by_a_second_command(decentral: C
     with lock_run_folder(small.parent / "run"):
         second = decentral("simulate", str(small), "--resume", "run")
     assert second.code == 2
-    assert "another command runs in run" in second.line
+    assert "another command is running in run" in second.line
     assert decentral("simulate", str(small), "--resume", "run").code == 0
 
 
@@ -214,7 +214,7 @@ def test_a_graph_whose_file_has_changed_is_refused(decentral: Command, small: Pa
     graph.write_text(graph.read_text().replace("cycle", "complete"))
     changed = decentral(*run, "--resume", "run")
     assert changed.code == 2
-    assert "the graph or its weights are not those that the checkpoint was trained on" in changed.line
+    assert "the graph or its weights differ from those that the checkpoint was trained on" in changed.line
     checkpoints = CheckpointStore(small.parent / "run")
     earlier = checkpoints.read_manifest(12).model_copy(update={"graph": None})
     (checkpoints.round_folder(12) / MANIFEST_FILE).write_bytes(earlier.to_bytes())
@@ -240,20 +240,24 @@ def test_changed_code_and_another_device_are_told(decentral: Command, small: Pat
     changed = decentral(*run, "--resume", "run")
     assert changed.code == 0
     assert (
-        "decentral: changed since the checkpoint: own_net.py, own_width.py; the run goes on with the new" in changed.err
+        "decentral: changed since the checkpoint: own_net.py, own_width.py; the run continues with the new"
+        in changed.err
     )
     assert "decentral: device: auto is " in changed.err
-    assert "here, tpu in the checkpoint: the run may differ in its last bits" in changed.err
+    assert "here, tpu in the checkpoint: results may not be bitwise identical" in changed.err
 
 
 def test_what_going_on_from_a_checkpoint_undoes_is_told(decentral: Command, small: Path) -> None:
     """Later checkpoints were once removed without a word, and a run that was whole trained nothing in silence."""
     decentral("simulate", str(small), *CHECKPOINTED, "--out", "run")
     again = decentral("simulate", str(small), *CHECKPOINTED, "--resume", "run")
-    assert "decentral: all 12 rounds are trained already; to go on give more, such as -s rounds=24\n" in again.err
+    assert (
+        "decentral: all 12 rounds are already trained; to continue, set more rounds, such as -s rounds=24\n"
+        in again.err
+    )
     earlier = decentral("simulate", str(small), *CHECKPOINTED, "--resume", "run", "--from", "round-10")
-    assert "decentral: going on from round 10 removes the checkpoints of rounds 12\n" in earlier.err
-    assert "trained already" not in earlier.err
+    assert "decentral: resuming from round 10 removes the checkpoints of rounds 12\n" in earlier.err
+    assert "already trained" not in earlier.err
 
 
 def test_each_of_several_simulating_processes_says_so(

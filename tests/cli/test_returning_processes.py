@@ -32,7 +32,7 @@ def test_a_killed_rank_comes_back_while_the_others_train(jobs: Jobs) -> None:
     jobs.find(1)
     assert list_alive(others) == others
     jobs.finish(train)
-    assert jobs.log.count("and is started again") == 1
+    assert jobs.log.count("; restarting it") == 1
 
 
 @pytest.mark.long
@@ -41,10 +41,10 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     jobs.find(1)
     new = jobs.start(*DECENTRAL, "join", "run")
     assert jobs.start(*DECENTRAL, "join", "run", DECENTRAL_SECRET="another one").wait() == 2
-    jobs.wait_until(lambda: "refused a process that does not have the job's secret" in jobs.log)
+    jobs.wait_until(lambda: "rejected a process that does not have the job's secret" in jobs.log)
     jobs.find(2)
     jobs.kill(0)
-    jobs.wait_until(lambda: "`decentral join run` brings it back" in jobs.log)
+    jobs.wait_until(lambda: "it can rejoin with `decentral join run`" in jobs.log)
     back = jobs.start(*DECENTRAL, "join", "run", "--node", "0")
     jobs.find(0)
     known = len(jobs.read_evaluations())
@@ -82,7 +82,7 @@ def test_under_torchrun_one_rank_of_a_resumed_run_is_started_again(jobs: Jobs) -
     assert list_alive(others) == others
     jobs.kill(0)  # once too often
     jobs.finish(torchrun, absent=0)
-    assert jobs.log.count("and is started again") == 1
+    assert jobs.log.count("; restarting it") == 1
     assert len((jobs.run / "resumed.jsonl").read_text().splitlines()) == 1
 
 

@@ -50,7 +50,9 @@ def test_what_control_costs_is_foretold_but_for_its_further_steps_and_recorded(d
     """The model has 1210 numbers, so a step is a message of 4904 bytes to each of two neighbors."""
     asked = "algorithm={name: consensus-control, of: dsgd, target: 0.1}"
     (plan,) = decentral("explain", str(small), "-s", asked, "-s", "baselines=[]", "--json").json["methods"]
-    assert plan["control"].startswith("the bytes are the method's own and those to measure the consensus distance")
+    assert plan["control"].startswith(
+        "the bytes include the method's own traffic and the measurement of the consensus distance"
+    )
     decentral("simulate", str(small), "-s", asked, "--out", "run")
     row = loads((small.parent / "run" / "metrics.jsonl").read_text().splitlines()[-1])
     control = row["control"]

@@ -27,6 +27,6 @@ def test_nodes_drop_a_frozen_and_a_killed_neighbor_and_train_to_the_end(jobs: Jo
     (jobs.folder / "hurry").touch()
     jobs.wait_until(lambda: not jobs.list_ranks(1) and not jobs.list_ranks(2))
     assert sorted(path.stem for path in jobs.run.glob("models/*")) == ["node-1", "node-2"], jobs.log
-    reasons = {(line.split()[2], line.rpartition(": ")[2]) for line in jobs.log.splitlines() if "is left out" in line}
+    reasons = {(line.split()[2], line.rpartition(": ")[2]) for line in jobs.log.splitlines() if "was evicted" in line}
     assert reasons == {("0", "no answer"), ("3", "connection closed")}, jobs.log
     assert "Traceback" not in jobs.log

@@ -80,7 +80,7 @@ def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup
     assert [[run.seed for run in method.per_seed] for method in methods.values()] == [[3, 4], [3], [3, 4]]
     assert methods["lucky"].efficiency > methods["streaming auto"].efficiency
     assert "Only 1 of them ran for lucky." in out
-    assert "Fastest to the same loss, baselines aside: streaming auto" in out
+    assert "Fastest to the same loss, excluding baselines: streaming auto" in out
 
 
 @pytest.mark.usefixtures("blank_curves")

@@ -52,7 +52,7 @@ def test_a_member_tells_the_nodes(decentral: Command, monkeypatch: pytest.Monkey
         assert job.mesh.cards.keys() == {job.endpoint.id}  # who asks does not join
         monkeypatch.setenv("DECENTRAL_SECRET", "other")
         refused = decentral("status", str(job.address))
-        assert (refused.code, "another secret than the job" in refused.line) == (2, True)
+        assert (refused.code, "a different secret than the job" in refused.line) == (2, True)
     over = decentral("status", str(job.address))
     assert (over.code, over.line.startswith(f"found no job at {job.address} (connection refused)")) == (2, True)
 
@@ -68,7 +68,7 @@ def test_a_job_without_survive_keeps_its_status_in_its_folder(
         wait_until((tmp_path / job_status.STATUS_FILE).exists)
         assert json.loads(decentral("status", str(tmp_path), "--json").out)["nodes"][0]["step"] == 100
     over = decentral("status", str(tmp_path))
-    assert (over.code, over.line.startswith("no job trains in")) == (2, True)
+    assert (over.code, over.line.startswith("no job is running in")) == (2, True)
 
 
 @pytest.mark.long

@@ -88,7 +88,7 @@ def test_the_option_and_an_override_of_the_section_are_refused(override: str) ->
     ("section", "told"),
     [
         ("stragglers=[{node: 4, slowdown: 2}]", "found node 4; required: one of 0 to 3"),
-        ("stragglers=[{node: 1}]", "node 1 stands still for ever"),
+        ("stragglers=[{node: 1}]", "node 1 would pause forever"),
         ("stragglers=[{node: 1, cpu: 0.5, slowdown: 2}]", "found cpu and slowdown; cpu applies to the whole run"),
         ("batch_size=[16, 16, 16]", "found 3 sizes; required: one for each of 4 nodes"),
     ],

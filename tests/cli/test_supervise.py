@@ -40,11 +40,11 @@ def test_ranks_get_their_arguments_untouched_and_one_secret(decentral: Command, 
 @pytest.mark.parametrize(
     ("end", "code", "line"),
     [
-        ("exit 7", 7, "node 1 ended with exit code 7; the others were stopped"),
-        ("kill -9 $$", 4, "node 1 was ended by SIGKILL after"),
-        ("exit 137", 4, "node 1 was ended by SIGKILL after"),
-        ("kill -TERM $PPID", 143, "ended by SIGTERM"),
-        ("kill -INT $PPID", 130, "ended by SIGINT"),
+        ("exit 7", 7, "node 1 exited with code 7; the others were stopped"),
+        ("kill -9 $$", 4, "node 1 was terminated by SIGKILL after"),
+        ("exit 137", 4, "node 1 was terminated by SIGKILL after"),
+        ("kill -TERM $PPID", 143, "terminated by SIGTERM"),
+        ("kill -INT $PPID", 130, "terminated by SIGINT"),
     ],
 )
 def test_a_job_ends_with_one_line(decentral: Command, end: str, code: int, line: str) -> None:

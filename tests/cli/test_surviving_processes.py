@@ -89,8 +89,8 @@ def models(folder: Path) -> list[str]:
 def test_the_node_that_records_is_killed_and_the_others_go_on(folder: Path) -> None:
     code, out, err = finished(folder, "train", "mortal.yaml", "--nproc", "3", "--out", "run")
     assert code == 0, err
-    assert "decentral: node 0 was ended by SIGKILL after " in err
-    assert err.rstrip().endswith(" s; the others went on")
+    assert "decentral: node 0 was terminated by SIGKILL after " in err
+    assert err.rstrip().endswith(" s; the others continued")
     assert out.startswith("recorded in run")
     rows = evaluations(folder)
     assert [row["round"] for row in rows] == [0, 2, 4, 6, 8]

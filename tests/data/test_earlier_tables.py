@@ -51,7 +51,7 @@ def released(tmp_path, monkeypatch):
     return tmp_path
 
 
-@ignore(COLUMNS, TARGETS, ".*rises from each row to the next", ".* in the checkpoint. the run may differ")
+@ignore(COLUMNS, TARGETS, ".*rises from each row to the next", ".* in the checkpoint. results may not be")
 def test_row_numbers_stay_an_input_however_often_a_run_is_resumed(released):
     before, loaded = api.RunResult("run").encoding, api.load("numbered.yaml")
     for rounds in (40, 42):

@@ -145,7 +145,7 @@ def test_samples_that_cannot_be_shifted_are_refused(section, shape, dtype, messa
         ({"shift": {"name": "affine", "test": True}}, "shift: shifts nothing; required: at least one of scale, offset"),
         (
             {"shift": {"name": "affine", "scale": 1}, "data": "quadratics", "model": "linear"},
-            "shift: quadratics differ between nodes by zeta2, about a known optimum; remove shift",
+            "shift: quadratics differ between nodes by zeta2, around a known optimum; remove shift",
         ),
         ({"shift": {"name": "images", "rotation": 270}}, "shift.rotation: found 270; required: .*at most 180"),
     ],

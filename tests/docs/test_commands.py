@@ -14,7 +14,7 @@ from tests.docs.shell import BLOCK, copy_checkout, type_commands
 
 # Commands that install, need root or a cluster, or have a placeholder for the reader's own hosts and folders.
 ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|RUN\b).*\n", re.MULTILINE)
-ALARM = re.compile(r"nothing like it|node \d+ (differs|is refused):")
+ALARM = re.compile(r"nothing like it|node \d+ (differs|was rejected):")
 """Of a spike, or a changed script, which no page has."""
 SHORTER: dict[str, dict[str, str]] = {
     "README.md": {"speedup own_graph": "speedup own_graph -s 'seeds=[0]' -s tune.trials=2"},
@@ -24,6 +24,7 @@ SHORTER: dict[str, dict[str, str]] = {
     "docs/guides/checkpoints.md": {"rounds: 400": "rounds: 100", "rounds=500": "rounds=120"},
     "docs/guides/clusters.md": {"rounds: 100": "rounds: 20"},
     "docs/guides/comparing.md": {
+        "speedup quickstart\n": "speedup quickstart -s 'seeds=[0]' -s rounds=20\n",
         "rounds: 100}'": "rounds: 10}' -s rounds=20 -s 'seeds=[0, 1]'",
         "train quickstart": "train quickstart -s rounds=20",
     },
@@ -49,6 +50,14 @@ def read_with_shorter_runs(page: Path) -> str:
     return text
 
 
+def replace_lines(program: str, diff: str) -> str:
+    """Apply a diff in which each removed line is followed by its replacement."""
+    for old, new in re.findall(r"^-(.*)\n\+(.*)$", diff, re.MULTILINE):
+        assert program.count(old) == 1, old
+        program = program.replace(old, new)
+    return program
+
+
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(3600)
@@ -58,7 +67,8 @@ def test_every_command_succeeds(page: Path, tmp_path: Path) -> None:
     copy_checkout(tmp_path)
     for note, language, text, output in BLOCK.findall(read_with_shorter_runs(page)):
         if named := re.match(r"# ([\w-]+\.\w+)$", text, re.MULTILINE):
-            (tmp_path / named[1]).write_text(text)
+            file = tmp_path / named[1]
+            file.write_text(replace_lines(file.read_text(), text) if language == "diff" else text)
         elif language == "sh" and not note.startswith("not tested"):
             done = type_commands(ELSEWHERE.sub("", text), tmp_path)
             assert done.returncode == int(note.removeprefix("exit code ") or 0), f"{text}\n{done.stdout[-3000:]}"

@@ -14,12 +14,12 @@ import torch
 from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
-from decentral.errors import Notice
 from docs.generators import api_page, reference
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks
 from tests.support.combinations import for_each
 
 every_page = for_each(page=PAGES)
+PRIVATE_WORDS = r"\b(?:free-running|rivals?|teaches|share of steps|comes? back|goes on|skewed data|main memory)\b"
 
 
 @cache
@@ -92,15 +92,23 @@ def test_files_that_decentral_new_writes_are_shown_as_they_are() -> None:
         assert (ROOT / "launch" / "examples" / name).read_text() in shown
 
 
-def test_the_loop_of_the_readme_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_loop_of_the_readme_runs(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     (program,) = (text for text in blocks(ROOT / "README.md", "python") if "decentral.wrap" in text)
     (tmp_path / "train.py").write_text(program)
+    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
-    with pytest.warns(Notice, match="below an outer momentum"):
-        runpy.run_path(str(tmp_path / "train.py"), run_name="__main__")
-    rank, accuracy = capsys.readouterr().out.split()
-    assert rank == "0"
-    assert float(accuracy) > 0.9
+    runpy.run_path("train.py", run_name="__main__")
+    assert float(capsys.readouterr().out.removeprefix("loss ")) < 0.01
+    assert torch.load("model.pt")["weight"][0, 0] > 0.99
+
+
+@every_page
+def test_pages_use_the_terms_of_the_glossary(page: Path) -> None:
+    """The generated pages have the help of all commands and the public docstrings."""
+    prose = re.sub(r"`[^`]*`|\]\([^)]*\)", "", page.read_text().replace("```", "`"))
+    assert re.findall(PRIVATE_WORDS, " ".join(prose.split()), re.IGNORECASE) == []
 
 
 def list_results(cell: Any) -> list[list[str]]:

@@ -13,7 +13,9 @@ def ignore(*beginnings: str) -> pytest.MarkDecorator:
 ALL_SAMPLES = "batch_size does not affect the result of"
 BATCH_NORM = r"model \S+ has BatchNorm"
 BIASED = ".*the model will be biased toward the data of fast nodes"
-COLUMNS = r"\S+ .*(rows for training|the targets,|standardized|categories, an input for each|taken for pixels|not used)"
+COLUMNS = (
+    r"\S+ .*(rows for training|the targets,|standardized|categories, an input for each|treated as pixels|not used)"
+)
 LACKING_CLASS = r"\S+ node \d+ has no row of class"
 LAST_STEPS = r"the local steps of the last \d+ of \d+ rounds do not reach the server"
 LATE_SCHEDULE = "the learning-rate schedule has .*in rounds, but the run"

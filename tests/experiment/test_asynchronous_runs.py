@@ -246,7 +246,7 @@ def test_what_foretold_bytes_are_of_is_said(tmp_path: Path) -> None:
         return (run.algorithm and run.algorithm.describe_traffic(run.nodes)) or "nothing"
 
     assert told(algorithm="dsgd", duration_s=None, evaluate_every_s=None) == "nothing"
-    assert told().startswith("the bytes are those of one step of a node")
+    assert told().startswith("the bytes are per node and step")
     assert "a reply to each received request" in told(algorithm="ad-psgd")
     assert "the eigenvalues above do not apply" in told(algorithm={"name": "swift", "weights": "ccs"})
     assert "one step for every 3 gradients" in told(algorithm="async-sgd", topology="star", partition="iid")

@@ -101,12 +101,12 @@ def test_where_nodes_hold_different_data_what_favors_fast_ones_is_warned_of(tmp_
     warned = {
         "async-sgd": ({}, "async-sgd with assign: ready, by which fast nodes get more jobs"),
         "async-sgd rule": ({"assign": "random", "rule": "koloskova"}, "async-sgd with rule: koloskova"),
-        "ringmaster": ({"drop_after": 4}, "ringmaster with drop_after: 4, by which late gradients are dropped"),
+        "ringmaster": ({"drop_after": 4}, "ringmaster with drop_after: 4, by which stale gradients are dropped"),
         "fedfix": ({"every_s": 1.0, "weights": "identical"}, "fedfix with weights: identical"),
     }
     for which, (options, told) in warned.items():
         asked = {"algorithm": {"name": which.split()[0], **options}}
-        with pytest.warns(UserWarning, match=rf"{told}: nodes hold different data \(dirichlet\)"):
+        with pytest.warns(UserWarning, match=rf"{told}: the data is non-IID \(dirichlet\)"):
             prepared(tmp_path, DIGITS, HUB, skewed, asked)
         prepared(tmp_path, DIGITS, HUB, asked)
     prepared(tmp_path, DIGITS, HUB, skewed, {"algorithm": {"name": "async-sgd", "assign": "shuffled"}})

@@ -156,8 +156,8 @@ def test_a_wrapped_loop_is_the_simulator_and_takes_no_attack(algorithm: dict[str
         ({"attack": "alie"}, {}, "nodes"),
         *(({"attack": {**NOISE, "nodes": nodes}}, {}, "from 0 to 3") for nodes in ([4], [1, 1], [0, 1, 2, 3])),
         ({"attack": FLIP}, {"data": "quadratics", "model": "linear", "partition": None}, "without classes"),
-        ({"attack": NOISE}, {"diagnostics": ["edges"]}, "leave edges out"),
-        ({}, {"transport": {"survive": True}}, "leave survive out"),
+        ({"attack": NOISE}, {"diagnostics": ["edges"]}, "omit edges"),
+        ({}, {"transport": {"survive": True}}, "remove `survive`"),
     ]
 )
 def test_what_does_not_go_together_is_refused(case: tuple[dict[str, Any], dict[str, Any], str]) -> None:

@@ -143,7 +143,9 @@ def compute_held_out_loss(folder: object, name: str) -> float:
 def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
     """Assert that the model in a folder learns; return its held-out loss at first, after 8 steps, and after 8 more."""
     losses, is_own = [compute_held_out_loss(model, model)], "guide" in loop
-    guide = next(text for text in blocks(ROOT / "docs" / "guides" / "clusters.md", "python") if "# large.py" in text)
+    guide = next(
+        text for text in blocks(ROOT / "docs" / "guides" / "fault-tolerance.md", "python") if "# large.py" in text
+    )
     guide = guide.replace("    optimizer.step()\n", '    optimizer.step()\n    print(f"took step {step}")\n')
     hosts.write("large.py", guide if is_own else TRAINER)
     for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):

@@ -106,7 +106,7 @@ def test_a_job_resumes_to_the_same_bits_on_hosts_in_another_order(
         (get_run(hosts, host) / "checkpoints" / "round-00000040" / "manifest.json").unlink()
     commands = hosts.start_ranks([*TRAIN, *settings, "--out", "run", "--continue"], order=(2, 0, 1))
     finish(commands)
-    assert "the run goes on from round 40" in commands[0].output
+    assert "the run resumes from round 40" in commands[0].output
     assert_whole(hosts, range(3), range(0, 61, 20), decentral)
     assert decentral("simulate", str(hosts.get_disk(0) / "e.yaml"), "--out", str(tmp_path / "whole")).code == 0
     for node, host in enumerate((2, 0, 1)):
@@ -152,7 +152,7 @@ def test_the_others_have_the_whole_record_if_rank_0_is_killed(
     assert_whole(hosts, whole, range(0, 151, 50), decentral)
     assert {list_checkpoints(hosts, host)[-1] for host in whole} == {150}
     if not restarts:
-        line = r"this record is partial: its evaluations end with round \d+; a node on host[12] has trained to the end"
+        line = r"this record is partial: its evaluations end with round \d+; a node on host[12] finished training"
         commands[0].wait_for(line)
         assert "recorded in" not in commands[0].output
         (method,) = json.loads((get_run(hosts, 0) / "comparison.json").read_text())["methods"]

@@ -70,7 +70,7 @@ def test_a_job_in_a_lab_ends_with_the_same_exit_codes(tmp_path: Path, how: str, 
     assert process.returncode == code, err
     assert json.loads(out)["exit_code"] == code
     assert "Traceback" not in err
-    assert how == "interrupt" or "node 1 was ended by SIGKILL" in err
+    assert how == "interrupt" or "node 1 was terminated by SIGKILL" in err
     assert list_alive(ranks) == []
 
 

@@ -15,7 +15,7 @@ import decentral
 from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.sweep.cells import list_cells
 
-pytestmark = pytest.mark.filterwarnings("error::decentral.errors.Notice", "ignore:this runs one method")
+pytestmark = pytest.mark.filterwarnings("error::decentral.errors.Notice", "ignore:this command runs one method")
 METHODS = {
     "all-reduce": {"algorithm": "allreduce"},
     "RelaySum, tree": {"algorithm": {"name": "relay-sgd", "form": "start"}, "topology": "binary_tree"},

@@ -82,5 +82,5 @@ def test_the_state_is_counted_in_models() -> None:
 
 def test_a_large_history_is_warned_of(tmp_path: Path) -> None:
     place = Place(tmp_path, optimizer={"name": "m-fac", "lr": 0.001}, model={"name": "mlp", "hidden": [10000]})
-    with pytest.warns(UserWarning, match=r"M-FAC takes 1\.54 GB at each node and 4\.61 GB in all"):
+    with pytest.warns(UserWarning, match=r"M-FAC takes 1\.54 GB per node and 4\.61 GB in total"):
         prepare_main_method(place.experiment())

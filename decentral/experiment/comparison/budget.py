@@ -22,11 +22,12 @@ from decentral.experiment.training.loop import TrainingSchedule
 EVALUATIONS = 20
 """Number of evaluations within the budget, unless the experiment has `evaluate_every_s`."""
 FIRST_ROUNDS = 3
-"""Rounds that the first pilot run measures, before rounding up to whole periods."""
+"""Rounds that the first pilot run measures, before rounding up to whole periods, if it has no warm-up."""
 ROUNDS_AFTER_WARMUP = 24
 """Least rounds that a pilot run measures after a method's own warm-up; most short periods divide this number."""
-PILOT_SHARE = 0.25
-"""Approximate share of the budget that the longest pilot run lasts."""
+PILOT_S = 1.0
+"""Approximate length of the longest pilot run, if that is within `PILOT_FRACTIONS` of the budget."""
+PILOT_FRACTIONS = (0.05, 0.25)
 
 
 @dataclass
@@ -74,7 +75,9 @@ class Budget:
         warmup = prepared.algorithm.warmup_rounds if prepared.algorithm else 0
         if 0 < warmup < max_rounds:
             return self._count_rounds_with_warmup(prepared, budget_s, warmup)
-        period = int(getattr(prepared.method.stepping_algorithm, "every", None) or 1)
+        # A token makes its `every` steps within one round.
+        every = None if prepared.algorithm.passes_tokens else getattr(prepared.method.stepping_algorithm, "every", None)
+        period = int(every or 1)
         # A pilot that ends before the first message measures a step alone. If the period is too short for such a
         # pilot and its warm-up, `step_s` is 0 for now, and all rounds will count as equally long.
         step_s = self._time_round(prepared, min((period - 1) // 2, FIRST_ROUNDS)) if period > 2 else 0.0
@@ -83,9 +86,10 @@ class Budget:
             if local_rounds <= period:
                 return max(local_rounds, 1)
         # Pilots of whole periods measure the mean round, including its share of the messages.
-        short_pilot = period * ceil(FIRST_ROUNDS / period)
+        # One period may take seconds on a slow network. Short ones are measured again by a longer pilot.
+        short_pilot = period * ceil(FIRST_ROUNDS / period) if self.is_steady else period
         round_s = self._time_round(prepared, short_pilot)
-        affordable_rounds = min(PILOT_SHARE * budget_s / round_s, max_rounds)
+        affordable_rounds = min(_choose_pilot_s(budget_s) / round_s, max_rounds)
         long_pilot = int(affordable_rounds / 2) // period * period  # the other half is the warm-up
         if long_pilot > short_pilot and not self.is_steady:
             round_s = self._time_round(prepared, long_pilot)
@@ -101,7 +105,7 @@ class Budget:
     def _count_rounds_with_warmup(self, prepared: PreparedRun, budget_s: float, warmup: int) -> int:
         """Do as `_count_rounds` for a method whose first `warmup` rounds take another time than the later ones."""
         max_rounds = prepared.experiment.rounds
-        affordable_rounds = int(PILOT_SHARE * budget_s / self._time_round(prepared, FIRST_ROUNDS))
+        affordable_rounds = int(_choose_pilot_s(budget_s) / self._time_round(prepared, FIRST_ROUNDS))
         later_rounds = min(max(ROUNDS_AFTER_WARMUP, affordable_rounds), max_rounds - warmup)
         seconds = self._run_pilot(prepared, TrainingSchedule(warmup + later_rounds, warmup))
         if len(seconds) < 3:  # it has diverged
@@ -126,13 +130,21 @@ class Budget:
         # The learning rate is tiny, so that the rate under test cannot make the pilot diverge.
         optimizer_factory = replace(prepared.optimizer_factory, lr_factor=lambda _: 1e-6)
         pilot = replace(prepared.with_optimizer(optimizer_factory), training_schedule=schedule)
+        # Without a budget and a target, a run does not time a final average.
+        experiment = pilot.experiment.model_copy(update={"budget_s": None, "target": None})
         with suppress(DivergedError):
-            self.run(replace(pilot, diagnostics=frozenset()), rows.append)
+            self.run(replace(pilot, experiment=experiment, diagnostics=frozenset()), rows.append)
         self._pilots += 1
         seconds: list[float] = json.loads(
             self.broadcast(f"budget/{self._pilots}", json.dumps([row.seconds for row in rows]))
         )
         return seconds
+
+
+def _choose_pilot_s(budget_s: float) -> float:
+    """Return how long the longest pilot run may last: long enough to average out noise, but short beside the budget."""
+    least, most = PILOT_FRACTIONS
+    return min(max(PILOT_S, least * budget_s), most * budget_s)
 
 
 def _end_by_clock(prepared: PreparedRun, budget_s: float) -> PreparedRun:

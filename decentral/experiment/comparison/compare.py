@@ -224,7 +224,7 @@ def _compare_methods(
         metrics = MetricsWriter(recording.folder / name)
         result, diverged = run_and_record(recording, name, fitted, runner, metrics)
         if fitted.survives and diverged is None and not fitted.reaches_end(metrics.evaluations):
-            return fitted.summarize(name, metrics.evaluations, f"{PARTIAL}: the others have ended without node 0")
+            return fitted.summarize(name, metrics.evaluations, f"{PARTIAL}: the other nodes finished without node 0")
         return result
 
     for seed_index, seed in enumerate(experiment.seeds):
@@ -337,6 +337,7 @@ def write_comparison(
             pairs=network.pairs.get(method_run.label),
             nodes=method_run.method.nodes,
             recipe=read_recipe(method_run),
+            notes=method_run.plan.notes,
             consensus_step=method_run.consensus_step,
             tuning=tunings.get(method_run.label),
             steps_per_round=method_run.steps_per_round,

@@ -63,6 +63,7 @@ def _build_limit_experiment(experiment: Experiment, compared: Comparison) -> Exp
         "participation": None,
         "stragglers": [],
         "transport": Transport(),
+        "vectorize": experiment.vectorize is not False,
         "algorithm": method_section("allreduce")(name="allreduce"),
         "topology": Topology(name="complete"),
         "tune": experiment.tune.model_copy(update={"only": {}}) if experiment.tune else None,

@@ -109,7 +109,8 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     nodes = experiment.nodes
     device = resolve_own_device(experiment.device)
     check_transport_device(experiment.transport, device)
-    read_emulated_links(experiment.transport, nodes, experiment.folder, device, one_machine=lab is None)
+    with warnings.catch_warnings(action="ignore"):
+        read_emulated_links(experiment.transport, nodes, experiment.folder, device, one_machine=lab is None)
     check_tls()
     if lab is not None:
         if experiment.transport.survive:

@@ -1,16 +1,21 @@
 """The command `decentral speedup`: compare all methods of an experiment at every seed, on real processes."""
 
+import warnings
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
+from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.errors import MethodNotice
 from decentral.experiment.comparison.compare import compare_on_ranks
-from decentral.experiment.comparison.limit import LIMIT_NAME, add_limit
-from decentral.experiment.comparison.tuning import check_tuning
+from decentral.experiment.comparison.limit import add_limit
+from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
+from decentral.experiment.report.budget_progress import show_budget_progress
 from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.setup.graph_baselines import choose_baselines
 from decentral.experiment.setup.unused_settings import warn_unused_settings
@@ -45,7 +50,9 @@ def measure_speedup(
         DecentralError: bad input, or a run failed; a JobFailedError if it failed in another process.
     """
     loaded = load_experiment(file, overrides)
-    with loaded.document.locate_errors():
+    with loaded.document.locate_errors(), warnings.catch_warnings():
+        if detect_launcher() is None:  # the first rank repeats them
+            warnings.simplefilter("ignore")
         experiment = choose_baselines(loaded.experiment, simulated=False)
     loaded = replace(loaded, experiment=experiment)
     if not ranks.is_launched_by_decentral():
@@ -59,17 +66,29 @@ def measure_speedup(
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:
-        all_runs = sum(method.count_seeds(experiment.seeds) for method in resolve_methods(experiment))
-        runs = all_runs if experiment.budget_s and not tune else 0
-        with show_progress(experiment.rounds, world.speaks_for_job, runs) as progress, omit_repeats("schedule"):
+        with _show_comparison_progress(experiment, world, tune) as progress, omit_repeats("schedule"):
             log = ranks.choose_log_callback(world)
-            compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
+            with _leave_notes_to_report():
+                compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
 
     folder = ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab, continues=continues)
     if folder is not None and experiment.limit:
-        with show_activity(f"simulating {LIMIT_NAME}"), configure_torch(experiment), loaded.document.locate_errors():
+        with show_activity("simulating ideal all-reduce"), configure_torch(experiment), loaded.document.locate_errors():
             add_limit(experiment, folder, lambda *_: None, tune)
     return folder
+
+
+def _show_comparison_progress(experiment: Experiment, world: World, tune: bool) -> AbstractContextManager[Progress]:
+    """Show one bar for the whole comparison if its length is known, and otherwise the progress of each run."""
+    if experiment.budget_s is None or tune or not world.speaks_for_job:
+        return show_progress(experiment.rounds, world.speaks_for_job)
+    runs = sum(method.count_seeds(experiment.seeds) for method in resolve_methods(experiment))
+    return show_budget_progress(runs, experiment.budget_s)
+
+
+def _leave_notes_to_report() -> AbstractContextManager[None]:
+    """Print no notes on the methods within the context. There are some for each method, and the report lists them."""
+    return warnings.catch_warnings(action="ignore", category=MethodNotice)
 
 
 def simulate_speedup(
@@ -79,5 +98,5 @@ def simulate_speedup(
     loaded = load_experiment(file, overrides)
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
-    with show_progress(loaded.experiment.rounds) as progress:
+    with show_progress(loaded.experiment.rounds) as progress, _leave_notes_to_report():
         return compare_experiment(loaded, out, command, progress, tune, continues)

@@ -119,9 +119,13 @@ _MOST_IMPORTANT = (
 )
 
 
+_CLOSE_SPEEDS = 1.15
+"""Nodes that share cores differ in speed by up to this factor, which says nothing about a method."""
+
+
 def format_throughput_range(method: MethodResult) -> str:
-    """Format the steps per second of the slowest and the fastest node, `0.50 – 4.97`; empty if they are equal."""
-    if method.pace is None or method.pace.slowest == method.pace.fastest:
+    """Format the steps per second of the slowest and the fastest node, `0.50 – 4.97`; empty if they are close."""
+    if method.pace is None or method.pace.fastest <= _CLOSE_SPEEDS * method.pace.slowest:
         return ""
     return format_ends(in_rate, [method.pace.slowest, method.pace.fastest])
 

@@ -31,7 +31,7 @@ from decentral.experiment.results.method_result import MethodResult, Speedup
 _FURTHER_RESULTS = {
     "final_sharpness": (min, "{name} ends in the flattest minimum, of sharpness {value}."),
     "steps_per_second": (max, "{name} takes the most steps per second: {value}."),
-    "bytes_per_node": (min, "{name} sends least, {value} a node, and ends at {score}."),
+    "bytes_per_node": (min, "{name} sends the least, {value} per node, and ends at {score}."),
 }
 """What else an experiment without a target may be about, in this order: how the best value is found, and a sentence."""
 _NOTABLE_FACTOR = 2
@@ -50,7 +50,7 @@ def build_verdict(comparison: Comparison) -> Verdict:
     decentralized = [method for method in decentralized if len(method.per_seed) == most_seeds]
     if any(method.rounds_to_target == 0 for method in comparison.methods):
         sentence = f"The model meets {describe_target(comparison)} before any training."
-        return Verdict([sentence, "Compare the methods by a harder one."], names=names)
+        return Verdict([sentence, "Set a harder target."], names=names)
     rivals = list_rivals(comparison)
     best = decentralized[0] if decentralized else None
     if best and best.speedup and best.has_arrived:
@@ -94,10 +94,11 @@ def _compare_times(method: MethodResult, over_best: Speedup, comparison: Compari
         if speedup.median is None:
             return f"It beats {name}, which {_describe_miss(baselines[speedup.over])}."
         if has_hardly_begun(baselines[speedup.over], comparison):
-            return f"It {'is ahead of' if speedup.median > 1 else 'is behind'} {name}, which has hardly begun to learn."
+            place = "ahead of" if speedup.median > 1 else "behind"
+            return f"It is {place} {name}, which has barely started to learn."
         return f"It {describe_outcome(speedup, name)}."
 
-    opening = f"Fastest to {describe_goal(comparison)}, baselines aside: {format_name(method.name)}."
+    opening = f"Fastest to {describe_goal(comparison)}, excluding baselines: {format_name(method.name)}."
     best = describe(over_best, "the best baseline, ")
     if method.over_ddp is None:
         return [opening, best]

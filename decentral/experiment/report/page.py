@@ -77,6 +77,7 @@ def write_report(folder: Path) -> Path:
         columns=select_columns(comparison),
         rows=list(zip(tables.build_rows(comparison), series, strict=True)),
         caption=tables.build_full_caption(comparison),
+        notes=[(format_name(method.name), note) for method in tables.sort_methods(comparison) for note in method.notes],
         sites=build_site_table(comparison),
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),

@@ -22,7 +22,7 @@ LINE_EVERY_S = 10.0
 def format_evaluation(evaluation: "Evaluation") -> str:
     """Format an evaluation as one line."""
     worst = f" (worst node {min(evaluation.accuracies):.4f})" if evaluation.accuracies else ""
-    scores = f"{_format_score(evaluation)}{worst}{_format_metric(evaluation)}"
+    scores = f"{format_score(evaluation)}{worst}{_format_metric(evaluation)}"
     if sizes := [size for size in evaluation.batch_sizes or () if size is not None]:
         scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
     if evaluation.moved_units is not None:
@@ -34,14 +34,14 @@ def format_evaluation(evaluation: "Evaluation") -> str:
     return f"round {evaluation.round}  loss {_format_number(evaluation.loss)}  {scores}  {evaluation.seconds:.1f} s"
 
 
-def _format_score(evaluation: "Evaluation") -> str:
+def format_score(evaluation: "Evaluation") -> str:
     if evaluation.accuracy is None:
         return f"test loss {_format_number(evaluation.test_loss)}"
     return f"accuracy {evaluation.accuracy:.4f}"
 
 
 def _format_metric(evaluation: "Evaluation") -> str:
-    """Format the user's own score, unless there is none or `_format_score` already shows the same number."""
+    """Format the user's own score, unless there is none or `format_score` already shows the same number."""
     is_loss = evaluation.metric == evaluation.test_loss  # a metric that equals the test loss is shown by that name
     if evaluation.node_metric is None or (is_loss and evaluation.accuracy is None):
         return ""
@@ -64,14 +64,12 @@ class RunProgress:
         bars: the bars to draw; None to print lines.
         total: number of rounds of each run.
         shows_rounds: False in a process that shows evaluations only, because another process shows the rounds.
-        runs: if not 0, the number of runs; a single bar then counts those that have begun, in place of a bar for each.
     """
 
-    def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True, runs: int = 0) -> None:
+    def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True) -> None:
         self._bars = bars
         self._total = total
         self._shows_rounds = shows_rounds
-        self._runs = runs
         self._tasks: dict[str, Any] = {}
         self._shown_s = -inf  # the time of `monotonic` at which the last interval began
         self._run = ""  # name of the run of the latest call
@@ -105,28 +103,23 @@ class RunProgress:
         return bool(line)
 
     def _draw(self, bars: "Progress", name: str, at: "Evaluation | int") -> None:
-        if self._runs:
-            task = self._tasks.setdefault(name, bars.task_ids[0])
-            bars.update(task, description=name, completed=len(self._tasks), refresh=True)
-            return
         if name not in self._tasks:
             self._tasks[name] = bars.add_task(name, total=self._total, state="")
         if isinstance(at, int):
             bars.update(self._tasks[name], completed=at)
         else:
-            state = f"{_format_score(at)}{_format_metric(at)}  {at.seconds:.1f} s"
+            state = f"{format_score(at)}{_format_metric(at)}  {at.seconds:.1f} s"
             bars.update(self._tasks[name], completed=at.round, state=state)
         bars.refresh()
 
 
 @contextmanager
-def show_progress(total: int, shown: bool = True, runs: int = 0) -> Iterator[RunProgress]:
+def show_progress(total: int, shown: bool = True) -> Iterator[RunProgress]:
     """Yield a callback that shows the progress of runs on stderr.
 
     Args:
         total: number of rounds of each run.
         shown: False to print evaluations only, with neither rounds nor bars.
-        runs: if not 0, a single bar counts this many runs.
     """
     if not shown or not sys.stderr.isatty():
         progress = RunProgress(None, total, shows_rounds=shown)
@@ -145,9 +138,7 @@ def show_progress(total: int, shown: bool = True, runs: int = 0) -> Iterator[Run
     )
     # Redrawn between rounds only: a redrawing thread would take time from the training that is being measured.
     with Progress(*columns, console=Console(stderr=True), auto_refresh=False) as bars:
-        if runs:
-            bars.add_task("starting", total=runs, state="runs")
-        yield RunProgress(bars, total, runs=runs)
+        yield RunProgress(bars, total)
 
 
 @contextmanager

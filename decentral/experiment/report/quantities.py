@@ -103,11 +103,16 @@ def to_printable(text: str) -> str:
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
 
 
-_SHORT_FORMS = {r"\bawc\b": "overlapped", r"\bcta\b": "mixing first", r"\btau=(\d+)": r"every \1 rounds"}
+_DISPLAYED_FORMS = {
+    r"\bawc\b": "overlapped",
+    r"\bcta\b": "mixing first",
+    r"\btau=(\d+)": r"every \1 rounds",
+    r"^all-reduce, free network$": "ideal all-reduce",
+}
 
 
 def format_name(name: str) -> str:
     """Return a method's name for display, with abbreviations such as `awc` spelled out; stored names keep them."""
-    for pattern, words in _SHORT_FORMS.items():
+    for pattern, words in _DISPLAYED_FORMS.items():
         name = re.sub(pattern, words, name)
     return to_printable(name)

@@ -143,8 +143,8 @@ def build_plain_rows(comparison: Comparison) -> list[dict[str, str | float | Non
 
 
 def describe_judged_model(comparison: Comparison) -> str:
-    """Return the words for the model that must reach the target: the merged model, or every node's own."""
-    return "the merged model" if comparison.target_model == "merged" else "every node's own model"
+    """Return the words for the model that must reach the target: the averaged model, or every node's own."""
+    return "the averaged model" if comparison.target_model == "merged" else "every node's own model"
 
 
 def build_caption(comparison: Comparison) -> str:
@@ -152,8 +152,8 @@ def build_caption(comparison: Comparison) -> str:
     kind = "repetition" if comparison.script else "seed"
     runs = max(len(method.per_seed) for method in comparison.methods) if comparison.script else len(comparison.seeds)
     if runs == 1:
-        return f"One {kind}: no spread can be given."
-    caption = f"Cells have the median of {runs} {kind}s, and under it their range."
+        return f"One {kind}, so there are no confidence intervals."
+    caption = f"Cells show the median of {runs} {kind}s, with their range below."
     counts = sorted({len(method.per_seed) for method in comparison.methods} - {runs})
     if counts and not comparison.script:
         fewer = [format_name(method.name) for method in sort_methods(comparison) if len(method.per_seed) < runs]
@@ -161,32 +161,41 @@ def build_caption(comparison: Comparison) -> str:
     return caption
 
 
-def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> list[str]:
-    """Return the caption's notes on the target, on the `columns` (by default all), and on privacy."""
+def build_notes(comparison: Comparison) -> list[str]:
+    """Return the notes that a reader of the table needs to avoid a wrong conclusion; the terminal shows them too."""
     if comparison.script:
         return [describe_script_runs(comparison.nodes, comparison.script)]
     notes = []
-    every = min(comparison.evaluate_every or 1, comparison.rounds)
-    if comparison.target is not None and every != 1:
-        notes.append(
-            f"Models are evaluated every {every:,} rounds: a target may have been reached up to {every - 1:,} earlier."
-        )
     if comparison.target is not None and comparison.target_model is not None:
-        notes.append(f"The target counts as reached once {describe_judged_model(comparison)} has it.")
-    notes += [column.note for column in columns or select_columns(comparison) if column.note]
+        notes.append(f"A run reaches the target when {describe_judged_model(comparison)} does.")
     notes += describe_early_rivals(comparison)
-    is_merge_timed = comparison.limit is not None if comparison.target is None else comparison.target_model == "merged"
-    if is_merge_timed and comparison.clock != "none":
-        notes.append("Times include the averaging of all models at the end, if a method needs it.")
     if separate := [format_name(method.name) for method in comparison.methods if not method.has_averaged_model]:
         which = "" if len(separate) == len(comparison.methods) else f" with {', '.join(separate)}"
-        notes.append(f"There is no averaged model{which}: its scores are replaced by the means of the nodes' own.")
+        notes.append(f"There is no averaged model{which}: the table shows the mean of the nodes' scores instead.")
     return notes + describe_statements({method.name: method.privacy for method in comparison.methods})
+
+
+def build_explanations(comparison: Comparison) -> list[str]:
+    """Return the sentences on how the table's columns were measured, which only the report shows."""
+    if comparison.script:
+        return []
+    sentences = [column.note for column in select_columns(comparison) if column.note]
+    every = min(comparison.evaluate_every or 1, comparison.rounds)
+    if comparison.target is not None and every != 1:
+        sentences.append(
+            f"Models are evaluated every {every:,} rounds, so a target may have been reached up to {every - 1:,} "
+            "rounds earlier."
+        )
+    is_merge_timed = comparison.limit is not None if comparison.target is None else comparison.target_model == "merged"
+    if is_merge_timed and comparison.clock != "none":
+        sentences.append("Times include the final average, if a method needs one.")
+    return sentences
 
 
 def build_full_caption(comparison: Comparison) -> str:
     """Return the caption with all of its notes, as one paragraph."""
-    return " ".join([build_caption(comparison), *build_notes(comparison), *describe_transports(comparison)])
+    notes = [*build_notes(comparison), *build_explanations(comparison), *describe_transports(comparison)]
+    return " ".join([build_caption(comparison), *notes])
 
 
 def _build_row(method: MethodResult, columns: list[Column], bests: list[MethodResult | None]) -> Row:

@@ -7,7 +7,7 @@ from rich.text import Text
 
 from decentral.experiment.report.columns import Column, select_columns, sort_by_importance
 from decentral.experiment.report.console import TerminalTable, fits_table
-from decentral.experiment.report.grids import DASHES, Grid, build_grids
+from decentral.experiment.report.grids import Grid, build_grids
 from decentral.experiment.report.joint_report import JointReport
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.network_texts import list_network_lines
@@ -17,7 +17,7 @@ from decentral.experiment.report.saturation import build_saturation_grids
 from decentral.experiment.report.scopes import CLOCKS
 from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.tables import Cell, Row, build_caption, build_notes, build_rows
-from decentral.experiment.report.transport_note import describe_transports
+from decentral.experiment.report.transport_note import describe_transports, has_unequal_transports
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import Comparison
 
@@ -33,28 +33,37 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     all_columns = select_columns(comparison)
     columns = _select_fitting_columns(comparison, all_columns)
     rows = build_rows(comparison, columns)
-    notes = [build_caption(comparison), *_describe_scopes(comparison), *build_notes(comparison, columns)]
+    notes = [build_caption(comparison), *_describe_scopes(comparison), *build_notes(comparison)]
+    notes += _explain_second_lines(comparison, columns, rows)
     notes += describe_tuning(comparison)
-    notes += describe_transports(comparison)
-    if len(columns) < len(all_columns):
-        notes.append("The report has further columns.")
+    if has_unequal_transports(comparison):
+        notes += describe_transports(comparison)
+    notes.append("The report has details" + (" and more columns." if len(columns) < len(all_columns) else "."))
     caption = Text(" ".join(notes), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
     heading = "\n".join(list_network_lines(comparison))
-    return TerminalTable(heading, _list_titles(columns), [_format_row(row) for row in rows], caption)
+    return TerminalTable(heading, _list_titles(columns), _format_rows(rows), caption)
+
+
+def _explain_second_lines(comparison: Comparison, columns: list[Column], rows: list[Row]) -> list[str]:
+    """Return the notes of the columns in which a value has a second line, such as a confidence interval."""
+    if comparison.script:
+        return []
+    has_second_line = [any(row.cells[index].spread for row in rows) for index in range(len(columns))]
+    return [column.note for column in compress(columns, has_second_line) if column.note]
 
 
 def _describe_scopes(comparison: Comparison) -> list[str]:
     """Return sentences on the clock and on whose scores are shown, for which a terminal's titles have no room."""
     sentences = [] if comparison.clock == "none" else [f"Times are {CLOCKS[comparison.clock]}."]
     if not comparison.script and any(method.has_averaged_model for method in comparison.methods):
-        sentences.append("Final scores are the averaged model's.")
+        sentences.append("Final scores are for the averaged model.")
     return sentences
 
 
 def _select_fitting_columns(comparison: Comparison, columns: list[Column]) -> list[Column]:
     """Drop the least important columns until the others fit side by side, but keep `_FEWEST_COLUMNS`."""
-    rows = [_format_row(row) for row in build_rows(comparison, columns)]
+    rows = _format_rows(build_rows(comparison, columns))
     ranked = sort_by_importance(columns)
     while True:
         is_kept = [column in ranked for column in columns]
@@ -69,8 +78,13 @@ def _list_titles(columns: list[Column]) -> list[str]:
     return ["Method", *(column.title for column in columns)]
 
 
-def _format_row(row: Row) -> list[Text]:
-    return [_format_name(row), *map(_format_cell, row.cells)]
+def _format_rows(rows: list[Row]) -> list[list[Text]]:
+    """Format the rows, with a heading above the baselines, which come last."""
+    lines = [[_format_name(row), *map(_format_cell, row.cells)] for row in rows]
+    first = next((index for index, row in enumerate(rows) if row.baseline), None)
+    if first is not None:
+        lines.insert(first, [Text("\nBaselines", style="bold"), *(Text() for _ in rows[first].cells)])
+    return lines
 
 
 def build_predicted_table(comparison: Comparison) -> TerminalTable | None:
@@ -104,9 +118,7 @@ def build_joint_tables(report: JointReport) -> list[TerminalTable]:
 
 def _build_grid_table(grid: Grid, report: JointReport) -> TerminalTable:
     rows = [[Text(", ".join(labels)), *(Text(cell.text) for cell in cells)] for labels, cells in grid.rows]
-    notes = ["Medians over the seeds; the report has ranges and intervals.", *filter(None, [grid.note])]
-    if DASHES in grid.caption:
-        notes.append(DASHES)
+    notes = ["Medians over the seeds; the report has ranges and intervals.", *grid.notes]
     if grid.name.startswith("scaling"):
         notes.append(report.describe_reference())
     titles = [", ".join(grid.label_titles), *grid.titles]
@@ -129,8 +141,6 @@ def _format_name(row: Row) -> Text:
     text = Text(row.name)
     if row.rate:
         text.append(f"\n{row.rate}", style="dim")
-    if row.baseline:
-        text.append("\nbaseline", style="dim")
     if row.failed:
         text.append(f"\n{row.failed}", style="red")
     return text

@@ -16,6 +16,12 @@ def describe_transports(comparison: Comparison) -> list[str]:
     return [summary] if summary else []
 
 
+def has_unequal_transports(comparison: Comparison) -> bool:
+    """Whether the methods that communicate used different transports, which can cause a difference in time."""
+    methods = [method for method in comparison.methods if method.nodes != 1]
+    return len({run.transport for method in methods for run in method.per_seed if run.transport}) > 1
+
+
 def summarize_transports(transports: Mapping[str, str | None]) -> str:
     """Return a line such as `Messages: shared memory; ddp low-rank: gloo.`, or an empty one if nothing is known.
 

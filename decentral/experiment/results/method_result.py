@@ -156,6 +156,8 @@ class MethodResult(Document):
     """Number of nodes that have trained, if the method has fewer than the comparison."""
     recipe: Recipe | None = None
     """Null for a script, and in older documents."""
+    notes: tuple[str, ...] = ()
+    """How the method differs from its paper, or changes the optimizer; empty in older documents."""
     consensus_step: float | None = None
     """The consensus step gamma, as given or as found automatically; null if the method has none."""
     tuning: TuningResult | None = None

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Collection, Sequence
+from math import inf
 from time import monotonic, sleep
 from typing import Any
 
@@ -59,8 +60,10 @@ def meet_outside_run(meeting: Meeting, announcements: Announcements) -> dict[int
     """
     node = meeting.node
     call = meeting.place.call
+    is_long_wait_expected = meeting.place.patience_s == inf
+    tell = LongWaits(announcements, node).tell_meeting
     try:
-        outcome = attend(meeting, LongWaits(announcements, node).tell_meeting)
+        outcome = attend(meeting, (lambda _: None) if is_long_wait_expected else tell)
     except StoreError as error:
         raise LostNeighborError(f"node {node} waited for the others in {call}, but node 0 is gone") from error
     if not outcome.is_complete:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from decentral.config import KeyPath, Transport
-from decentral.errors import ConfigError, Notice, find_stack_level
+from decentral.errors import ConfigError, MethodNotice, Notice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
@@ -56,6 +56,7 @@ class NodePlan:
         topology: graph of the nodes; None if they have no neighbors.
         survives: whether the run goes on when nodes fail.
         original_topology: the user's graph, if `topology` is derived from it: by expanding groups, or D2's (I+W)/2.
+        notes: how the method differs from its paper, or changes the optimizer.
     """
 
     algorithm: Algorithm
@@ -65,6 +66,7 @@ class NodePlan:
     seed: int = 0
     survives: bool = False
     original_topology: Topology | None = None
+    notes: tuple[str, ...] = ()
 
     @property
     def is_asynchronous(self) -> bool:
@@ -233,9 +235,10 @@ def plan_node(
     """
     optimizer_notice = check_optimizer(algorithm, keys.name, keys.optimizer)
     changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
-    for notice in filter(None, (optimizer_notice, changes, _describe_additions(algorithm, keys))):
-        if warns:
-            warnings.warn(notice, Notice, stacklevel=find_stack_level())
+    notes = tuple(filter(None, (optimizer_notice, changes, _describe_additions(algorithm, keys))))
+    if warns:
+        for note in notes:
+            warnings.warn(note, MethodNotice, stacklevel=find_stack_level())
     check_survival(algorithm, transport, nodes, keys.name)
     if transport.survive:
         algorithm = algorithm.for_survival()
@@ -249,7 +252,7 @@ def plan_node(
     starvation = algorithm.describe_starvation(keys.name, rounds) if warns else ""
     if starvation:
         warnings.warn(starvation, Notice, stacklevel=find_stack_level())
-    return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
+    return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original, notes)
 
 
 def _describe_additions(algorithm: Algorithm, keys: MethodKeys) -> str:

@@ -25,24 +25,22 @@ METHODS = {  # title, color and marker
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
 BY_HAND = ("two levels", "slow nodes left out")
 """Rivals that are our own method, with groups that were chosen by hand."""
-USUAL = ("DDP", "DDP, accumulating", "one node")
-"""What people would run without decentral."""
 IN_README = {
-    "one_slow_link": "one of 8 nodes has a very slow link",
+    "slow_links": "equal links, ratio far above 10",
     "two_sites": "two sites, slow links between them",
-    "skewed_data": "slow links, each node has few classes",
+    "come_and_go": "machines that fail and return",
 }
 
 
 def build_summary(cells: list[Cell]) -> list[str]:
-    """Return the README's rows: over the best of DDP and one node, and over the best published rival."""
+    """Return the beginnings of the README's rows, which compare `streaming` with the best centralized method."""
     rows = []
-    for situation, words in IN_README.items():
+    for situation, network in IN_README.items():
         row = select(cells, situation)
-        usual = _find_best([cell for name, cell in row.items() if name in USUAL])
         best = _find_best([cell for name, cell in row.items() if cell["rival"] and name not in BY_HAND])
-        gains = [f"{_compare(row[OURS], rival).median:.1f}x ({rival['method']})" for rival in (usual, best)]
-        rows.append(f"| {words} | `streaming` | {' | '.join(gains)} |")
+        ratio = _compare(row[OURS], best)
+        gain = "a tie with" if OUTCOMES[ratio.finding] == "tie" else f"{ratio.median:.1f}x over"
+        rows.append(f"| {network} | `streaming` | [{gain} {best['method']}")
     return rows
 
 

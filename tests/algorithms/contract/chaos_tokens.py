@@ -168,7 +168,7 @@ def one_kill(folder: Path, seed: int, launch: Launch = forked) -> Outcome:
         code, told = launch(folder, ["train", "watched.yaml", "-s", f"seeds=[{seed}]", "--out", "run"])
         victim = killing.result()
     assert code == 0, f"{victim}: exit code {code}: {told}"
-    assert f"node {victim.node} was ended by SIGKILL" in told, told
+    assert f"node {victim.node} was terminated by SIGKILL" in told, told
     last = json.loads((folder / "run" / "metrics.jsonl").read_text().splitlines()[-1])
     return checked(folder, victim, last, time.monotonic() - began)
 

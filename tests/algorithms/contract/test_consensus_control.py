@@ -231,7 +231,7 @@ def test_the_bound_holds_and_is_reached(on: str) -> None:
 
 def test_a_graph_that_no_gossip_brings_together_is_refused() -> None:
     apart = Topology.static("two pairs", nx.Graph([(0, 1), (2, 3)]), "metropolis")
-    with pytest.raises(ConfigError, match="does not bring all nodes together"):
+    with pytest.raises(ConfigError, match="does not reach consensus"):
         controlled(DSGD(local=LOCAL), apart, 1.0)
 
 

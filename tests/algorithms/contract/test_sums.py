@@ -290,9 +290,9 @@ def test_two_trees_spare_the_busiest_node() -> None:
 @pytest.mark.parametrize(
     ("topology", "trees", "told"),
     [
-        (graph("ring-8"), 1, r"needs a tree, found 1 edge\(s\) more than one has in ring"),
-        (graph("torus-4x8"), 1, r"needs a tree, found 33 edge\(s\) more"),
-        (shipped("double_binary_trees", 8), 1, r"found \d edge\(s\) more than one has in double_binary_trees"),
+        (graph("ring-8"), 1, r"needs a tree, found 1 edge\(s\) too many in ring"),
+        (graph("torus-4x8"), 1, r"needs a tree, found 33 edge\(s\) too many"),
+        (shipped("double_binary_trees", 8), 1, r"found \d edge\(s\) too many in double_binary_trees"),
         (
             shipped("double_binary_trees", 8, apart=True),
             1,

@@ -32,7 +32,7 @@ FIXED = {
     "ecd": "changes from turn to turn, and ECD-PSGD needs the same in all",
     "power-gossip": "found 1 iterations; required: an even number",
 }
-DRAWN = {"relay-sgd": "draws its links anew in each turn"}
+DRAWN = {"relay-sgd": "resamples its links in each turn"}
 LOOSE = {"relay-sgd": "does not connect all nodes"}
 ONE_WAY = {"relay-sgd": "needs undirected links"}
 SYMMETRIC = ("d2", "exact-diffusion", "decentlam", "lead", "lead-lsvrg", "beer", "motef", "power-gossip")

@@ -399,7 +399,7 @@ def test_links_that_carry_no_letters_are_refused() -> None:
         return str(caught.value)
 
     for told in on_ranks(2, work, wire="colored"):
-        assert "which supports no messages of a token method; use transport: gloo, or " in told
+        assert "which does not support the messages of a token method; use transport: gloo, or " in told
         assert "route: seeded" in told
 
 

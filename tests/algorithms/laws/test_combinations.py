@@ -41,7 +41,7 @@ from tests.integrations.loop.state.round_trip import write_and_read
 
 pytestmark = [
     IGNORE_NOTICES_OF_METHODS,
-    pytest.mark.filterwarnings("ignore:going on from round", "ignore:.* lag behind the models"),
+    pytest.mark.filterwarnings("ignore:resuming from round", "ignore:.* lag behind the models"),
 ]
 LONG = pytest.mark.long
 

@@ -96,12 +96,12 @@ def run_own_loops(gain: float) -> dict[str, set[str]]:
 
 
 def test_a_method_that_takes_all_samples_says_what_the_batch_size_is_for() -> None:
-    with pytest.warns(Notice, match="batch_size changes nothing for diff2, which takes all samples"):
+    with pytest.warns(Notice, match="batch_size does not affect the result of diff2, which uses all samples"):
         prepare_run(build_settings("diff2"))
 
 
 @IGNORE_NOTICES_OF_METHODS
-@pytest.mark.filterwarnings("ignore:the learning rate's schedule has", "ignore:the first .* found no gradient")
+@pytest.mark.filterwarnings("ignore:the learning-rate schedule has", "ignore:the first .* found no gradient")
 @pytest.mark.parametrize(
     "gain", [pytest.param(1.0, id="a layer without gradient"), pytest.param(0.0, id="no gradient", marks=LONG)]
 )

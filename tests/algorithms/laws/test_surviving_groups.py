@@ -145,7 +145,7 @@ def test_the_living_members_average_their_gradients_in_their_own_loops(
     results = on_ranks(2 * group, work, wire="shared-memory", survive=True)
     living = {rank: gradients for rank, gradients in enumerate(results) if gradients is not None}
     assert living.keys() == {*range(2 * group)} - {*killed} | {*returning}
-    assert len(killed) > 1 or "fallen into" not in capfd.readouterr().err
+    assert len(killed) > 1 or "split into" not in capfd.readouterr().err
     for rank, gradients in living.items():
         members = [j for j in living if j // group == rank // group]
         torch.testing.assert_close(torch.stack(gradients), torch.eye(2 * group)[members].mean(0).expand(EPOCH, -1))

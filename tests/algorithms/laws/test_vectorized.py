@@ -120,7 +120,10 @@ def test_many_nodes_are_divided_into_passes(passes: list[int], monkeypatch: pyte
         (TEXT | {"model": GPT | {"dropout": 0.1}}, "the model draws random numbers"),
         ({"model": f"{__name__}:Branching"}, "`torch.func.vmap` cannot run the model"),
         ({"regularizers": "wasserstein"}, "`regularizers` works on each node's own module"),
-        ({"model": {"name": "mlp", "hidden": [4000]}, "rounds": 1}, "MB of tensors, and more are no faster"),
+        (
+            {"model": {"name": "mlp", "hidden": [4000]}, "rounds": 1},
+            "MB of tensors, so batching several nodes would not be faster",
+        ),
     ],
     ids=["dropout", "branching", "penalty", "large"],
 )
@@ -149,4 +152,4 @@ def test_only_the_trials_of_tuning_are_vectorized_by_default(
     decentral.speedup(settings, simulated=True, tune=True, out=tmp_path / "default")
     assert passes == [2, *[3] * 6] * 2
     decentral.speedup(settings, simulated=True, tune=True, algorithm="ad-psgd", clock={}, out=tmp_path / "async")
-    assert "node by node, since the nodes of ad-psgd step at their own pace" in capsys.readouterr().err
+    assert "node by node, since the nodes of ad-psgd step asynchronously" in capsys.readouterr().err

@@ -104,7 +104,7 @@ def test_default_is_as_without_the_key(data: str, tmp_path: Path) -> None:
 @for_each(
     case=[
         ({"data": "stream"}, "a stream can only"),
-        *(({"algorithm": name}, "accounting of privacy|takes all samples") for name in PRIVATE),
+        *(({"algorithm": name}, "privacy accounting|takes all samples") for name in PRIVATE),
         ({"algorithm": "curriculum"}, "sample_order"),
         ({"algorithm": {"name": "local-descent", "gradient": "full"}}, "takes all samples"),
         ({"order": PACED | {"teacher_steps": 0, "teacher_lr": 1}}, "has no effect"),

@@ -23,7 +23,7 @@ from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
 pytestmark = [
     pytest.mark.long,
     ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS),
-    pytest.mark.filterwarnings("ignore:the refined rate peaks"),
+    pytest.mark.filterwarnings("ignore:the refined learning rate peaks"),
 ]
 
 OPTIONS = {"curriculum": {"sample_order": "all", "client_order": "easy-first", "client_rounds": 4}}

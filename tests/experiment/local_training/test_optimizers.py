@@ -41,7 +41,7 @@ def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
 
 def test_streaming_says_that_it_knows_no_rate_for_an_optimizer(tmp_path: Path) -> None:
     place = Place(tmp_path, algorithm="streaming", optimizer=CASES["multilayer-lookahead"])
-    with pytest.warns(Notice, match="streaming knows no learning rate for MultilayerLookahead"):
+    with pytest.warns(Notice, match="streaming cannot adapt the learning rate of MultilayerLookahead"):
         prepare_main_method(place.experiment())
 
 
@@ -53,15 +53,15 @@ class Tagged(torch.optim.SGD):
 def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path: Path) -> None:
     place = Place(tmp_path, **FOUR_ROUNDS, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
     place.changes |= {"diagnostics": []}
-    with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
+    with pytest.warns(UserWarning, match=r"omits \['tag'\]"):
         place.simulate("stopped", rounds=2)
-    with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
+    with pytest.warns(UserWarning, match=r"omits \['tag'\]"):
         assert_same(place.simulate("stopped", resume=""), place.simulate("whole"))
 
 
 @long
 @pytest.mark.parametrize("method", SIMULATED)
-@ignore(*OF_SOME_METHODS, "streaming knows no learning rate for")
+@ignore(*OF_SOME_METHODS, "streaming cannot adapt the learning rate of")
 def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_path: Path) -> None:
     place, ends = Place(tmp_path, **choose_settings(method), rounds=6, checkpoint={}), set()
     for optimizer in CASES.values() if method in WITH_ALL else take_in_turn(method, [*CASES.values()], 2):

@@ -19,7 +19,7 @@ from tests.experiment.local_training.methods import FOUR_ROUNDS
 from tests.experiment.notices import LATER_CHECKPOINTS, ignore
 from tests.support.combinations import for_each
 
-pytestmark = pytest.mark.filterwarnings("ignore:the refined rate peaks")
+pytestmark = pytest.mark.filterwarnings("ignore:the refined learning rate peaks")
 
 
 @for_each(norm=["l1", "l2"])

@@ -108,7 +108,7 @@ def test_there_is_no_factor_over_a_rival_that_has_hardly_begun(tmp_path: Path) -
         clock={"latency_s": 0.1, "rate_bit_s": None},
     )
     verdict = build_verdict(comparison).answer
-    assert "is ahead of allreduce, which has hardly begun to learn. It is 0." in verdict
+    assert "is ahead of allreduce, which has barely started to learn. It is 0." in verdict
     assert verdict.endswith("as the best baseline, one node.")
     assert list_caveats(comparison)[0].startswith("One node that sends nothing beats allreduce;")
     assert "allreduce has barely started to learn" in build_full_caption(comparison)

@@ -15,7 +15,7 @@ from decentral.experiment.report.headline import build_verdict
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.quantities import format_value, in_bytes, in_seconds
 from decentral.experiment.report.series import read_series
-from decentral.experiment.report.tables import build_notes, build_plain_rows, build_rows
+from decentral.experiment.report.tables import build_explanations, build_plain_rows, build_rows
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
@@ -216,7 +216,7 @@ def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path)
     assert not any(cell.best for cell in row.cells)
     assert row.name != build_rows(comparison)[0].name
     assert "not reached by 2 of 3 seeds" in checked(tmp_path, comparison)
-    assert "baselines aside: dsgd on" in build_verdict(comparison).answer
+    assert "excluding baselines: dsgd on" in build_verdict(comparison).answer
 
 
 def test_older_documents_are_read_with_every_seed_counted(tmp_path: Path) -> None:
@@ -239,16 +239,16 @@ def test_a_baseline_that_never_gets_there_is_named(tmp_path: Path) -> None:
 
 def test_a_target_of_zero_is_a_target(tmp_path: Path) -> None:
     changes = {"target": 0.0, "target_model": "merged", "clock": "wall"}
-    notes = build_notes(write_comparison(tmp_path).model_copy(update=changes))
-    assert any(note.startswith("Times include the averaging") for note in notes)
+    notes = build_explanations(write_comparison(tmp_path).model_copy(update=changes))
+    assert any(note.startswith("Times include the final average") for note in notes)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("blank_curves")
 def test_the_caption_says_how_exactly_a_target_s_round_is_known(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, evaluate_every=10)
-    note = "Models are evaluated every 10 rounds: a target may have been reached up to 9 earlier."
+    note = "Models are evaluated every 10 rounds, so a target may have been reached up to 9 rounds earlier."
     assert note in checked(tmp_path, comparison)
-    assert "every 300 rounds" in build_notes(comparison.model_copy(update={"evaluate_every": 1000}))[0]
+    assert "every 300 rounds" in build_explanations(comparison.model_copy(update={"evaluate_every": 1000}))[-1]
     methods = [method.model_copy(update={"speedup": None}) for method in comparison.methods]
-    assert build_notes(comparison.model_copy(update={"target": None, "methods": methods})) == []
+    assert build_explanations(comparison.model_copy(update={"target": None, "methods": methods})) == []

@@ -16,7 +16,7 @@ from decentral.experiment.results.reading import read_comparison
 from tests.experiment.report.contenders import DDP, OURS, RIVAL, SIX
 from tests.experiment.report.sketches import EVERY, Sketch, list_caveats, printed, write_comparison
 
-GOAL = "Fastest to 93.0% test accuracy, baselines aside: ours. It"
+GOAL = "Fastest to 93.0% test accuracy, excluding baselines: ours. It"
 INTERVAL = r"95% CI [\d.]+( – [\d.]+)?"
 
 
@@ -109,8 +109,8 @@ def test_a_pipe_gets_one_table_of_80_columns(tmp_path: Path, capsys: pytest.Capt
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80
     assert (text.count("Method"), text.count("Speed-up"), text.count("dsgd on torus")) == (1, 2, 1)
-    assert "The report has further columns." in " ".join(text.split())
-    assert "further columns" not in printed(comparison, 200)
+    assert "The report has details and more columns." in " ".join(text.split())
+    assert "more columns" not in printed(comparison, 200)
 
 
 def test_a_document_of_an_earlier_release_gets_the_speedup_over_ddp(tmp_path: Path) -> None:

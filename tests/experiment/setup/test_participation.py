@@ -203,7 +203,7 @@ REFUSALS: dict[str, dict[str, Any]] = {
     "multiple of the method's 10": {"algorithm": "mime", "participation": {"fraction": 0.5, "every": 15}},
     "remove `survive`": {"transport": {"survive": True}},
     "would drift": {"topology": "directed_exponential"},
-    "leave delay out": {"algorithm": {"name": "sgp", "delay": 1}},
+    "omit delay": {"algorithm": {"name": "sgp", "delay": 1}},
     **{f"{name} needs every node": {"algorithm": name} for name in ("d2", "allreduce", "ddp", "swift", "mcgd")},
     "no synchronous rounds": {**STAR, "algorithm": "fedbuff", "participation": "trace.csv"},
     "concurrency also sets": {**STAR, "algorithm": {"name": "fedbuff", "concurrency": 2}},

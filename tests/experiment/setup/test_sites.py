@@ -86,7 +86,7 @@ def test_the_error_that_a_supervisor_passes_on_quotes_no_value(file: Path, capsy
     experiment = load_experiment(file).experiment
 
     def work(world: World) -> None:
-        with pytest.raises(ConfigError, match=r"^node 1 cannot use its site-1.csv; it prints why"):
+        with pytest.raises(ConfigError, match=r"^node 1 cannot use its site-1.csv; it prints the reason"):
             load_own_site(experiment, world)
 
     on_ranks(3, work, survive=True)
@@ -135,7 +135,7 @@ def test_a_site_checks_with_its_own_file_and_packs_it_nowhere(file: Path, data: 
     for other in (0, 1):
         (file.parent / f"site-{other}.csv").unlink()
     for command in (check, explain, show):
-        with pytest.warns(Notice, match="site-2.csv stands in for 2 of 3 sites"):
+        with pytest.warns(Notice, match="site-2.csv is used in place of 2 of 3 sites"):
             command(file, [f"data={data}"])
     assert not collect_own_files(load_experiment(file, [f"data={data}"]).experiment).archive
 

@@ -90,7 +90,7 @@ def test_commands_print_the_notice_once(decentral: Command, tmp_path: Path, comm
     done = decentral(*command.split(), "walk.yaml")
 
     assert done.code == 0, done.err
-    notice = "`decay: 0.9` shrinks the learning rate of sa-srrw so fast that 5 rounds go only as far as 6 steps"
+    notice = "`decay: 0.9` shrinks the learning rate of sa-srrw so fast that 5 rounds amount to only 6 steps"
     assert done.err.count(notice) == 1
 
 

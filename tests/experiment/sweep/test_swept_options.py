@@ -108,5 +108,5 @@ def test_a_report_of_two_networks_says_which_run_had_which(tmp_path: Path) -> No
     assert grid.titles == ["all-pairs", "graph"]
     verdict = " ".join(assert_fits(report.verdict))
     assert re.search(r"[Ff]astest of all to .* in [ab]\.", verdict)
-    assert "free network" not in verdict
+    assert "ideal all-reduce" not in verdict
     assert "…" not in verdict

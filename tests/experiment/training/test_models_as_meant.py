@@ -39,7 +39,7 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "names", [WITH_FURTHER_PASSES, pytest.param(SIMULATED, marks=pytest.mark.long)], ids=["some", "all"]
 )
-@ignore(*OF_SOME_METHODS, "trust-distillation learns from others from round 5 on")
+@ignore(*OF_SOME_METHODS, "trust-distillation learns from other nodes from round 5 on")
 def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: list[str], tmp_path: Path) -> None:
     """A model from `from_pretrained` trained without dropout, and other passes took up to 1024 samples."""
     for name in names:

@@ -60,7 +60,7 @@ def test_it_goes_on_from_its_state() -> None:
 
 
 def test_what_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"found no parameter that is a matrix.* take torch.optim.AdamW"):
+    with pytest.raises(ValueError, match=r"found no parameter that is a matrix.* use torch.optim.AdamW"):
         Muon([torch.zeros(3)])
     plain = TorchOptimizerFactory(torch.optim.Muon, {"lr": 0.1})
     with pytest.raises(ConfigError, match=r"Muon only supports 2D.*optimizer\.name: muon"):

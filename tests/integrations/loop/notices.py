@@ -12,7 +12,7 @@ IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
     "ignore:an all-reduce links",  # arguments/test_auto_topology.py
     "ignore:.* steps in place of",  # optimizers/test_optimizer_settings.py
     "ignore:.* needs every member, so under survive",  # tests/algorithms/laws/test_surviving_groups.py
-    "ignore:batch_size changes nothing for",  # tests/algorithms/laws/test_equal_models.py
+    "ignore:batch_size does not affect the result of",  # tests/algorithms/laws/test_equal_models.py
     "ignore:.* in proportion to their degrees",  # tests/experiment/test_token_runs.py
     "ignore:nodes exchanged nothing in",  # arguments/test_oversights.py
     "ignore:node . averages its model only once in",  # test_long_passes.py; it depends on timing

@@ -47,5 +47,5 @@ def test_streams_warn_when_their_budget_is_used_up(monkeypatch: pytest.MonkeyPat
             optimizer.step()
             sleep(0.001)
 
-    with pytest.warns(UserWarning, match="the limit is not the link"):
+    with pytest.warns(UserWarning, match="the bottleneck is the CPU, not the network"):
         in_sessions(work, 2, wire="shared-memory")

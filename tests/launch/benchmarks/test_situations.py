@@ -17,7 +17,8 @@ needs_fashion_mnist = pytest.mark.skipif(
 
 
 def test_the_pages_have_the_tables_of_the_kept_cells() -> None:
-    assert "\n".join(build_summary(read_cells())) in (ROOT / "README.md").read_text()
+    for row in build_summary(read_cells()):
+        assert row in (ROOT / "README.md").read_text()
     assert "\n".join(build_table(read_cells())) in (ROOT / "docs" / "results" / "situations.md").read_text()
 
 

@@ -37,7 +37,7 @@ TWO_BY_TWO = {
     "evaluate_every": 6,
     "checkpoint": {"every": 6},
 }
-REFUSALS = "needs whole parameters", "must compute together", "needs nodes of one rank"
+REFUSALS = "needs whole parameters", "must compute together", "needs one rank per node"
 
 
 @cache

@@ -95,7 +95,9 @@ def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int,
         wait_for_checkpoint(job, tmp_path)
         os.kill(list_ranks(tmp_path)[victim], signal.SIGKILL)
         if not restarts:
-            wait_until(lambda: "brings it back" in (tmp_path / "log").read_text() and len(list_ranks(tmp_path)) == 2)
+            wait_until(
+                lambda: "it can rejoin with" in (tmp_path / "log").read_text() and len(list_ranks(tmp_path)) == 2
+            )
             (other := tmp_path / "other").mkdir()
             code, told = run(other, *DECENTRAL, "join", tmp_path / "run")
             assert code == 0, told

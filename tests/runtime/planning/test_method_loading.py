@@ -85,7 +85,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": "relay-sgd"},
-            "RelaySum needs a tree, found 1 edge(s) more than one has in ring",
+            "RelaySum needs a tree, found 1 edge(s) too many in ring",
             ("topology",),
         ),
         (
@@ -95,7 +95,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": {"name": "consensus-control", "of": "d2", "target": 1}},
-            "under extra gossip, but d2 sums the changes by its own mixing",
+            "under extra gossip, but d2 accumulates the changes due to its own mixing",
             ("algorithm", "of"),
         ),
         (
@@ -118,7 +118,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": "slowmo", "transport": {"survive": True}},
-            "goes on without some nodes, but slowmo needs every node for its all-reduce",
+            "continues when nodes fail, but slowmo needs every node for its all-reduce",
             ("transport", "survive"),
         ),
         (

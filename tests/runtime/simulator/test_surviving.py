@@ -60,10 +60,10 @@ def test_a_run_ends_if_all_nodes_are_down(tmp_path: Path) -> None:
     ("settings", "notice"),
     [
         ({"transport": {"survive": True, "late": "drop", "restarts": 1}}, "ignore transport.restarts, transport.late"),
-        ({"clock": {"stragglers": [{"node": 1}]}}, "leave no straggler out"),
-        ({"clock": {"crashes": [CRASH | {"rejoin": "own"}]}}, "rejoin: own changes nothing"),
-        ({"clock": {"crashes": [CRASH]}, "algorithm": "swift"}, "of swift, nodes do not drop"),
-        ({"clock": {"crashes": [CRASH]}, "algorithm": "mcgd"}, "of mcgd, nodes do not drop"),
+        ({"clock": {"stragglers": [{"node": 1}]}}, "never evict a straggler"),
+        ({"clock": {"crashes": [CRASH | {"rejoin": "own"}]}}, "rejoin: own has no effect"),
+        ({"clock": {"crashes": [CRASH]}, "algorithm": "swift"}, "of swift, nodes do not evict"),
+        ({"clock": {"crashes": [CRASH]}, "algorithm": "mcgd"}, "of mcgd, nodes do not evict"),
     ],
 )
 def test_what_is_ignored_is_said(settings: dict[str, Any], notice: str) -> None:

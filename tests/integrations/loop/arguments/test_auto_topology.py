@@ -47,7 +47,9 @@ def test_streams_are_those_of_the_plan_but_an_all_reduce_stays_one(algorithm: st
 
 
 def test_an_all_reduce_says_that_it_does_not_keep_to_the_graph() -> None:
-    with pytest.warns(UserWarning, match="an all-reduce links all nodes, so Streaming DiLoCo does not keep to path"):
+    with pytest.warns(
+        UserWarning, match="an all-reduce links all nodes, so Streaming DiLoCo is not restricted to the edges of path"
+    ):
         prepare_run(EXPERIMENT | {"algorithm": "streaming-diloco", "topology": "path", "clock": {"gradient_s": 0.01}})
 
 

@@ -83,7 +83,7 @@ def test_models_and_optimizers_that_do_not_fit(
         ({"topology": "rink"}, "did you mean 'ring'?"),
         ({"topology": "./no.py"}, "no file ./no.py"),
         ({"topology": nx.path_graph(3)}, "the given graph"),
-        ({"topology": {"name": nx.path_graph(1), "hub": 2}}, "found the option 'hub'; a graph that is given takes"),
+        ({"topology": {"name": nx.path_graph(1), "hub": 2}}, "found the option 'hub'; a graph object takes only"),
         ({"topology": {"name": "ring", "weights": "heavy"}}, "topology.weights: unknown value 'heavy'"),
         ({"compression": "top_k"}, "algorithm.compression.name: unknown name 'top_k'; did you mean 'top-k'?"),
         (

@@ -134,6 +134,6 @@ def test_what_would_be_ignored_is_refused(
     ],
 )
 def test_groups_that_differ_are_refused(algorithm: Options, kind: str, options: Options, of_bias: Options) -> None:
-    with pytest.raises(ConfigError, match="needs the same in all") as refusal:
+    with pytest.raises(ConfigError, match="needs the same settings in all groups") as refusal:
         train_in_own_loop(algorithm, kind, options, **of_bias)
     assert len(str(refusal.value).splitlines()) == 1

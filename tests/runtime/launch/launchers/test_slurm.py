@@ -89,12 +89,12 @@ def test_a_requeued_job_goes_on_from_its_checkpoint_or_begins_anew(
     job = slurm.submit(write_script(decentral, "slurm-torchrun", *ENDLESS), cwd=folder)
     wait_for_log(slurm, folder, job, "round 0 ")
     assert slurm.run("scontrol", "requeue", job).returncode == 0
-    wait_for_log(slurm, folder, job, "started again: the run goes on from round ")
+    wait_for_log(slurm, folder, job, "restarted: the run resumes from round ")
     assert slurm.run("scontrol", "requeuehold", job).returncode == 0
     wait_until(lambda: slurm.describe_job(job)["JobState"] == "PENDING", START_S, "the job is held")
     checkpoints.rename(folder / "lost")
     assert slurm.run("scontrol", "release", job).returncode == 0
-    wait_for_log(slurm, folder, job, "started again: without a checkpoint the run begins anew")
+    wait_for_log(slurm, folder, job, "restarted: there is no checkpoint, so the run starts from scratch")
 
 
 def bring_time_limit_near(slurm: SlurmLab, job: str) -> None:
@@ -120,7 +120,7 @@ def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_nex
     wait_until(lambda: any(checkpoints.glob("round-*/manifest.json")), 150, "there is a checkpoint")
     assert "DUE TO TIME LIMIT" not in read_log(folder, job)
     slurm.run("scancel", job)
-    wait_for_log(slurm, folder, following, "started again: the run goes on from round ")
+    wait_for_log(slurm, folder, following, "restarted: the run resumes from round ")
 
 
 @pytest.mark.timeout(900)
@@ -133,7 +133,7 @@ def test_a_run_with_loader_workers_reaches_its_time_limit_twice_and_ends_with_th
     script = write_script(decentral, launcher, *ENDLESS)
     checkpoints = CheckpointStore(tmp_path / "run")
     reached = 0
-    for first_line in ("round 0 ", "the run goes on from round "):
+    for first_line in ("round 0 ", "the run resumes from round "):
         job = slurm.submit("--time=30", script, cwd=tmp_path)
         wait_for_log(slurm, tmp_path, job, first_line)
         bring_time_limit_near(slurm, job)
@@ -167,7 +167,7 @@ def test_with_survive_a_job_longer_than_its_time_limit_is_requeued_and_finishes(
     assert slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=30").returncode == 0
     assert slurm.wait_for_end(job, 300) == "COMPLETED", read_log(folder, job)
     assert json.loads((folder / "run" / "resumed.jsonl").read_text())["from_round"] > 0
-    assert "not of the same nodes" not in read_log(folder, job)
+    assert "has a different set of nodes" not in read_log(folder, job)
     rows = (folder / "run" / "metrics.jsonl").read_text().splitlines()
     assert [json.loads(row)["round"] for row in rows] == [*range(0, rounds + 1, 100)]
     assert list_models(folder / "run") == MODELS

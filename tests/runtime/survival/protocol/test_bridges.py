@@ -93,7 +93,7 @@ def test_the_worst_node_of_a_ring_that_heals_is_better(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "line"),
     [
-        ({"algorithm": "mcgd"}, "heal needs a method that takes new neighbors, but mcgd keeps to the links"),
+        ({"algorithm": "mcgd"}, "heal needs a method that accepts new neighbors, but mcgd uses only the links"),
         ({"topology.schedule": "matchings"}, "transport.heal needs a fixed, undirected graph"),
         ({"transport.partition": "stop"}, "`heal` conflicts with partition: stop"),
     ],
