@@ -69,6 +69,12 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         *(line.replace("=24", "=9").replace("=12", "=9") for line in costs["five_families"]),
         "decentral: no paper describes ad-psgd with compression=bf16 and every=2, so no proof covers it",
     ]
+    costs["two_sites"] = [
+        "decentral: ./two_sites.csv: bandwidth 1 to 100 Mbit/s, from `bandwidth`; latency 0 to 10 ms, from `latency`",
+        "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.5, nesterov=False",
+        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48, so no proof covers it",
+        "decentral: no paper describes sa-srrw with compression=bf16 and every=60, so no proof covers it",
+    ]
     costs["scaling"] = costs["five_families"][:1]
     costs["paper_momentum_small"] = ["decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=True"]
     costs["resnet20"] = [

@@ -2,6 +2,7 @@
 
 import pytest
 
+from decentral.experiment.report.budget_progress import show_budget_progress
 from decentral.experiment.report.progress import show_activity, show_progress
 from decentral.experiment.results.comparison import Evaluation
 from tests.experiment.report.sketches import Sketch
@@ -21,6 +22,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     found = Clock()
     monkeypatch.setattr("decentral.experiment.report.progress.monotonic", found)
+    monkeypatch.setattr("decentral.experiment.report.budget_progress.monotonic", found)
     return found
 
 
@@ -74,6 +76,39 @@ def test_only_one_rank_shows_rounds(clock: Clock, capsys: pytest.CaptureFixture[
         progress("a", 5)
         progress("a", evaluations(10)[1])
     assert read_lines(capsys) == ["a: round 10 loss"]
+
+
+def run_two_budgets(clock: Clock) -> None:
+    """Report two runs of 100 s, which have a round each second and an evaluation after 50 s."""
+    evaluation = evaluations(10)[1].model_copy(update={"accuracy": 0.5})
+    with show_budget_progress(2, 100.0) as progress:
+        for name in "ab":
+            for round in range(100):
+                progress(name, evaluation if round == 50 else round)
+                clock.now_s += 1
+
+
+def test_a_log_gets_the_bar_of_a_comparison_at_each_run_and_each_minute(
+    clock: Clock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run_two_budgets(clock)
+    assert capsys.readouterr().err.splitlines() == [
+        "[--------------------]   0%  run 1 of 2: a",
+        "[######--------------]  30%  run 1 of 2: a, accuracy 0.5000",
+        "[##########----------]  50%  run 2 of 2: b",
+        "[################----]  80%  run 2 of 2: b, accuracy 0.5000",
+    ]
+
+
+def test_a_terminal_has_one_bar_for_a_comparison(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    run_two_budgets(clock)
+    shown = capsys.readouterr().err
+    assert " 99%  run 2 of 2: b" in shown
+    assert shown.count("\n") <= 1
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])

@@ -62,6 +62,12 @@ def test_slower_links_get_fewer_bits_and_then_longer_passes_in_the_background() 
     assert paces[3].delay > 0
 
 
+def test_links_that_lengthen_the_sync_interval_get_2_bits() -> None:
+    """These are the times of `cluster_line`, where 4 bits cost 15 % of the speed to a loss."""
+    streams = build_streams(named("complete", 4), "cliques", "auto")
+    assert choose_pace(MeasuredTimes(0.0211, 0.0064, 0.0, 0.0033), streams, 0.88) == PassPace(3)
+
+
 def test_non_iid_nodes_come_nearer_to_the_optimum_than_in_2_bits_if_the_model_crosses_a_link_in_a_step() -> None:
     """The code of 2 bits shrinks each message, so each model stays near the optimum of its node's own data."""
     generator = torch.Generator().manual_seed(0)

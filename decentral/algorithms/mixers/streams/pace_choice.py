@@ -5,7 +5,7 @@ spread from neighbor to neighbor, and every node makes the same choice from the 
 share of steps, which follows from the times, multiplied by what a sample teaches, which is fitted to small tasks.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, combinations
 from operator import sub
@@ -127,12 +127,17 @@ def choose_pace(times: MeasuredTimes, streams: tuple[Stream, ...], outer_momentu
     widths = [*EFFICIENCY_BY_BITS] if any(stream.adapts for stream in streams) else [PassPace().bits]
     age_factor = max(nodes / FITTED_NODES, 0.5) * (2 if outer_momentum < FITTED_MOMENTUM else 1)
 
-    def estimate_speed(pace: PassPace) -> float:
-        return estimate_share(pace, times, colors) * estimate_efficiency(pace, colors, age_factor)
+    def find_fastest(paces: Iterable[PassPace], times: MeasuredTimes) -> PassPace:
+        return max(
+            paces, key=lambda pace: estimate_share(pace, times, colors) * estimate_efficiency(pace, colors, age_factor)
+        )
 
     # More bits never lengthen a pass: that would cost sample efficiency on all data, and they gain only on some.
-    fastest = max((PassPace(*timing) for timing in _iterate_timings(colors)), key=estimate_speed)
-    return max((fastest._replace(bits=bits) for bits in widths), key=estimate_speed)
+    timings = [PassPace(*timing) for timing in _iterate_timings(colors)]
+    fastest = find_fastest(timings, times)
+    if find_fastest(timings, times._replace(work_s=0.0)) != PassPace():  # the links alone are too slow for each step
+        return fastest
+    return find_fastest((fastest._replace(bits=bits) for bits in widths), times)
 
 
 def _iterate_timings(colors: int) -> Iterator[tuple[int, int]]:
