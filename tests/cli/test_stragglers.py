@@ -157,7 +157,7 @@ def test_a_real_node_and_a_simulated_one_stall_at_the_same_times(file: Path) -> 
 
 def test_what_asynchronous_nodes_cannot_do_is_refused_before_they_start(file: Path) -> None:
     ready = prepare_main_method(load_experiment(file, ["algorithm=swift"]).experiment)
-    with pytest.raises(ConfigError, match=r"swift is asynchronous: NCCL's links need .* transport: gloo"):
+    with pytest.raises(ConfigError, match=r"swift is asynchronous: .* NCCL needs both ends .* transport: gloo"):
         check_transport_support(ready, Transport(name="nccl"))
 
 

@@ -51,7 +51,7 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
         (("--noise", "0.5"), "noise=0.5; required"),
         (("--link", "1gbit"), "give --parameters or --model-bytes"),
         (("--parameters", "1M"), "given without --link BANDWIDTH"),
-        (("--link", "fast", "--parameters", "1M"), "--link fast: must be a rate"),
+        (("--link", "fast", "--parameters", "1M"), "--link fast: must be a bandwidth"),
         (("-o", "rank.gif"), "rank.gif has the suffix '.gif'; required: .svg, .png or .pdf"),
         (("-o", "gone/rank.svg"), "no folder gone for rank.svg; create it first"),
     ],

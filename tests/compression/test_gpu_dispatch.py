@@ -56,7 +56,7 @@ def test_a_gpu_does_without_kernels_that_cannot_be_compiled(monkeypatch: pytest.
     monkeypatch.setitem(sys.modules, "decentral.compression.kernels.passes", Mock())
     monkeypatch.setitem(sys.modules, "decentral.compression.kernels.resets", Mock())
     x = SimpleNamespace(is_cuda=True, is_cpu=False, is_meta=False, device=torch.device("meta"))
-    with pytest.warns(Notice, match=r"cannot run on meta \(RuntimeError: Failed to find C compiler.\), so slower"):
+    with pytest.warns(Notice, match=r"cannot run on meta \(RuntimeError: Failed to find C compiler.\), so a slower"):
         assert not runs_on_kernels(x)
     assert build_compressor("sign", Space(9, torch.float32)).needs_host(x)
     assert kernels.adopt_rounded_.call_count == 1

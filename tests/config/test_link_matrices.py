@@ -40,7 +40,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
     [
         (",100\n100,\n", "found '100' in line 1; required: a bandwidth such as 100mbit; add the unit"),
         ("MB/s,a,b\na,,100\nb,,\n", "MB/s may mean bits or bytes"),
-        (",100MBps\n1gbit,\n", "found '100MBps' in line 1; required: a rate"),
+        (",100MBps\n1gbit,\n", "found '100MBps' in line 1; required: a bandwidth"),
         (",10ms\n1gbit,\n", "found '10ms'"),
         (",a,c\na,,1gbit\nb,,\n", "found no column 'b'"),
         (";1,000mbit\n1gbit;\n", "without a comma that may separate thousands"),

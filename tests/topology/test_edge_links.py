@@ -140,7 +140,7 @@ def test_invalid_values_load_and_are_refused_later(data: dict[str, Any], message
         ("cap", "without a known unit"),
         ({"attribute": "cap", "unit": "ms"}, "found the unit 'ms'; required: bit, kbit"),
         ({"defualt": "1mbit"}, "default"),
-        ({"default": "1ms"}, "found '1ms'; required: a rate"),
+        ({"default": "1ms"}, "found '1ms'; required: a bandwidth"),
         ([1], "required: one value for all edges"),
     ],
 )

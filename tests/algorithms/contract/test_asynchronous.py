@@ -227,7 +227,7 @@ def test_the_same_seed_gives_the_same_events_and_a_log_gives_the_same_run(name: 
     assert np.array_equal(one[0], replayed[0])
     assert replayed[1] == one[1]
     assert not np.array_equal(one[0], third[0])
-    with pytest.raises(ConfigError, match=r"log is of another run: it has no (gradient|message) 6 "):
+    with pytest.raises(ConfigError, match=r"log belongs to another run: it has no (gradient|message) 6 "):
         play_freely(
             method(name),
             topology,

@@ -185,7 +185,7 @@ def test_foreign_documents_are_named(content: bytes, tmp_path: Path) -> None:
 def test_runs_outside_the_folder_are_refused(tmp_path: Path) -> None:
     text = write_comparison(tmp_path).model_dump_json().replace('"0-seed0"', '"../elsewhere"')
     (tmp_path / COMPARISON_FILE).write_text(text)
-    with pytest.raises(ConfigError, match=r"'\.\./elsewhere' lies outside"):
+    with pytest.raises(ConfigError, match=r"'\.\./elsewhere' is outside the comparison's folder"):
         write_report(tmp_path)
 
 

@@ -188,7 +188,7 @@ def test_a_method_of_the_users_own_has_to_allow_absence(tmp_path: Path) -> None:
     name = re.findall(r"class (\w+)\(.*Algorithm\)", source)[0]
     (tmp_path / "absent_code.py").write_text(f"{source}\nclass Allowed({name}):\n    allows_absence = True\n")
     place = Place(tmp_path, **SMALL | {"rounds": 1, "topology": "complete"})
-    with pytest.raises(ConfigError, match="let its allows_absence be True"):
+    with pytest.raises(ConfigError, match="set its allows_absence to True"):
         place.simulate("refused", algorithm=f"absent_code:{name}")
     assert metrics(place.simulate("run", algorithm="absent_code:Allowed"))[-1]["bytes_sent"].count(0) == 3
 

@@ -154,7 +154,7 @@ def test_the_order_of_mixing_hides_no_bad_step(
 def test_without_survive_the_job_names_the_node(name: str, event_log: EventLog) -> None:
     train_with_a_bad_step(name, "gradient", survive=False)
     (line,) = list_lines(event_log, "spike")
-    assert line.startswith(f"node {VICTIM} has had a spike")
+    assert line.startswith(f"node {VICTIM} had a spike")
 
 
 def test_a_bad_step_is_seen_where_pieces_are_stepped_as_they_are_sent(

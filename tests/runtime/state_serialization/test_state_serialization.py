@@ -241,7 +241,7 @@ class Forgetful(torch.optim.SGD):
         ({"object": ["os", "system", {}]}, "no class system in os"),
         ({"object": ["subprocess", "Popen", {}]}, "Popen is not a dataclass"),
         ({"object": ["module.that.is.not.loaded", "X", {}]}, "no class X"),
-        ({"exec": "1"}, "no kind 'exec'"),
+        ({"exec": "1"}, "unknown kind 'exec'"),
         ({"tensor": "nowhere"}, "nowhere"),
         ({"view": ["nowhere", 0, [1], [1]]}, "nowhere"),
         ({"a": 1, "b": 2}, "cannot be restored"),

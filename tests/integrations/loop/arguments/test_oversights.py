@@ -260,7 +260,7 @@ def test_fedavg_weighs_models_by_their_samples(algorithm: Any, expected: float) 
     for end in ends.values():
         torch.testing.assert_close(end, torch.full_like(end, expected))
     heard = [text for text in told if "no gradient" not in text]  # node 1 has none
-    assert [text[:50] for text in heard] == ["nodes hold different numbers of training samples a"] * (expected == 0.5)
+    assert [text[:52] for text in heard] == ["nodes hold different numbers of training samples but"] * (expected == 0.5)
 
 
 @pytest.mark.parametrize("samples", [0, -1, 2.5, "9"])

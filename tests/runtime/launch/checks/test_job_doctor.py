@@ -25,7 +25,7 @@ def test_what_differs_between_hosts_is_named_with_them() -> None:
         "missing", "torch: 2.13.0 on a, 2.8.0 on b; install the same version on all hosts",
     )  # fmt: skip
     found = _check_clocks([rank("a"), rank("b", clock_ahead_s=-7.4)])
-    assert (found.verdict, found.text[:29]) == ("missing", "that of b differs by 7 s; tim")
+    assert (found.verdict, found.text[:39]) == ("missing", "the clock of b differs by 7 s, so times")
     assert _check_file_limits([rank("a"), *[rank("b", open_files=1024)] * 200]).verdict == "missing"
     alike = [rank("a"), rank("b", open_files=1024)]
     assert {find(alike).verdict for find in (_check_versions, _check_clocks, _check_file_limits)} == {"ok"}

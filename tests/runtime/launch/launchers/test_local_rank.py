@@ -27,7 +27,7 @@ LOOPBACK = {"MASTER_ADDR": "127.0.0.1"}
 
 
 def expect_warning(is_expected: bool) -> Any:
-    return pytest.warns(UserWarning, match="counts as 0.*; set LOCAL_RANK") if is_expected else nullcontext()
+    return pytest.warns(UserWarning, match="defaults to 0.*; set LOCAL_RANK") if is_expected else nullcontext()
 
 
 @for_each_row(
