@@ -1,8 +1,9 @@
 """Double binary trees: a binary tree and its mirror image, whose inner nodes are the first one's leaves.
 
 RelaySGD relays half of the model along each tree (Vogels et al. 2021, arXiv:2110.04175), as NCCL's all-reduce does
-(Sanders, Speck and Traff 2009). RelaySGD needs `apart`, which makes each tree a turn. By default the graph is the union
-of both trees, for gossip. Its degree is at most 4, and its spectral gap is 0.134 at n = 32, where `tree` has 0.0097.
+(Sanders, Speck and Traff 2009). RelaySGD needs `apart`, which uses the two trees in alternating turns. By default the
+graph is the union of both trees, for gossip. Its degree is at most 4. At n = 32 its spectral gap is 0.134, against
+0.0097 for `tree`.
 """
 
 import networkx as nx

@@ -1,7 +1,7 @@
 """Static exponential graph: node i is a neighbor of i + 2^k and i - 2^k for every 2^k below n.
 
-The degree is about 2 log2 n, and the spectral gap about 1 / log n (Ying et al. 2021, arXiv:2110.13363, whose graph has
-the edges +2^k only and is directed; this is its undirected form).
+The degree is about 2 log2 n, and the spectral gap about 1 / log n (Ying et al. 2021, arXiv:2110.13363). The paper's
+graph is directed, and has only the edges to i + 2^k; this is its undirected form.
 """
 
 import networkx as nx

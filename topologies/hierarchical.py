@@ -24,8 +24,8 @@ def build(
     """A period has `inner` turns within the groups, and one turn between them.
 
     `groups` is the number of groups of nearly equal size, by default about sqrt(n), or a list of their sizes. The first
-    `links` members of a group are linked to those of each neighboring group; by default as many as the smaller group
-    has.
+    `links` members of a group are linked to those of each neighboring group. By default `links` is the size of the
+    smaller group.
     """
     sizes = _sizes(nodes, isqrt(nodes) if groups is None else groups)
     if links is not None and links < 1:

@@ -1,7 +1,7 @@
 """Hypercube: the nodes are the corners of a cube in log2 n dimensions; neighbors differ in one bit.
 
-The eigenvalues are 1 - 2 k / (d + 1) for k = 0..d with d = log2 n, so the spectral gap is 2 / (d + 1), at both ends of
-the spectrum.
+The eigenvalues are 1 - 2 k / (d + 1) for k = 0..d with d = log2 n, so the spectral gap is 2 / (d + 1). Both the second
+and the last eigenvalue attain it.
 """
 
 import networkx as nx

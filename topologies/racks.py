@@ -1,7 +1,7 @@
 """Two-level data center: every rack is complete inside, and some nodes of each are linked to other racks.
 
 It models a cluster with fast switches within racks and slow links between them: all but a few edges stay inside a rack.
-Racks consist of consecutive nodes: with racks: [4, 4, 2] the first rack holds 0..3, the last 8..9.
+Racks consist of consecutive nodes: with `racks: [4, 4, 2]`, the first rack holds the nodes 0..3, and the last 8..9.
 """
 
 from itertools import accumulate, combinations, pairwise
@@ -26,7 +26,8 @@ def build(
         nodes: the total number of nodes.
         racks: the number of racks of nearly equal size, by default floor(sqrt(nodes)), or a list of their sizes.
         between: the graph between the racks; in a star, the first rack is the hub.
-        uplinks: how many nodes of a rack, the first ones, are linked to the same positions in neighboring racks.
+        uplinks: how many nodes of each rack link to neighboring racks. The first nodes of a rack are linked to the
+            nodes at the same positions.
     """
     sizes = _sizes(nodes, racks)
     if not 1 <= uplinks <= min(sizes):

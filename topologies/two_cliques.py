@@ -1,7 +1,7 @@
 """Two cliques (dumbbell, barbell): two complete halves, joined by one edge or by a path of nodes.
 
 It shows that the spectral gap can mislead. At n = 32 its second eigenvalue is 0.9934, worse than a ring's 0.9872. Yet
-each node averages with half of all others in every step, which is what matters at large learning rates (Vogels et al.
+each node averages with half of all nodes in every step, which is what matters at large learning rates (Vogels et al.
 2022, Beyond spectral gap, arXiv:2206.03093).
 """
 

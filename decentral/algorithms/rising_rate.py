@@ -28,8 +28,8 @@ class Rescaling:
     """A method or an update rule whose buffers hold changes of the model divided by the learning rate."""
 
     rescale: bool = True
-    """Whether buffers are scaled down by the factor by which the learning rate rises. false gives the paper's
-    recursion, which can diverge if the learning rate rises again from near 0."""
+    """Whether the method's buffers are divided by the factor of any increase in the learning rate. false gives the
+    paper's recursion, which can diverge if the learning rate rises again from near 0."""
 
     def follow_rate_(self, state: StateWithRate, lr: float, *buffers: Tensor) -> float:
         """Return this round's learning rate, at least MIN_LR, and scale the buffers down if it has risen."""

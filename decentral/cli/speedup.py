@@ -62,7 +62,7 @@ def speedup(
     jitter: Jitter = None,
     loss: Loss = None,
 ) -> None:
-    """Compare the file's algorithm, its `compare:` and its baselines at every seed, in a table and a report."""
+    """Compare the file's method with its `compare:` methods and baselines at every seed, in a table and a report."""
     with import_without_collection():
         from decentral.cli.straggler import add_straggler_override
         from decentral.cli.trace import parse_trace_rounds

@@ -33,7 +33,7 @@ class ExponentialTime(Section):
 
 
 class TwoSpeedTime(Section):
-    """Most gradients take `gradient_s`; random ones take `slowdown` times longer."""
+    """Most gradients take `gradient_s`; a random fraction takes `slowdown` times longer."""
 
     name: Literal["two-speed"]
     slowdown: float = Field(10.0, gt=1)
@@ -72,10 +72,10 @@ class Interval(Section):
 
 
 class SlowTime(Interval):
-    """A straggler, whose gradients take longer or stop during the interval."""
+    """A straggler: a node that slows down or pauses during an interval."""
 
     slowdown: float | None = Field(None, gt=1)
-    """Factor by which gradients take longer; null stops them."""
+    """Factor by which gradients take longer; null pauses the node."""
     cpu: float | None = Field(None, ge=0.01, lt=1)
     """Fraction of one CPU core, instead of `slowdown` and the interval. Needs root on Linux. A simulated node is 1/cpu
     times slower."""
@@ -89,7 +89,8 @@ class Crash(Interval):
 
     rejoin: Literal["own", "neighbor"] = "own"
     """State with which the node rejoins: its own or, for asynchronous methods, the model of the neighbor with the most
-    steps. As in a real run, up to four neighbors each send a part of it; all bytes are attributed to the first."""
+    steps. As in a real run, up to four neighbors each send a part of the model; all bytes are attributed to the first
+    neighbor."""
 
 
 class LinkTime(LinkValues):
@@ -112,7 +113,7 @@ class RealSize(Section):
 
 
 class Clock(LinkSettings):
-    """Virtual time of simulated runs. Unlisted work takes no time, and random times depend only on the run's seed."""
+    """Virtual time of simulated runs. Work without a key here takes no time. Random times depend only on the seed."""
 
     gradient_s: float | list[float] = Field(0.01)
     """Seconds per gradient; a list has one number for each node."""
@@ -151,16 +152,16 @@ class Clock(LinkSettings):
     ring, recursive halving, and sending over all links at once, with the slowest node as a leaf if that is faster. If
     `network` is a graph, the all-reduce uses spanning trees."""
     real_size: RealSize | None = None
-    """A larger model that the simulated one represents. Asynchronous streams are charged its CPU time, and have its
-    memory limits."""
+    """A larger model that the simulated one represents. Asynchronous streams take the CPU time, and have the memory
+    limits, of that model."""
     loss: float = Field(0.0, ge=0, le=0.9)
     """Fraction of messages and acknowledgments that each link loses. A message is resent until it is acknowledged.
     All-reduces lose nothing."""
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)
-    """The run fails if a node has waited for others, without a step, while the nodes took this many steps on
-    average."""
+    """Starvation limit. The run fails if a node waits for others without taking a step, while the nodes take this many
+    steps on average."""
     log: bool = False
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None

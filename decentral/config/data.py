@@ -31,7 +31,7 @@ class Images(Section):
     """Images that are normalized to mean 0 and standard deviation 1 in each channel."""
 
     standardize_by: Literal["training", "test"] = "training"
-    """Which images give the mean and standard deviation that scale all images; differential privacy needs test."""
+    """The split whose mean and standard deviation normalize all images. Differential privacy requires `test`."""
 
 
 class Digits(Images):
@@ -213,8 +213,9 @@ class PydocTopics(Section):
 class GCIDE(Section):
     """Characters of an English dictionary, from Debian's package dict-gcide.
 
-    Its first 12 MB, in lowercase and with single spaces; the 47 most frequent characters, and one for all others. The
-    last 400,000 characters are held out, and 2,000 windows of them are the test samples.
+    The first 12 MB are used, in lowercase and with single spaces. The vocabulary has the 47 most frequent characters,
+    and one symbol for all others. The last 400,000 characters are held out, and 2,000 windows of them are the test
+    samples.
     """
 
     name: Literal["gcide"]

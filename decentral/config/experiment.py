@@ -34,8 +34,8 @@ class Transport(Section):
     is encrypted, and needs one port per host. tcp replaces gloo with `survive`, and under auto for asynchronous
     methods."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
-    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4). Every 10 MB in
-    flight add one second, and the timeout starts at the end of the previous transfer."""
+    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4). Each 10 MB in flight
+    adds one second, and the timeout starts at the end of the previous transfer."""
     connect_timeout_s: float = Field(120.0, gt=0, le=86_400)
     """Seconds that processes wait for each other at the start."""
     interface: str | None = None
@@ -49,11 +49,11 @@ class Transport(Section):
     patience_s: float = Field(5.0, gt=0, le=86_400)
     """With `survive`, seconds that a node waits for a neighbor that hangs or lags."""
     late: Literal["skip", "drop", "wait"] = "skip"
-    """With `survive`, how to handle a node that lags by `patience_s`. skip: it agrees with its neighbors to skip
+    """With `survive`, how to handle a node that lags by `patience_s`. skip: the node agrees with its neighbors to skip
     rounds, and keeps its model. drop: it skips rounds and takes a neighbor's model. wait: its neighbors wait for up to
     `timeout_s`."""
     partition: Literal["continue", "stop"] = "continue"
-    """With `survive`, whether training continues in each part or stops if failures disconnect the graph."""
+    """With `survive`, what happens if failures disconnect the graph: training continues in each part, or stops."""
     heal: bool = False
     """With `survive`, whether the neighbors of a missing node connect to each other until it rejoins."""
     max_refusals: int = Field(3, ge=1)
@@ -161,13 +161,14 @@ class Method(Section):
     topology: Annotated[Topology, NameShorthand] | None = None
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
     first_seeds: int | None = Field(None, ge=1)
-    """Run this method with only the first so many of the experiment's seeds; by default with all. The verdict names one
-    of the decentralized methods that have the most seeds."""
+    """Number of seeds with which this method runs, taken from the start of `seeds`; by default all. The verdict
+    considers only the decentralized methods that ran with the most seeds."""
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Participation for this method; 1 means all nodes."""
     nodes: int | None = Field(None, ge=1)
-    """Number of nodes that train: the first ones, which divide all samples among them. 1 with `algorithm: allreduce`
-    gives a single-node baseline without communication. Other values work only in a simulation."""
+    """Number of nodes that train with this method. The first nodes are used, and all samples are divided among them.
+    The value 1 with `algorithm: allreduce` gives a single-node baseline without communication. Other values work only
+    in a simulation."""
     order: DataOrder | None = None
     """Sample order for this method; `default` gives shuffled epochs, whatever the experiment specifies."""
     adaptive_batch: AdaptiveBatch | None = None
@@ -184,7 +185,8 @@ class Experiment(Section):
     """An experiment: data, model, nodes, method, and the methods to compare with."""
 
     name: str = Field("experiment", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
-    """Name of the run folder, by default that of the file: letters, digits, dot, dash and underscore."""
+    """Name of the run folder; by default the file's name. It may contain letters, digits, dots, dashes and
+    underscores."""
     label: str | None = Field(None, min_length=1, max_length=60)
     """Name of the main method (the top-level `algorithm`) in tables; by default built from the algorithm and the
     topology."""
@@ -286,8 +288,8 @@ class Experiment(Section):
     `tree-allreduce` replaces `ddp`, and the default also includes 4-bit `tree-allreduce`."""
     limit: bool = False
     """Whether `speedup` also simulates ideal all-reduce, whose communication takes no time. A method's efficiency is
-    the time of ideal all-reduce divided by the method's time. Both are times to the target or, failing that, to the
-    method's final test loss."""
+    the time of ideal all-reduce divided by the method's time. Both times are measured to the target or, if that is not
+    reached, to the method's final test loss."""
     tune: Tune | None = None
     """How `speedup --tune` tunes each method; ignored without --tune."""
     sweep: dict[str, Any] = Field({}, exclude=True)

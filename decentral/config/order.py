@@ -43,10 +43,10 @@ class PacedOrder(Section):
     pacing: Pacing = "linear"
     """How the admitted fraction grows."""
     teacher_steps: int = Field(50, ge=0)
-    """Steps of Adam that a copy of the initial model takes on the node's samples before the run; a sample's difficulty
-    is its loss under that copy. 0 suits a pretrained model."""
+    """Adam steps that train a copy of the initial model on the node's samples before the run. A sample's difficulty is
+    its loss under that copy. 0 suits a pretrained model."""
     teacher_lr: float = Field(0.003, gt=0)
-    """Learning rate of these steps."""
+    """Learning rate of the `teacher_steps`."""
 
 
 class EasyFirst(PacedOrder):

@@ -113,7 +113,7 @@ class Linear(Falling):
 
 
 class Refined(Rate):
-    """Factors from a file that `decentral explain FILE --refine` wrote. The path alone is short for this section."""
+    """Factors from a file that `decentral explain FILE --refine` wrote. A plain path is shorthand for this section."""
 
     name: Literal["refined"]
     file: str = Field(min_length=1)

@@ -24,7 +24,7 @@ class Dense(Section):
 
 class _OfLayers(Section):
     layers: LayerNames | None = None
-    """Names of the layers to apply it to, with * as a wildcard; by default all with a matrix or filters."""
+    """Names of the layers to sparsify, with * as a wildcard; by default all that have a weight matrix or filters."""
     exclude: LayerNames | None = None
     """Names of layers to exclude."""
 
@@ -54,7 +54,7 @@ class Core(_OfLayers):
     width: float = Field(0.5, gt=0, le=1)
     """Fraction of each hidden layer's units in the core."""
     every: int = Field(2, ge=1)
-    """The last of every `every` steps trains only the core."""
+    """One step in `every`, the last, trains only the core."""
     deployed: Literal["core", "full"] = "core"
     """The network that is evaluated and saved."""
     low_rank: bool = False

@@ -41,9 +41,9 @@ class Matcha(Section):
     budget: float = Field(0.5, gt=0, le=1)
     """Mean fraction of the matchings used in a round; 1 for all edges in every round."""
     weight: Literal["nonnegative", "published"] = "nonnegative"
-    """Mixing weight of all edges. published: the fastest in expectation, as in the paper; a node with several active
-    edges may then have a negative self-weight. nonnegative: the fastest weight that keeps all self-weights
-    nonnegative."""
+    """Mixing weight of all edges. published: the weight that mixes fastest in expectation, as in the paper; a node with
+    several active edges may then have a negative self-weight. nonnegative: the fastest weight that keeps all
+    self-weights nonnegative."""
     seed: int = Field(0, ge=0, lt=2**31)
     """Seed of the random matchings; all nodes sample the same ones."""
 
@@ -56,18 +56,18 @@ def _spell_path(name: Any) -> Any:
 
 
 class Topology(OpenSection):
-    """A graph of nodes (groups, with algorithm hierarchical), its mixing weights, and its graph schedule."""
+    """The graph, its mixing weights and its graph schedule. With `algorithm: hierarchical`, it connects groups."""
 
     name: Annotated[str, Field(min_length=1), BeforeValidator(_spell_path)]
     """A name from `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
     .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
-    only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
-    `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of such edge lists. Or `auto`, which plans the
-    groups of `streaming` to fit the network, with the options `graph`, `rates`, `latencies`, `preset` and `file`; or
-    the .yaml file of such a plan. A random graph is the same at every seed; with the option `seed: run`, it is sampled
-    from each run's seed. Any graph has the options `bandwidth` and `latency`, for its edges: one value for all, such as
-    `100mbit`; the name of an edge attribute; or a mapping with `attribute`, its `unit`, and a `default` for edges
-    without it."""
+    only the first node of an edge sends to the second. The name `edges` defines a small graph inline:
+    `{name: edges, edges: [[0, 1], [1, 2]]}`, or with `turns`, a list of such edge lists. The name `auto` plans the
+    groups of `streaming` to fit the network, and has the options `graph`, `rates`, `latencies`, `preset` and `file`.
+    You can also give the .yaml file of such a plan. A random graph is the same at every seed; with the option
+    `seed: run`, it is sampled from each run's seed. Any graph has the options `bandwidth` and `latency`, for its edges:
+    one value for all, such as `100mbit`; the name of an edge attribute; or a mapping with `attribute`, its `unit`, and
+    a `default` for edges without it."""
     label: str | None = Field(None, min_length=1, max_length=60)
     """Name of the graph in tables and legends; by default `name`."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None

@@ -33,7 +33,7 @@ class Data:
     Attributes:
         train_inputs: `(N, *sample_shape)`; if the user's function returned data sets, this and the next three
             attributes are lazy columns that load samples when indexed.
-        train_targets: `(N,)` int64 classes, or several for each sample, or `(N, ...)` floating values.
+        train_targets: `(N,)` int64 classes, or several classes per sample, or `(N, ...)` floating values.
         test_inputs: `(M, *sample_shape)`.
         test_targets: like the training targets, `(M, ...)`.
         loss: function from the model's outputs `(b, outputs)` and targets `(b, ...)` to the mean loss `()`.
@@ -49,8 +49,9 @@ class Data:
         ignored: class whose targets are excluded from the loss and the metrics, such as 255 for pixels without a label;
             by default the `ignore_index` of torch's losses.
         encoding: how the rows of a table became these samples; None for other data.
-        test_origins: `(M,)` int64, the source of each test sample, if nodes are to be tested on their own.
-        sites: one for each node, if nodes have test samples of their own.
+        test_origins: `(M,)` int64, the source of each test sample, if each node is tested on the samples of its own
+            sources.
+        sites: each node's name and the indices of its test samples, if nodes have test samples of their own.
         checksum: checksum of the samples of all nodes, if each node has its own table. The tensors then hold only the
             samples of this process's nodes. The indices of other nodes, in `shards` and `sites`, are `meta` tensors,
             which have only a length.

@@ -102,7 +102,7 @@ class Algorithm(Traits, ABC):
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
-        """Return the parts of the method's label, given its options and its topology's label; some may be empty."""
+        """Return the parts of the method's label, from its options and the topology's label. Parts may be empty."""
         order = getattr(options, "order", "")
         every = getattr(options, "every", 1)
         return [options.name, ORDERS.get(order, ""), graph, f"tau={every}" if every > 1 else ""]
@@ -197,11 +197,11 @@ class Algorithm(Traits, ABC):
         return []
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
-        """Return how many vectors like `x: (d,)` the state allocates only after messages from neighbors arrive."""
+        """Return how many vectors like `x: (d,)` the state allocates later, when messages from neighbors arrive."""
         return 0
 
     def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
-        """Return the sync that `decentral explain` predicts for a node's asynchronous streams; None if it has none."""
+        """Predict a sync of a node's asynchronous streams, for `decentral explain`; None if it has no such streams."""
         return None
 
     def read_statistics(self, state: Any, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
@@ -218,7 +218,7 @@ class Algorithm(Traits, ABC):
         return max(of_optimizer, own), outer or slow
 
     def count_notices(self, state: Any) -> tuple[int, int] | None:  # noqa: ARG002
-        """Return the count and payload bytes of the control messages that end rounds; None if there are none."""
+        """Return the count and payload bytes of the position messages of tokens; None if there are none."""
         return None
 
     async def serve(self, state: Any, peer: Peer) -> Tensor:  # noqa: ARG002
@@ -237,7 +237,7 @@ class Algorithm(Traits, ABC):
         """Drop the parts of a rejoining node's state that the other nodes have since replaced, such as tokens."""
 
     def follow_jump(self, state: Any) -> None:
-        """Update an asynchronous method's state after a load, or a neighbor's model, has overwritten `state.x`."""
+        """Update an asynchronous method's state after `state.x` was replaced by a loaded or a neighbor's model."""
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
         """Return the decoded values of a payload, for validation. An uncompressed payload is returned unchanged.
@@ -255,7 +255,7 @@ class Algorithm(Traits, ABC):
         """Continue an asynchronous run with a new segment; `peer.round` is the node's next step.
 
         At the end of a segment, all nodes run `serve` until no message is in flight. The state may come from a
-        checkpoint. In that case, messages are lost unless they are in the state or `serve` received them.
+        checkpoint. In that case, only messages that are in the state, or that `serve` received, are preserved.
         """
 
     def init(self, x: Tensor, peer: Peer) -> State:

@@ -128,20 +128,20 @@ class Peer:
         survives: True if the run continues when nodes fail.
         lost: evicted neighbors. If a neighbor fails during an exchange, the result omits it, and so does `row` from
             then on.
-        absent: number of nodes that are not training with this one at present: vacant, failed, or cut off by a network
+        absent: number of nodes that are not currently training with this one: vacant, failed, or cut off by a network
             partition.
         bridges: weights of the links that replace lost ones under `transport.heal`, by the node at the other end. `row`
             includes them. If such a link ends, its node is added to `lost`.
         meter: measures the distance to the neighbors, for `decentral.stats`. It observes exchanges of `state.x`
             automatically; a method that sends something else may report to it.
-        processor: the CPU on which the node's responder runs.
-        written: a method that changes only some parts of `state.x` in a step may record them, to spare the node's other
-            ranks a copy of the rest.
-        before_update: a method that mixes around its local step calls it before that step, so that the step alone is
-            checked for spikes.
-        after_update: such a method calls it after the local step.
+        processor: the CPU on which the node answers messages in the background; see `respond`.
+        written: records the parts of `state.x` that a step has changed. A method may use it so that the node's other
+            ranks copy only these parts.
+        before_update: a callback for methods that mix before or after their local step. Call it right before that step,
+            so that spike detection checks only the step.
+        after_update: the matching callback, to call right after the local step.
         resets: which parameters the user's loop or a sparsity rule has reset; see `follows_resets` of `Algorithm`.
-        mixes_in_pieces: whether the model is mixed piece by piece, and a `Mix` may carry work for each piece.
+        mixes_in_pieces: whether the model is mixed piece by piece. If so, a `Mix` may carry work for each piece.
         max_over_ranks: returns the maximum of a value over this node's ranks; all of them must call it.
         pop_scaled_gradient: returns this step's gradient, once, if the loop has scaled it; see `follows_clipping`.
         has_trained: returns whether the user's optimizer has the state of earlier steps, as after a script's resume.
@@ -332,7 +332,7 @@ class Peer:
         return weighted_sum(self.row(turn).weights, vectors, out=torch.empty_like(x))
 
     def drift(self, x: Tensor, received: Mapping[int, Payload], turn: int | None = None, *, out: Tensor) -> Tensor:
-        """Write `sum_j w_ij x_j - x_i`, the change of `x: (d,)` by mixing, into `out: (d,)` in one sweep."""
+        """Write `sum_j w_ij x_j - x_i`, the change of `x: (d,)` by mixing, into `out: (d,)`, in one memory pass."""
         weights = dict(self.row(turn).weights)
         weights[self.node] -= 1
         return weighted_sum(weights, first_tensors(self.node, x, received), out)

@@ -39,7 +39,7 @@ class CoreSubnetwork(Sparsity):
 
     Args:
         width: fraction of each layer's units in the core, rounded; at least one.
-        every: the last of every `every` steps is a core step; 1 trains the core alone.
+        every: one step in `every`, the last, trains only the core. With 1, all steps do.
         deployed: the network to deploy; only its steps update running statistics.
         low_rank: use the factors from `add_low_rank` as the core, instead of a narrow core.
     """

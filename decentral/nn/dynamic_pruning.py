@@ -9,8 +9,8 @@ smallest |w|:
 again. The deployed model is w with a new mask of sparsity s: it depends on w alone, so an averaged model is deployed in
 the same way.
 
-Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are those of public implementations. These have p = 16; the
-default here is 1, since in short runs pruned weights drift far while a mask is fixed.
+Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are those of public implementations. Those implementations
+use p = 16; the default here is 1, since in short runs pruned weights drift far while a mask is fixed.
 """
 
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ class DynamicPruning(Sparsity):
         amount: s, the sparsity. Of n weights, round(s n) are pruned; among equal weights, the first ones.
         every: p, number of steps between updates of the mask.
         ramp: steps over which the sparsity of training rises from 0 to s.
-        per: whether weights compete in the whole model, or within each tensor.
+        per: whether weights are ranked across the whole model, or within each tensor.
     """
 
     amount: float = 0.9

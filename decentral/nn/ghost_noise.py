@@ -31,7 +31,7 @@ class GhostNoise(nn.Module):
         size: samples in a ghost batch; fewer give more noise.
         eps: added to the variances.
         shift, scale: whether that part of the noise is applied.
-        dim: dimension of the channels; dimension 0 is that of the samples.
+        dim: dimension of the channels; dimension 0 is the batch dimension.
     """
 
     def __init__(

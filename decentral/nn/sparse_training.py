@@ -93,7 +93,7 @@ class SparseTraining:
         }
 
     def load_state_dict(self, saved: Mapping[str, Tensor]) -> None:
-        """Load what `state_dict` returned; raises ValueError if it has other masks."""
+        """Load what `state_dict` returned; raises ValueError if its masks do not fit."""
         found, own = ({name: t.shape for name, t in each.items()} for each in (saved, self.state_dict()))
         if found != own:
             other = min(name for name in {*found, *own} if found.get(name) != own.get(name))

@@ -1,6 +1,7 @@
 """Weight matching: reorders the hidden units of models, without changing their functions, so that they can be averaged.
 
-`unit_tracing` finds the units, `unit_verification` checks them, and `permutation_search` has the method and its source.
+In `decentral/nn`, `unit_tracing.py` finds the units, `unit_verification.py` checks them, and `permutation_search.py`
+has the matching algorithm and its reference.
 """
 
 from collections.abc import Iterable, Mapping

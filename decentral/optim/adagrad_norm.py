@@ -43,7 +43,7 @@ class AdaGradNorm(DenseOptimizer):
             x.addcmul_(gradient, (total + group["initial_accumulator_value"]).rsqrt().to(x), value=-group["lr"])
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state; the sum keeps its precision, which torch would lower to that of 16-bit parameters."""
+        """Load a state. The accumulator keeps its precision; torch would cast it to the dtype of 16-bit parameters."""
         super().load_state_dict(state_dict | {"state": {}})
         first = next(x for group in self.param_groups for x in group["params"])
         for saved in state_dict["state"].values():

@@ -2,9 +2,9 @@
 
     slow = x;  k steps of the layer below change x;  x = slow + alpha (x - slow)
 
-The slow weights are read from the model when the k steps begin, not kept from the end of the last k. On a single node,
-both are the same. But this way, any change to the model in between is fully kept, whether it comes from gossip, from a
-server, or from copying node 0's model at the start.
+The slow weights are read from the model when the k steps begin, not kept from the end of the last k. On a single node
+this makes no difference. With several nodes, it means that any change to the model in between is fully kept, whether it
+comes from gossip, from a server, or from copying node 0's model at the start.
 
 References: Zhang et al. 2019 (arXiv:1907.08610), with the equations and defaults of the authors' code; Pushkin and
 Barba 2021 (arXiv:2110.14254), as Lookahead around Lookahead.
@@ -36,7 +36,7 @@ class MultilayerLookahead(WrappingOptimizer):
 
     Args:
         optimizer: the inner optimizer, which takes the fast steps.
-        k: for each layer, innermost first, how many steps of the layer below make one of its own.
+        k: for each layer, innermost first, the number of steps of the layer below per step of this layer.
         alpha: for each layer, the fraction of the progress that is kept.
         inner_momentum: what happens to the inner optimizer's momentum at a slow step: it is kept, reset to 0, or
             interpolated like the weights.

@@ -7,8 +7,8 @@
 Since g is a row j of G, F^-1 g = G^T (damping I + G G^T / m)^-1 e_j. One row of G G^T changes in a step, which
 takes O(d m + m^3) operations. This replaces the authors' recursion, and has the same solution.
 
-Reference: Frantar et al. 2021 (arXiv:2107.03356). The equations are those of the authors' code; that weight decay is
-part of g was not checked against a source.
+Reference: Frantar et al. 2021 (arXiv:2107.03356). The equations are those of the authors' code; the inclusion of weight
+decay in g was not checked against a source.
 """
 
 import torch

@@ -20,7 +20,7 @@ GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->\n)", re.D
 Settings = dict[str, Any]
 
 ANY_GRAPH_RULE = {"name": "geometric-median", "f": 0}
-"""A robust rule that does not refuse a method for the few neighbors of its graph."""
+"""A robust rule that accepts a method even if its graph has few neighbors per node."""
 
 FURTHER_KEYS: dict[str, Callable[[Any], Settings]] = {
     "[`survive`](../guides/fault-tolerance.md)": lambda _: {"transport": {"survive": True}},
@@ -113,7 +113,7 @@ def build_table_of_settings() -> str:
     for name in METHODS:
         for options in ({}, *VARIANTS.get(name, ())):
             settings = choose_settings(name, options)
-            plan(settings)  # so that a refusal below is one of the further key
+            plan(settings)  # so that a rejection below is due to the further key
             answers = tuple(is_accepted(settings | keys(settings["algorithm"])) for keys in FURTHER_KEYS.values())
             entries.setdefault(answers, []).append(name_entry(name, options))
     rows = [

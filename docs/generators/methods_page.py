@@ -53,9 +53,13 @@ with a table that has these columns:
 - **Optimizer** is "any" if the method works with any PyTorch optimizer. "built-in" means that the method has its own
   update rule, and accepts only `lr`, `weight_decay` and `schedule` of plain SGD; `qg-dsgdm` and `qg-dadam`
   [accept more](../concepts/parts.md#update-rules).
-- **Checked against** is the external source with which the method's equations were compared. "nothing yet" means that
+- **Checked against** is the external source with which the method's equations were compared. "no source" means that
   they come from notes on the paper. Each method is also tested against a separate implementation of its equations.
 """
+SERVER_INTRODUCTION = """\
+In these methods, node 0 is the parameter server. It keeps the model x and computes no gradients. It assigns a *work
+item* to a node by sending it x. The node returns a gradient, or the result of several local steps. The *delay*, or
+staleness, of a result is the number of updates of x since its work item was assigned."""
 
 
 def find_family(name: str) -> str:
@@ -64,7 +68,7 @@ def find_family(name: str) -> str:
 
 def build_row(name: str) -> str:
     kind = class_of(name)
-    source = next((source for source, names in CHECKED_AGAINST.items() if name in names.split()), "nothing yet")
+    source = next((source for source, names in CHECKED_AGAINST.items() if name in names.split()), "no source")
     graph = (
         "none"
         if kind.centralized is True or kind.has_server is True
@@ -136,8 +140,10 @@ def build_family(family: str) -> str:
     else:
         lines += ["| method | graph | optimizer | checked against |", "|---|---|---|---|"]
         lines += [*map(build_row, members.values()), "", "[Methods](../methods.md) explains these columns."]
+    if family == "hub":
+        lines += ["", SERVER_INTRODUCTION]
     if family == "federated":
-        lines += ["", "## The symbols of `server_method`", "", server_method.__doc__.strip()]
+        lines += ["", "## Common notation (`server_method`)", "", server_method.__doc__.strip()]
     first_names: dict[str, str] = {}  # by module, the method under which its docstring stands
     for title, name in members.items():
         method = class_of(name)

@@ -6,7 +6,7 @@ With eta the learning rate and g_i(.) node i's minibatch gradient, node i repeat
     x_i <- x_i - eta g_i(x~)
     for each message received:
         request x~_j of j                          d = (x~_j - x_i) / 2;   x_i <- x_i + d;   reply d
-        the same, while i has a request at j       x_i <- x_i + (x~_j - x~_i) / 2;           no reply
+        the same, while i awaits a reply of j     x_i <- x_i + (x~_j - x~_i) / 2;           no reply
         reply d of j                               x_i <- x_i - d
 
 `- eta g` represents the step of the local optimizer. In the second case two requests cross. Both ends recognize this,
@@ -16,8 +16,8 @@ models and of the replies in flight changes only by the nodes' steps, whatever t
 In the paper, a node that sends a request holds a lock while both average, and the graph must be bipartite to avoid
 deadlocks. Here there are no locks: x_i changes while its request is in flight, and the reply is a difference. So any
 graph works, and if nothing changes meanwhile, both nodes end with the same model, as in the paper. A node reads its
-messages after each gradient. So a slow node replies late, and the requester sends no further request until the reply
-arrives.
+messages after each gradient. A slow node therefore replies late, and the requester sends no further request until the
+reply arrives.
 
 If all nodes are equally fast, messages take no time and a graph schedule pairs the nodes, all requests cross, and this
 is D-SGD over these matchings in the order adapt-while-communicate, bit for bit.
@@ -36,7 +36,7 @@ With 16 bits, x~ and x_i in d are rounded, and so is d: both ends still add the 
 If a neighbor fails, a pending request to it is dropped; that request has not changed any model yet. Replies that are in
 flight are lost.
 
-References: Lian, Zhang, Zhang and Liu 2018 (arXiv:1710.06952), Algorithm 1; Assran et al. 2019's code of it
+References: Lian, Zhang, Zhang and Liu 2018 (arXiv:1710.06952), Algorithm 1; the implementation of Assran et al. 2019
 (facebookresearch/stochastic_gradient_push) for the split into nodes that request and nodes that reply.
 """
 

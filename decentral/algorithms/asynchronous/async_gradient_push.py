@@ -1,13 +1,13 @@
 """Asynchronous gradient push: SGP in which nodes add the messages that have arrived, and never wait.
 
-With A a mixing matrix whose columns sum to 1, eta the learning rate, g_i(.) node i's minibatch gradient, u a sum, w its
-weight, 1 at the start, and z = u / w the model, node i repeats:
+With A a mixing matrix whose columns sum to 1, eta the learning rate, g_i(.) node i's minibatch gradient, u the push-sum
+numerator, w the push-sum weight (initially 1) and z = u / w the model, node i repeats:
 
     y = w z';    z' = z - eta g_i(z)
     push (y, w) to the neighbors, which add it to earlier pushes that they have not read yet
     u <- a_ii y + sum_j a_ij Y_j;     w <- a_ii w + sum_j a_ij W_j;     z = u / w
 
-(Y_j, W_j) is the sum of all that j has pushed since node i last polled, or 0. However late the messages are, no
+(Y_j, W_j) is the sum of everything that j has pushed since node i last polled, or 0. However late the messages are, no
 push-sum mass is lost: the sum of w over all nodes and messages in flight stays n, and the sum of u changes only by
 gradient steps. `- eta g` is the optimizer's step at z.
 
@@ -22,11 +22,11 @@ the node resumes. So the weight is kept, but the stale model is discounted. If n
 times as many steps as the other since j's last push:
 
     i is ahead      Y_j <- W_j (z + (Y_j / W_j - z) / s)
-    j is ahead      z <- Y_j / W_j; and again at j's next push, which is a recent one, before node i pushes any more
+    j is ahead      z <- Y_j / W_j; repeated at j's next push, which is recent, before node i pushes again
 
-During a stall, the other nodes' weights would reach 0. A weight below MIN_WEIGHT is raised to MIN_WEIGHT, so that these
-nodes continue to mix. Without `max_slowdown`, such a node sends nothing until a message arrives. Steps are always
-weighted if w is below 1 / `max_slowdown`.
+During a stall, the other nodes' weights would reach 0. A weight below the constant `MIN_WEIGHT` is raised to that
+value, so that these nodes continue to mix. Without `max_slowdown`, such a node sends nothing until a message arrives.
+Steps are always weighted if w is below 1 / `max_slowdown`.
 
 With 16 bits, summing pushes in transit would lose the small ones. So a push replaces earlier ones, and contains the
 rounded z' and the sum of all w pushed so far. W_j is the increase of that sum, and Y_j is W_j times the newest z'. The

@@ -9,11 +9,12 @@ tau is fixed, or drawn for each link (models) or node (gradients) and round from
 one recorded by an asynchronous run. A round k < tau uses the initial model. `- eta g` represents the step of the local
 optimizer. With tau = 0 both are D-SGD in the order adapt-while-communicate, bit for bit.
 
-On a quadratic with largest curvature L, the method with delayed gradients converges below, and diverges above, exactly
+On a quadratic with largest curvature L, the method with delayed gradients converges if eta L is below this threshold,
+and diverges if it is above:
 
     eta L = 2 sin(pi / (2 (2 tau + 1)))
 
-which is where z^(tau+1) - z^tau + eta L has a root on the unit circle. Delayed models slow down gossip and do not
+At the threshold, z^(tau+1) - z^tau + eta L has a root on the unit circle. Delayed models slow down gossip and do not
 preserve the mean, but do not cause divergence by themselves.
 
 With fault tolerance (`survive`), the model with which a node resumes also serves as its model for the rounds that it

@@ -16,8 +16,8 @@ influence and no copies are kept. The model of a failed neighbor is dropped. Wit
 j plus the rounding error of x_i.
 
 A stale model that is reused forever would anchor the nodes that use it. So with S = `max_slowdown`, x_j' expires after
-S steps of node i, or after S times the number of steps that both nodes took between j's last two pushes. Slow links and
-tau make that number greater than 1. If one node took s > S times as many steps as the other in that time:
+S steps of node i, or after S times the number of steps that both nodes took between j's last two pushes. That number of
+steps exceeds 1 with slow links, or with tau > 1. If one node took s > S times as many steps as the other in that time:
 
     i is ahead      x_j' <- x_i + (x_j' - x_i) / s, which is used once
     j is ahead      x_i <- x_j', and node i drops the models of neighbors that are not as far ahead
@@ -25,7 +25,7 @@ tau make that number greater than 1. If one node took s > S times as many steps 
 A node that steps twice as often also averages twice as often, so each of its steps persists half as long. With `memory`
 and a symmetric W, all losses count equally in the long run, if no node is more than S times slower. With
 `weights: ccs`, W is built so that node i's loss counts as p_i, its influence. If p_i is node i's fraction of all steps,
-the mean of all models is also preserved in expectation (`topology.influence_weights`).
+the mean of all models is also preserved in expectation (`topology/influence_weights.py`).
 
 Reference: Bornstein, Rabbani, Wang, Bedi and Huang 2023 (ICLR, arXiv:2210.14026), Algorithms 1 and 2.
 """

@@ -8,8 +8,9 @@ common x:
     h_i+ = h_i + alpha d_i;    h+ = h + alpha (1/n) sum_i d_i
 
 h_i approaches node i's gradient at the optimum. There the quantized differences vanish, and with them the noise that
-non-IID data causes in D-QSGD. alpha is at most 1 / (1 + omega). `- eta` represents the step of the local optimizer,
-which is the same at all nodes. The shifts are in units of gradients, so eta may change.
+non-IID data causes in D-QSGD. alpha is at most 1 / (1 + omega), where omega bounds the relative variance of Q. `- eta`
+represents the step of the local optimizer, which is the same at all nodes. The shifts are in units of gradients, so eta
+may change.
 
 Reference: Mishchenko, Gorbunov, Takac and Richtarik 2019 (arXiv:1901.09269), Algorithm 1, without its momentum.
 """

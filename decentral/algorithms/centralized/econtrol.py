@@ -44,7 +44,8 @@ class EControl(CompressedAllReduce):
     replaces_optimizer: ClassVar[bool] = True
 
     control: Annotated[float | None, Field(ge=0, le=1)] = None
-    """kappa: weight of the error in a message. The default is the compressor's delta. 0 gives EF21."""
+    """kappa: weight of the error in a message. The default is the compressor's contraction factor delta. 0 gives
+    EF21."""
     by_peak_rate: bool = True
     """Whether the error is divided by the largest learning rate so far. If false, it is divided by the current learning
     rate, which can diverge if the learning rate rises again from near 0."""

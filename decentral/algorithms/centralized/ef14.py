@@ -13,8 +13,7 @@ units of parameters, so a delayed change is applied with the learning rate of it
 
 With non-IID data and a C that is not linear, EF14 does not reach the optimum: the g_i are not zero there, and each
 node's C drops different elements. EF21 instead compresses a difference that is zero at the optimum. A linear C
-(random-k or sketch with a shared seed) drops the same elements at all nodes, and their sum is zero
-(`compressed_allreduce`).
+(random-k or sketch with a shared seed) drops the same elements at all nodes, and their sum is zero.
 
 References: Seide, Fu, Droppo, Li and Yu 2014 (Interspeech); Karimireddy, Rebjock, Stich and Jaggi 2019
 (arXiv:1901.09847), Algorithm 2; Stich 2020 (arXiv:2009.02388) for non-IID data; Zheng, Huang and Kwok 2019

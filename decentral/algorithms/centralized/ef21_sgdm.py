@@ -9,9 +9,9 @@ With C a contractive compressor, eta the learning rate, beta the momentum and gr
     x+   = x - eta g+
 
 With small batches, EF21 would follow gradient noise that never vanishes, and the elements that C drops would never be
-sent. The average has less noise. The paper's eta is 1 - beta, its gamma our eta. beta = 0 is EF21. `- eta g+`
-represents the step of the local optimizer, whose momentum, if any, applies to the mean. The buffers are in units of
-gradients, so eta may change.
+sent. The average has less noise. The paper's eta is 1 - beta here, and its gamma is eta here. beta = 0 is EF21.
+`- eta g+` represents the step of the local optimizer, whose momentum, if any, applies to the mean. The buffers are in
+units of gradients, so eta may change.
 
 Reference: Fatkhullin, Tyurin and Richtarik 2023 (arXiv:2305.15155), Algorithm 1, and its double momentum.
 """

@@ -1,13 +1,14 @@
 """Local SGD, or FedAvg with all nodes taking part: local steps, and the mean of all models every tau rounds.
 
-With eta the learning rate, g_i(.) node i's minibatch gradient, n_j the training samples of node j and N those of all:
+With eta the learning rate, g_i(.) node i's minibatch gradient, n_j the number of training samples of node j and N their
+total:
 
     every round      x_i+ = x_i - eta g_i(x_i)
     every tau-th     x_i+ = sum_j (n_j / N) x_j
 
 `- eta g` represents the step of the local optimizer, whose state is not averaged. The mean is an all-reduce over all
 nodes, so this is a centralized baseline. `dsgd` with `every` is its counterpart on a graph. With `participation`, an
-experiment runs `federated.served_fedavg` in its place.
+experiment instead runs a variant in which node 0 is the server (`federated/served_fedavg.py`).
 
 References: McMahan, Moore, Ramage, Hampson and Arcas 2017 (arXiv:1602.05629), Algorithm 1, without sampling of nodes
 and with the same number of local steps at all nodes; Stich 2019 (arXiv:1805.09767), Algorithm 1.

@@ -1,7 +1,7 @@
 """CHOCO-SGD: gossip over public copies of the models, which are updated by compressed differences.
 
 With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradient, C a contractive compressor, gamma
-the consensus step, and h_i, s_i the public copy and the sum of copies (`public_copy`):
+the consensus step, and h_i, s_i the public copy of x_i and the weighted sum of the copies:
 
     adapt-then-combine        y_i = x_i - eta g_i(x_i);  q_i = C(y_i - h_i);  x_i+ = y_i + gamma (s_i+ - h_i+)
     adapt-while-communicate   q_i = C(x_i - h_i);        x_i+ = x_i - eta g_i(x_i) + gamma (s_i+ - h_i+)
@@ -10,11 +10,12 @@ both with h_i+ = h_i + q_i and s_i+ = s_i + sum_j w_ij q_j. Without compression 
 order of the same name. `- eta g` represents the step of the local optimizer.
 
 In the second order, the message is known before the gradient, so the exchange overlaps with the gradient computation.
-It is the recursion of the 2020 paper, whose round ends at the gradient: the messages and the values are the same. The
-paper starts with h = 0, this code with h = x^0, which needs no message, since all nodes start from the same model.
+This is the recursion of the 2020 paper. There a round ends at the gradient, but the messages and the values are the
+same. The paper starts with h = 0, this code with h = x^0, which needs no message, since all nodes start from the same
+model.
 
-gamma must be small if the compression is strong: on a ring of 9 nodes, top-1 % converges with .04 and diverges with
-.16.
+gamma must be small if the compression is strong: on a ring of 9 nodes, top-1 % converges with gamma = 0.04 and diverges
+with 0.16.
 
 References: Koloskova, Stich and Jaggi 2019 (arXiv:1902.00340), Algorithm 2, for adapt-then-combine; Koloskova, Lin,
 Stich and Jaggi 2020 (arXiv:1907.09356), Algorithm 1, for adapt-while-communicate.

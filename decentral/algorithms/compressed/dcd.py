@@ -5,10 +5,10 @@ With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradi
     h_i  = sum_j w_ij x_j - eta g_i(x_i)
     x_i+ = x_i + C(h_i - x_i)
 
-So each neighbor's copy of x_i is x_i itself, and no error is kept to be sent later. There is no gamma to reduce: if the
-error of an unbiased C exceeds what W corrects, models diverge, as they do with 2 bits or with a random quarter of the
-elements. With a biased C, the mean of all models does not follow the mean gradient. The method is included as a
-baseline. `- eta g` represents the step of the local optimizer. All nodes must start from the same model.
+So each neighbor's copy of x_i is x_i itself, and no error is kept to be sent later. There is no consensus step size to
+reduce: if the error of an unbiased C exceeds what W corrects, models diverge, as they do with 2 bits or with a random
+quarter of the elements. With a biased C, the mean of all models does not follow the mean gradient. The method is
+included as a baseline. `- eta g` represents the step of the local optimizer. All nodes must start from the same model.
 
 With fault tolerance (`survive`), each edge has its own copies c_ij of x_i and c_ji of x_j. Node i sends C(h_i - c_ij),
 and mixing adds sum_j w_ij (c_ji - c_ij), which is the same while c_ij = x_i. The copies of a lost edge are dropped. If

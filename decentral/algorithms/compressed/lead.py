@@ -10,7 +10,7 @@ unbiased compressor, stacked by nodes:
     X+ = X - eta G - eta D+
 
 D approaches minus each node's own gradient at the optimum, so Y - H tends to 0 and the compression error with it. D is
-in units of gradients: it stays valid if eta falls, and is scaled down if eta rises (`rising_rate`). H starts from x^0,
+in units of gradients: it stays valid if eta falls, and is scaled down if eta rises (`rescale`). H starts from x^0,
 which all nodes have. Without compression and with gamma = alpha = 1, LEAD is Exact Diffusion.
 
 The state holds H_w - H, and Yhat_w - Yhat is this difference plus (W - I) Q. The larger C's variance, the smaller alpha

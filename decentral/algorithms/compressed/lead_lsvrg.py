@@ -7,7 +7,7 @@ theirs, and their constants do not apply.
 For linear convergence at a constant learning rate eta, the optimum must be a fixed point at which no noise is left.
 With W the mixing matrix and C an unbiased compressor, stacked by nodes:
 
-1. The nodes' own gradients are not 0 there. A dual variable D of the constraint (I - W) X = 0 cancels them:
+1. The nodes' own gradients are not 0 at the optimum. A dual variable D of the constraint (I - W) X = 0 cancels them:
 
        Y = X - eta (G + D);    D+ = D + gamma / (2 eta) (I - W) Yhat;    X+ = X - eta (G + D+)
 
@@ -19,7 +19,7 @@ With W the mixing matrix and C an unbiased compressor, stacked by nodes:
 
        A = X at first, and then with probability p;    G = g(X) - g(A) + F'(A)
 
-1 and 2 are LEAD; 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020). Here the anchor moves before
+Parts 1 and 2 are LEAD; part 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020). Here the anchor moves before
 the round's estimate and not after it, so that a round needs either g(A) or F'(A). With p = 1, or with full batches,
 this is LEAD with exact gradients. Dropout, random transforms and batch normalization leave noise in G.
 """

@@ -7,11 +7,11 @@ both ends have the same thin Q (n, r), but neither knows D = M_j - M_i:
                        M_i += s w_ij P Q^T;    M_j -= s w_ij P Q^T
     odd iterations     the same for M^T, with the P of the last iteration: Q = D^T P
 
-So D loses 2 s w_ij D Q Q^T, and Q turns toward its largest singular vectors from round to round. One end adds what the
-other subtracts, so the mean of all models is preserved, whatever P and Q are. Two iterations remove a D of rank r or
-less between two nodes with w = 1/2. Iterations are numbered consecutively across rounds. Both ends of an edge draw the
-same first Q, and redraw a column that vanishes, as it does if the nodes agree. Per edge and iteration, a node sends r
-(m + n) / 2 elements of a matrix on average.
+So D decreases by 2 s w_ij D Q Q^T, and Q approaches the top singular vectors of D from round to round. One end adds
+what the other subtracts, so the mean of all models is preserved, whatever P and Q are. Two iterations remove a D of
+rank r or less between two nodes with w = 1/2. Iterations are numbered consecutively across rounds. Both ends of an edge
+draw the same first Q, and redraw a column that vanishes, as it does if the nodes agree. Per edge and iteration, a node
+sends r (m + n) / 2 elements of a matrix on average.
 
 Tensors of more than two dimensions are reshaped to matrices that keep the first dimension. Tensors of fewer dimensions,
 and matrices that factors do not make smaller, are mixed uncompressed: x_i += s sum_j w_ij (x_j - x_i). The best s for a

@@ -1,14 +1,14 @@
 """Stochastic gradient push (SGP) and overlap SGP: SGD on directed graphs, whose mixing matrices only preserve sums.
 
 With A the mixing matrix of round k, whose columns sum to 1, eta the learning rate, g_i(.) node i's minibatch gradient,
-u a sum, w its weight, 1 before the first round, and z = u / w the model:
+u the push-sum numerator, w the push-sum weight (initially 1) and z = u / w the model:
 
     y_i    = u_i - eta g_i(z_i)
     u_i+   = a_ii y_i + sum_{j != i} a_ij y_j;    w_i+ = a_ii w_i + sum_{j != i} a_ij w_j;    z_i+ = u_i+ / w_i+
 
-If rows do not sum to 1, u deviates from the mean by a factor, and w by the same factor. If they do, w stays 1 and this
-is D-SGD, adapt-then-combine. `- eta g` represents the step of the local optimizer, taken at z, with its momentum, and
-with weight decay of z. The sum of u over all nodes changes by the sum of their steps alone.
+If rows do not sum to 1, u deviates from the mean by a factor, and w by the same factor. If rows sum to 1, w stays 1 and
+this is D-SGD, adapt-then-combine. `- eta g` represents the step of the local optimizer, taken at z, with its momentum,
+and with weight decay of z. The sum of u over all nodes changes by the sum of their steps alone.
 
 `state.x` is z, the model that gradients, evaluations, checkpoints and users see; u = w z is computed in the step.
 
@@ -17,12 +17,12 @@ adds its step to what it then receives, so every message is of the same round:
 
     u_i+ = a_ii u_i + sum_{j != i} a_ij u_j - eta g_i(z_i);    w_i+ and z_i+ as above
 
-Algorithm 2 is a different recursion. With delay = tau, a node uses its neighbors' a_ij, y_j and w_j of round k - tau in
-round k, but its own a_ii y_i of round k. The sender keeps the message and posts it before the gradient of the round in
-which it is due. So the exchange overlaps with the gradient computation for every tau >= 1. A larger tau overlaps no
-more, and only shows the cost of staleness. No message is in flight between rounds: the sum of u over nodes and kept
-messages is the invariant, and a checkpoint contains both. The paper's tau bounds a varying delay; here each message is
-exactly tau rounds late, so runs are reproducible bit for bit.
+The paper's Algorithm 2 (`delay`) is a different recursion. With delay = tau, a node uses its neighbors' a_ij, y_j and
+w_j of round k - tau in round k, but its own a_ii y_i of round k. The sender keeps the message and posts it before the
+gradient of the round in which it is due. So the exchange overlaps with the gradient computation for every tau >= 1. A
+larger tau adds no overlap, and only shows the cost of staleness. No message is in flight between rounds: the sum of u
+over nodes and kept messages is the invariant, and a checkpoint contains both. The paper's tau bounds a varying delay;
+here each message is exactly tau rounds late, so runs are reproducible bit for bit.
 
 w is float64 whatever the dtype of x: its relative error affects all elements of z at once, it may fall far below 1 at
 nodes that receive little, and it adds only 8 bytes to a message.
@@ -86,7 +86,7 @@ class StochasticGradientPush(Algorithm):
     computation, as the authors' code does with overlap."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
     """tau: delay of the neighbors' messages, in rounds (the paper's overlap SGP). 1 overlaps the messages with the
-    gradient computation. A larger delay overlaps no more, and costs the memory of one model per round."""
+    gradient computation. A larger delay adds no overlap, and costs the memory of one model per round of delay."""
 
     def __post_init__(self) -> None:
         if self.delay and self.order == "adapt-while-communicate":

@@ -11,8 +11,8 @@ Until the first exchange there are no pseudo-labels psi_i, and nodes train alone
 the local optimizer.
 
 Reference: Fan, Mendler-Duenner and Jaggi 2023 (arXiv:2305.18497). The equations are those of the authors' code, not
-checked against the paper. In that code the graph is complete, and each epoch takes only the first unlabeled
-minibatches.
+checked against the paper. In that code the graph is complete, and each epoch uses only the first minibatches of the
+unlabeled samples.
 """
 
 from collections.abc import Mapping

@@ -1,13 +1,13 @@
 """FedAvg with curricula: samples, or clients, are ordered by their loss and admitted gradually.
 
-Of N items, the first N (b + (1 - b) p(min(u, 1))) are admitted, for a pacing function p (`pacing`):
+Of N samples or clients, the first N (b + (1 - b) p(min(u, 1))) are admitted, for a pacing function p (`pacing`):
 
-    samples     each client orders its samples at the start of a job; local step k of K has u = k / (a K)
-    clients     participating ones tell the server their mean loss at x; the job that begins in round t has u = t / T
+    samples     each client orders its samples at the start of a work item; local step k of K has u = k / (a K)
+    clients     participants report their mean loss at x; the work item that begins in round t has u = t / T
 
-A minibatch is drawn from the admitted samples. Clients that are not admitted skip the job. The order `random` admits
-the same number of items, and serves as the control. Only participating clients are scored. To order all clients, as in
-the paper, omit `participation` and set `max_clients`.
+A minibatch is drawn from the admitted samples. Clients that are not admitted skip the work item. The order `random`
+admits equally many, and serves as the control. Only participating clients are scored. To order all clients,
+as in the paper, omit `participation` and set `max_clients`.
 
 Reference: Vahidian et al. 2023 (arXiv:2212.12712); pacing functions and defaults of the authors' code. Scores from a
 separately trained expert model are not implemented.
@@ -45,7 +45,7 @@ class Curriculum(ServerMethod):
     weighs_samples: ClassVar[bool] = True
 
     sample_order: Order = "easy-first"
-    """Order in which a client admits its samples during each job. `all` disables the curriculum of samples."""
+    """Order in which a client admits its samples during each work item. `all` disables the curriculum of samples."""
     client_order: Order = "all"
     """Order in which the server admits the participating clients during the run. `all` disables the curriculum of
     clients."""
@@ -54,15 +54,15 @@ class Curriculum(ServerMethod):
     start: Annotated[float, Field(gt=0, le=1)] = 0.2
     """b: fraction that is admitted initially."""
     horizon: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """a: fraction of a job's local steps after which all samples are admitted."""
+    """a: fraction of a work item's local steps after which all samples are admitted."""
     score: Literal["global", "local", "both"] = "global"
-    """Model whose loss orders the samples: the server's model, the client's model after its last job, or both, with
-    their losses summed."""
+    """Model whose loss orders the samples: the server's model, the client's model after its last work item, or both,
+    with their losses summed."""
     client_rounds: Annotated[int | None, Field(ge=1)] = None
     """T: number of rounds after which all clients are admitted, such as 0.8 times the rounds of the run. Required with
     `client_order`."""
     max_clients: Annotated[int | None, Field(ge=1)] = None
-    """Number of clients that are drawn for a job among the admitted ones; all of them by default."""
+    """Number of clients that are drawn from the admitted ones for each work item; all of them by default."""
 
     def __post_init__(self) -> None:
         if self.sample_order == self.client_order == "all":

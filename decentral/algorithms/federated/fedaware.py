@@ -7,12 +7,12 @@ With the symbols of `server_method`, and m_i = 0 at first:
     x+ = x - gamma d,     or with `project`     x+ = x - gamma d <d, mean_S (x - y_i)> / ||d||^2
 
 The length of d does not depend on the learning rate, so at a learning rate near 0 the server would keep moving along
-old directions. Without `project`, gamma is therefore multiplied by the job's mean of eta / eta_0. Here eta_0 is the
-base learning rate, before its schedule is applied, and each quotient is capped at 1. The server keeps one vector for
-each client.
+old directions. Without `project`, gamma is therefore multiplied by the mean of eta / eta_0 over the work item. Here
+eta_0 is the base learning rate, before its schedule is applied, and each quotient is capped at 1. The server keeps one
+vector for each client.
 
 Reference: Zeng et al. 2023 (arXiv:2310.02702), following the authors' code, with two differences. That code begins with
-a job for all clients; here the hull covers the clients that have taken part so far. And it approximates d by
+a work item for all clients; here the hull covers the clients that have taken part so far. And it approximates d by
 Frank-Wolfe steps; here nonnegative least squares find it exactly.
 """
 

@@ -4,8 +4,9 @@ With the symbols of `server_method`, and eta_0 the base learning rate, before it
 
     first round     c = mean_S grad f_i(x);     y_i = x - beta (eta / eta_0) (c - grad f_i(x))
 
-The rest is FedAvg with equal weights. The displacements sum to 0. To first order in beta they add the gradient of beta
-R, R = mean_S ||grad f_i - c||^2 / 2, to the gradient of the loss. GradAlign is K = 1. A job takes two round trips.
+The rest is FedAvg with equal weights. The displacements sum to 0. To first order in beta they add the gradient of
+beta R to the gradient of the loss, where R = mean_S ||grad f_i - c||^2 / 2. GradAlign is K = 1. A work item takes two
+round trips.
 
 Reference: Dandi, Barba and Jaggi 2022 (arXiv:2106.13897), following the authors' code.
 """

@@ -1,6 +1,6 @@
 """Mime: MimeLite with the correction of SVRG, so that local steps follow the gradient of all participating clients.
 
-With the symbols of `mime_lite`, and both g_i on the same minibatch:
+With the symbols of `mime-lite`, and both g_i on the same minibatch:
 
     first round     c = mean_S grad f_i(x), which the server sends back to S
     local step      y_i+ = y_i - eta U(g_i(y_i) - g_i(x) + c, s)

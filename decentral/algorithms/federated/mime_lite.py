@@ -1,6 +1,7 @@
-"""MimeLite: clients step with the statistics of the server's optimizer, which stay frozen during a job.
+"""MimeLite: clients step with the statistics of the server's optimizer, which stay frozen during a work item.
 
-With the symbols of `server_method`, s the statistics, means weighted by samples, and weight decay in all gradients:
+The notation is that of `server_method`, and s is the statistics. Means are weighted by the number of samples, and all
+gradients include weight decay:
 
     local step      y_i+ = y_i - eta U(g_i(y_i), s)
     last round      x+ = x + gamma mean_S (y_i - x);     s+ = V(c, s),   c = mean_S grad f_i(x) at the old x
@@ -44,7 +45,7 @@ class MimeLite(ServerMethod):
     base: Literal["sgd", "adam"] = "sgd"
     """The optimizer that the clients mimic: SGD with momentum, or Adam."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """beta: decay of the mean gradient from job to job."""
+    """beta: decay of the mean gradient per work item."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.99
     """Decay of the mean squared gradient, with `base: adam`."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-3

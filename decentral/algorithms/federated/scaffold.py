@@ -3,7 +3,7 @@
 With the symbols of `server_method`, n the number of all clients, and c = c_i = 0 at first:
 
     local step      y_i+ = y_i - eta (g_i(y_i) - c_i + c)
-    last round      c_i+ = the mean of the job's K gradients g_i(y_i)     (option II),   or grad f_i(x)     (option I)
+    last round      c_i+ = the mean of the K gradients g_i(y_i)     (option II),   or grad f_i(x)     (option I)
                     x+ = x + gamma mean_S (y_i - x);     c+ = c + (1/n) sum_S (c_i+ - c_i)
 
 The paper writes option II as c_i - c + (x - y_i) / (K eta). Both forms are equal for plain SGD at a constant learning

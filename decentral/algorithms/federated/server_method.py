@@ -1,7 +1,8 @@
-"""In these methods, a server gives each participating client a job of K local steps, and waits for all results.
+"""In these methods, a server assigns each participating client a work item of K local steps, and waits for all results.
 
 Node 0 keeps the model x, and is also a client like any other, so that the data and the random draws are the same as in
-gossip methods. With S the clients of a job, which takes K rounds, and g_i(.) client i's minibatch gradient:
+gossip methods. A work item takes K rounds. With S the clients that receive it, and g_i(.) client i's minibatch
+gradient:
 
     first round     the server sends x to S;   y_i = x
     every round     y_i+ = y_i - eta g_i(y_i)
@@ -45,7 +46,7 @@ class ServerMethod(Algorithm):
     centralized: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
-    """K: local steps of a job, one in each round."""
+    """K: local steps per work item, one in each round."""
     server_lr: Annotated[float, Field(gt=0)] = 1.0
     """gamma: learning rate of the server."""
     participation: Internal[ParticipationSchedule | None] = None

@@ -1,8 +1,8 @@
 """Consensus control: extra gossip steps after each round of a gossip method, to bound the consensus distance.
 
-Xi with Xi^2 = 1/n sum_i ||x_i - xbar||^2 is the consensus distance and Gamma its target. S is a symmetric mixing matrix
-on the links (`topology.extra_gossip`), l_2 its second eigenvalue and rho = max(|l_2|, |l_n|). x is the models after the
-method's round, and eta ||g_i|| the length of node i's gradient step in it:
+Xi is the consensus distance, with Xi^2 = 1/n sum_i ||x_i - xbar||^2, and Gamma is its target. S is a symmetric mixing
+matrix on the links (`topology/extra_gossip.py`), l_2 its second eigenvalue and rho = max(|l_2|, |l_n|). x holds all
+models after the method's round, and eta ||g_i|| is the length of node i's gradient step in it:
 
     u     = 0.9 u + 0.1 (1/n sum_i (eta ||g_i||)^2)^(1/2)                       if the target is relative
     Gamma = target, or target u
@@ -13,23 +13,24 @@ method's round, and eta ||g_i|| the length of node i's gradient step in it:
             x   = S^ceil(k/3) x                        the first step uses the models that were exchanged
     until   k = 1, or max_steps are taken
 
-Then Xi <= Gamma, and the mean of all models is unchanged by the extra steps. rho^k is the worst case of k steps, and B
-is at best Xi. The first steps usually do better, so B is computed again after a third of them; this costs nothing
-extra, since the next step uses the same exchange. On the quadratics of the tests (ring of 16, 30 rounds), the rule
-takes 274 steps and computes B 68 times; the exact distance would need 259 steps, one B per round 663, and one B per
-step 270.
+Then Xi <= Gamma, and the mean of all models is unchanged by the extra steps. k steps shrink the distance at least by
+the factor rho^k, and B is an upper bound on Xi. The first steps usually do better, so B is computed again after a third
+of them; this costs nothing extra, since the next step uses the same exchange. On the quadratics of the tests (ring of
+16, 30 rounds), the rule takes 274 steps and computes B 68 times; it would take 259 steps with the exact distance, 663
+with one B per round, and 270 with one B per step.
 
 All nodes must take the same k, otherwise an exchange would have only one end. So all pairs (d_i, (eta ||g_i||)^2) are
 flooded: after as many exchanges with neighbors as the diameter, every node has all n pairs, sums them in the order of
 nodes, and gets the same k bit for bit, without a root or a collective. The alternatives are worse. A maximum takes only
 one number, but exceeds the mean by a factor of up to n, and of n/2 on a star. A k from previous rounds guarantees
-nothing in a round in which the nodes drift apart. Agreement per edge bounds edges only.
+nothing in a round in which the nodes drift apart. Agreeing on each edge separately bounds only the distances between
+neighbors.
 
 The method does not support `survive`. Flooding requires all nodes to agree, and a failure during the flooding breaks
 that agreement. Also, l_2, rho and the diameter are those of the whole graph.
 
-Reference: Kong, Lin, Koloskova, Jaggi and Stich 2021 (arXiv:2102.04828), for what is controlled and why in phases; the
-bound, the choice of k and the agreement are this project's.
+Reference: Kong, Lin, Koloskova, Jaggi and Stich 2021 (arXiv:2102.04828), for the controlled quantity and the phases;
+the bound, the choice of k and the agreement are this project's.
 """
 
 import math
@@ -93,7 +94,7 @@ class StepNormPeer(Peer):
 
 
 class ControlPhase(Section):
-    """A target that applies from some round on."""
+    """A phase of `consensus-control`: a target that applies from a given round on."""
 
     start: int = Field(ge=0)
     """First round of the phase."""
@@ -117,7 +118,8 @@ class ConsensusControl(Wrapper):
     relative: bool = False
     """Whether the target is a multiple of the length of gradient steps, lr ||g||, averaged over nodes and rounds."""
     phases: Annotated[Sequence[tuple[int, float | None]], InFile(list[ControlPhase])] = ()
-    """Other targets from given rounds on: `[{start: 150, target: null}]` controls the first 150 rounds only."""
+    """Targets that replace `target` from given rounds on: `[{start: 150, target: null}]` controls the first 150 rounds
+    only."""
     max_steps: Annotated[int, Field(ge=1)] = 100
     """Maximum number of extra gossip steps after a round. If they do not reach the target, the bound that they reach is
     recorded."""

@@ -6,9 +6,9 @@ With W the mixing matrix, eta the learning rate and g_i node i's minibatch gradi
     m_i+ = beta m_i + gt_i                                      m = 0 before the first round
     x_i+ = x_i - eta m_i+
 
-computed as x+ = W (x - eta g) - eta beta m, which needs no division. Local momentum multiplies the bias of non-IID data
-by 1/(1 - beta)^2; here the fixed point is that of D-SGD for every beta. m is in units of gradients, and scaled down if
-eta rises (`rising_rate`).
+This is computed as x+ = W (x - eta g) - eta beta m, which needs no division. Local momentum multiplies the bias of
+non-IID data by 1/(1 - beta)^2; here the fixed point is that of D-SGD for every beta. m is in units of gradients, and
+scaled down if eta rises (`rescale`).
 
 Reference: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin 2021 (arXiv:2104.11981), Algorithm 2.
 """

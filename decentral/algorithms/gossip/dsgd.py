@@ -6,10 +6,11 @@ With W the mixing matrix, eta the learning rate and g_i(.) node i's minibatch gr
     combine-then-adapt        z_i = sum_j w_ij x_j;   x_i+ = z_i - eta g_i(z_i)
     adapt-while-communicate   x_i+ = sum_j w_ij x_j - eta g_i(x_i)
 
-The first is ATC diffusion, the second CTA, the third D-PSGD. `- eta g` represents the step of the local optimizer:
-torch.optim.SGD with momentum gives DSGDm, with nesterov DSGDm-N, and torch.optim.Adam or AdamW decentralized Adam, each
-node with its own buffers. With `every = tau` only the rounds k with (k + 1) mod tau = 0 mix; the others have W = I
-(cooperative SGD). With a compressor C, which rounds each element, mixing is x_i + sum_j w_ij (C(x_j) - C(x_i)).
+The literature calls these ATC diffusion, CTA diffusion and D-PSGD. `- eta g` represents the step of the local
+optimizer: torch.optim.SGD with momentum gives DSGDm, or DSGDm-N with `nesterov`, and torch.optim.Adam or AdamW gives
+decentralized Adam. Each node keeps its own optimizer state. With `every = tau` only the rounds k with (k + 1) mod
+tau = 0 mix; the others have W = I (cooperative SGD). With a compressor C, which rounds each element, mixing is
+x_i + sum_j w_ij (C(x_j) - C(x_i)).
 
 References: Lian et al. 2017 (arXiv:1705.09056), Algorithm 1, for adapt-while-communicate; Cattivelli and Sayed 2010
 (IEEE TSP 58(3)) for the other two; Wang and Joshi 2018 (arXiv:1808.07576), section 3, for local steps.

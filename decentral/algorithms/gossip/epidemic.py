@@ -6,7 +6,8 @@ With eta the learning rate, g_i(.) node i's minibatch gradient and R_i the nodes
 
 `- eta g` represents the step of the local optimizer. If every node draws its own recipients (EL-Local), R_i has s nodes
 on average. The weights 1 / (1 + |R_i|) then make rows sum to 1, but columns only on average: the mean of all models is
-preserved only in expectation. With a balanced draw (EL-Oracle), |R_i| = s: adapt-then-combine D-SGD.
+preserved only in expectation. With a balanced draw (EL-Oracle), |R_i| = s, and the method is D-SGD in the order
+adapt-then-combine.
 
 `topology: epidemic` draws the recipients. Graph schedules that repeat their links are rejected, since the mean would
 drift toward some nodes.

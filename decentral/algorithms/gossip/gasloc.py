@@ -1,7 +1,7 @@
 """GASLoC: many local steps, then one outer step of gossip and momentum, without any collective.
 
 With W = I - alpha Lambda the mixing matrix, Lambda the graph's Laplacian, z_i node i's model at its last outer step,
-and x_i the same after H local steps:
+and x_i its model after H further local steps:
 
     every round     x_i+ = x_i - eta g_i(x_i)
     every H-th      y_i+ = z_i + lr (x_i - z_i)
@@ -10,7 +10,7 @@ and x_i the same after H local steps:
 `- eta g` represents the step of the local optimizer, whose state each node keeps across outer steps. With
 `momentum_of: mixed`, momentum applies to the mixed models: u_i+ = sum_j w_ij y_j+ and z_i+ = u_i+ + gamma (u_i+ - u_i).
 
-On the complete graph, W = J, the mean of all z equals DiLoCo's model with outer_lr = lr and outer_momentum = gamma:
+On the complete graph, the mean of all z equals DiLoCo's model with outer_lr = lr and outer_momentum = gamma:
 both are Nesterov's y+ + gamma (y+ - y). With `momentum_of: own`, as in the paper, nodes still differ by gamma
 (y_i+ - y_i), so their gradients are taken at different points; with `mixed`, every node's model equals DiLoCo's.
 gamma = 0, lr = 1 is local-step D-SGD.

@@ -7,9 +7,10 @@ With N groups of k members, W the (N, N) mixing matrix of the groups, and g_m(.)
 
 All members of a group hold the same model, so this is D-SGD on the graph of groups with each group's mean gradient. It
 is designed for hosts with k GPUs each, so that the traffic within a group stays on the host. Node n is member n mod k
-of group n div k, as launchers number the ranks of hosts. Traffic between groups, for d elements and degree D:
+of group n div k, which matches how launchers number the ranks of hosts. The option `between` sets the traffic between
+groups. For a model of d elements and a graph of degree D:
 
-    leaders   member 0 exchanges its model with the other leaders, D d, and broadcasts the result by an all-reduce
+    leaders   member 0, the leader, sends D d elements to other leaders, and broadcasts the result by an all-reduce
               to which the others add zeros
     ranks     each member exchanges with the members of the same index, D d each and k D d in all; no broadcast
     slices    each exchanges its k-th part with the members of the same index, D d / k each and D d in all; an
@@ -30,7 +31,7 @@ depends on a leader. In each step, a member averages gradients and models with t
 member that rejoins may take a few steps before all its links are restored.
 
 Reference: Lin, Stich, Patel and Jaggi 2020 (arXiv:1808.07217), whose hierarchical local SGD averages inside a host more
-often than between hosts; there all hosts average, here they gossip.
+often than between hosts; in that paper all hosts average exactly, whereas here they gossip.
 """
 
 from dataclasses import dataclass, replace

@@ -1,6 +1,6 @@
 """NoLoCo: many local steps, then an outer momentum step with one random other node, without a collective.
 
-With W the mixing matrix, z_i node i's model at its last outer step, and x_i the same after H local steps:
+With W the mixing matrix, z_i node i's model at its last outer step, and x_i its model after H further local steps:
 
     every round     x_i+ = x_i - eta g_i(x_i)
     every H-th      m_i+ = alpha m_i + beta sum_j w_ij (x_j - z_j) + gamma (sum_j w_ij z_j - z_i)

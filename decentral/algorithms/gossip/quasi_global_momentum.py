@@ -1,4 +1,4 @@
-"""Quasi-global momentum, QG-DSGDm and QG-DSGDm-N: the buffer averages the models' total change, mixing included.
+"""Quasi-global momentum (QG-DSGDm, QG-DSGDm-N): the momentum buffer tracks a model's total change, mixing included.
 
 With W the mixing matrix, eta the learning rate, g_i node i's minibatch gradient at x_i, weight decay included:
 
@@ -10,7 +10,7 @@ With W the mixing matrix, eta the learning rate, g_i node i's minibatch gradient
 
 x - x+ contains the neighbors' steps, so mhat approximates the global direction of descent. It is in units of gradients:
 the difference is divided by the learning rate of its round, so it stays valid if eta falls; if eta rises, it is scaled
-down (`rising_rate`). mu = 1 is D-SGD.
+down (`rescale`). mu = 1 is D-SGD.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 1.
 """

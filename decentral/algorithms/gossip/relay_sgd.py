@@ -7,9 +7,9 @@ m = 0, c = 0 before the first round:
     m_ij   = h_i + sum_{k in N(i), k != j} m_ki;      c_ij = 1 + sum_{k in N(i), k != j} c_ki       sent to each j
     x_i+   = (h_i + sum_j m_ji) / (1 + sum_j c_ji)                                                  arrived
 
-The second line uses m_ki and c_ki of the previous round, the third those of this round. So x_i+ is the mean of all
-nodes' h, each as old as its distance in links, and the count is n after as many rounds as the tree's diameter. Until
-then, other values may replace the p = n - 1 - sum_j c_ji missing models:
+The second equation uses the m and c of the previous round, and the third uses those of this round. So x_i+ is the mean
+of all nodes' h, each delayed according to its number of hops from node i. The count reaches n after as many rounds as
+the tree's diameter. Until then, other values may replace the p = n - 1 - sum_j c_ji missing models:
 
     x_i+   = (h_i + sum_j m_ji + p h_i) / n            own
     x_i+   = (h_i + sum_j m_ji + p x^0) / n            start

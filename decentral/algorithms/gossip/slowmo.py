@@ -8,9 +8,9 @@ last slow step and J x the mean of all models:
                     z+ = z - alpha eta u+;   x = z+            u = 0 and z = x before the first round
 
 `- eta g` represents the step of the local optimizer, which keeps its own momentum across slow steps. u is in units of
-gradients, and scaled down if eta has risen since the last slow step (`rising_rate`). beta = 0 with alpha = 1 averages
-all models every tau rounds. The mean J x is an all-reduce over all nodes, the one exception among gossip methods;
-`average: none` uses x instead, and only gossip is sent.
+gradients, and scaled down if eta has risen since the last slow step (`rescale`). beta = 0 with alpha = 1 averages
+all models every tau rounds. The mean J x takes an all-reduce over all nodes, which no other gossip method needs.
+`average: none` uses x instead, so that nodes only gossip.
 
 Reference: Wang, Tantia, Ballas and Rabbat 2020 (arXiv:1910.00643), Algorithm 1, and SGP-SlowMo-noaverage of section 5.
 """
@@ -100,7 +100,7 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
     """Whether models mix in every round; if not, nodes take only local steps between slow steps."""
     average: Literal["exact", "none"] = "exact"
     """exact: all models are averaged before a slow step, by an all-reduce over all nodes. none: each node uses its own
-    model, and only gossip is sent (SGP-SlowMo-noaverage)."""
+    model, so that nodes only gossip (SGP-SlowMo-noaverage)."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

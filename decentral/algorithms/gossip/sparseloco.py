@@ -1,7 +1,7 @@
 """SparseLoCo over gossip: many local steps, then an outer step of compressed changes with decaying error feedback.
 
-With W the mixing matrix, C a contractive compressor, z_i node i's model at its last outer step, x_i the same after H
-local steps, and h_i, s_i the public copy of z_i and the sum of copies (`public_copy`):
+With W the mixing matrix, C a contractive compressor, z_i node i's model at its last outer step, x_i its model after H
+further local steps, and h_i, s_i the public copy of z_i and the weighted sum of the copies:
 
     every round     x_i+ = x_i - eta g_i(x_i)
     every H-th      e_i+ = beta e_i + z_i - x_i;   D_i = C(e_i+);   e_i++ = e_i+ - D_i           e = 0 at first
@@ -13,8 +13,8 @@ across outer steps. e is error feedback and replaces outer momentum.
 
 The paper averages D over all nodes, so that all have one z: h = z = s, and the third term is 0. On a graph, each node
 receives different D_j, and nothing would bring the models together again. The third term does so, with CHOCO's public
-copies, at the cost of a second message of the same size. With W = J in every round, it is not sent. Without compression
-and with gamma = 1 it is z+ = W (z + alpha (x - z)): GASLoC without momentum.
+copies, at the cost of a second message of the same size. If every node averages with all others in every round, this
+message is not sent. Without compression and with gamma = 1 it is z+ = W (z + alpha (x - z)): GASLoC without momentum.
 
 `by_senders` divides each element of sum_j w_ij D_j by the weights of those j that have sent it, as the authors' code
 does.

@@ -17,10 +17,10 @@ fragment has one owner in each stream. For a fragment f, let Q be the quantizer,
     the owner, whose q is not quantized, replies       m = Q((1/k) sum_i q_i)
     each member applies the reply between two steps    x_i[f] += u_i + m - q_i;   r += m
 
-The owner instead adds its own u, and subtracts the sum of the other members' m - q_i. So averaging preserves the mean
-of all models, and the steps taken while the fragment was in flight. The quantization error stays in x - r, as error
-feedback. u_i is quasi-global Nesterov momentum (`outer_momentum`) on the node's progress since its last snapshot of f.
-It replaces the optimizer's own momentum (`updates/inner_step.py`).
+In the last equation, the owner instead adds its own u_i, and subtracts the sum of the other members' m - q_i. So
+averaging preserves the mean of all models, and keeps the steps that nodes took while the fragment was in flight. The
+quantization error stays in x - r, as error feedback. u_i is quasi-global Nesterov momentum (`outer_momentum`) on the
+node's progress since its last snapshot of f. It replaces the optimizer's own momentum (`updates/inner_step.py`).
 
 No paper describes the method as a whole, and there is no convergence proof. References for its parts: Lian et al. 2018
 (arXiv:1710.06952) for pairwise averaging in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups;

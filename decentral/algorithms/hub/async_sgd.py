@@ -1,6 +1,6 @@
 """Asynchronous SGD at a parameter server: each gradient is applied as soon as it arrives, however stale it is.
 
-With tau_k the delay of the k-th update's gradient, C the number of jobs (`hub_method`) and eta the learning rate:
+With tau_k the delay of the k-th update's gradient, C the number of outstanding work items and eta the learning rate:
 
     x_{k+1} = x_k - eta_k g(x_{k-tau_k})
 
@@ -8,10 +8,11 @@ With tau_k the delay of the k-th update's gradient, C the number of jobs (`hub_m
     mishchenko    eta_k = eta C / max(C, tau_k)
     koloskova     eta_k = eta if tau_k <= C, else eta / tau_k
 
-The last rule satisfies the condition of Theorem 8, eta_k <= min(eta, 1 / (4 L tau_k)), for every eta <= 1 / (4 L) that
-the theorem allows. These rules keep one very stale gradient from undoing progress; they do not make a greater eta
-stable. With C equally fast nodes every tau_k is C - 1, and on a quadratic of curvature L all three rules converge
-below, and diverge above, exactly eta L = 2 sin(pi / (2 (2 (C - 1) + 1))).
+The last rule satisfies the condition of Theorem 8 of Koloskova et al., eta_k <= min(eta, 1 / (4 L tau_k)), for every
+eta <= 1 / (4 L) that the theorem allows. These rules keep one very stale gradient from undoing progress; they do not
+make a greater eta stable. With C equally fast nodes every tau_k is C - 1, and on a quadratic of curvature L all three
+rules have the stability threshold eta L = 2 sin(pi / (2 (2 (C - 1) + 1))): they converge below it, and diverge above
+it.
 
 With non-IID data, any weighting by delay biases the model toward fast nodes.
 

@@ -9,7 +9,7 @@ With g the gradient at x' = x_{k-tau_k}, eta the learning rate, and elementwise 
 
 g g approximates the diagonal of the Hessian. In expectation it equals that diagonal for a model that has learned the
 distribution of its labels, such as a softmax under cross-entropy; for a squared loss it is only a guess. Weight decay
-is added to g first. The server keeps x' of each outstanding job: C vectors.
+is added to g first. The server keeps x' of each of the C outstanding work items.
 
 Reference: Zheng et al. 2017 (arXiv:1609.08326); the default of a constant lambda, 0.04, is MXNet's.
 """

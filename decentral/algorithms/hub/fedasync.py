@@ -1,7 +1,7 @@
 """FedAsync: a parameter server mixes each returned model into its own, with less weight for staler models.
 
 With x the server's model, y a node's model after tau local steps from the received model x', s the number of updates of
-x since x' was sent (`hub_method`), eta the learning rate and g(.) the node's minibatch gradient:
+x since x' was sent, eta the learning rate and g(.) the node's minibatch gradient:
 
     at a node       y <- y - eta (g(y) + rho (y - x'))    tau times, from y = x'
     at the server   x+ = (1 - a_s) x + a_s y,    a_s = a w(s)
@@ -44,7 +44,7 @@ class FedAsync(FederatedMethod):
     hinge_slope: Annotated[float, Field(ge=0)] = 10.0
     """c: how fast `weigh: hinge` reduces the weight beyond `hinge_after`."""
     proximal: Annotated[float, Field(ge=0)] = 0.0
-    """rho: strength of the term rho/2 |x - x'|^2 in the loss, which keeps local steps near the job's initial model."""
+    """rho: strength of the term rho/2 |x - x'|^2 in the loss, which keeps local steps near the received model x'."""
 
     def describe_speed_bias(self) -> str:
         return super().describe_speed_bias() or (f"weigh: {self.weigh}" if self.weigh != "constant" else "")

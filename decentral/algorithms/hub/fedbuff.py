@@ -1,14 +1,15 @@
-"""FedBuff: a parameter server buffers the changes of K jobs, then steps along their mean; no node waits for it.
+"""FedBuff: a parameter server buffers the results of K work items, then steps along their mean; no node waits.
 
 With x the server's model, Delta_j the change that tau local steps make to a model sent to a node, s_j the number of
-updates of x since it was sent (`hub_method`):
+updates of x since that model was sent:
 
     x+ = x + gamma (1/K) sum_j w(s_j) Delta_j     over the K results,     w(s) = (1 + s)^-1/2, or 1
 
 A node receives the current x at once, even if an update is about to happen. All results that have arrived when the
 server reads its messages count, so there may be more than K; K is then their number. With K equal to the number of
-workers, equally fast nodes and gamma = 1 this is `fedavg`. With `max_delay` the server postpones its update until no
-outstanding job would exceed that delay after it. With non-IID data, w biases the model toward fast nodes.
+workers, equally fast nodes and gamma = 1 this is `fedavg`. With `max_delay` the server postpones its update for as long
+as the update would make an outstanding work item exceed that delay. With non-IID data, w biases the model toward fast
+nodes.
 
 Reference: Nguyen et al. 2022 (arXiv:2106.06639), Algorithm 1; facebookresearch/FLSim for w, which FLSim divides by the
 w of the mean delay.
@@ -26,7 +27,7 @@ from decentral.interface.peer import Peer
 
 @dataclass(frozen=True, kw_only=True)
 class FedBuff(FederatedMethod):
-    """FedBuff (Nguyen et al. 2022): a parameter server takes one step along the mean change of every K jobs."""
+    """FedBuff (Nguyen et al. 2022): a parameter server takes one step along the mean change of every K work items."""
 
     batches_results: ClassVar[bool] = True
 

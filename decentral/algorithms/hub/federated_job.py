@@ -16,7 +16,7 @@ class FederatedMethod(HubMethod):
     """A hub method whose nodes take local steps with the local optimizer, each with its own buffers."""
 
     every: Annotated[int, Field(ge=1)] = 10
-    """tau: local steps per job."""
+    """tau: local steps per work item."""
 
     async def run_job_step(self, state: HubState, peer: Peer) -> tuple[Tensor, Tensor | None]:
         loss, gradient = await peer.gradient(state.x)

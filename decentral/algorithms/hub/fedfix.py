@@ -1,22 +1,22 @@
 """FedFix: a parameter server applies all new results at fixed times, with weights that make the update unbiased.
 
-With x the server's model, p_i the importance of node i, Delta_i the change that tau local steps make to the model sent
-to node i at update k_i, updates being at the times D, 2 D, 3 D, ...:
+The server updates its model x at the times D, 2 D, 3 D, ... With p_i the importance of node i, and Delta_i the change
+that tau local steps make to the model sent to node i at update k_i:
 
     x+ = x + sum_i d_i Delta_i    over the results since update k - 1
 
-    unbiased     d_i = (k - k_i) p_i, which is ceil(tau_i / D) p_i if node i's jobs take tau_i seconds
+    unbiased     d_i = (k - k_i) p_i, which is ceil(tau_i / D) p_i if node i's work items take tau_i seconds
     identical    d_i = p_i
 
 A node whose result was used receives the new x. So node i takes part in every ceil(tau_i / D)-th update, and these
 weights give it p_i per update on average: the fixed point is that of sum_i p_i f_i, however fast nodes are. With
 identical weights it is that of sum_i (p_i / ceil(tau_i / D)) f_i, biased toward fast nodes. Here tau_i is the time that
-each job took. Staleness is k - k_i - 1, the number of updates in between.
+each work item took. Staleness is k - k_i - 1, the number of updates in between.
 
 After a pause of a node or of the server, k - k_i would multiply one old change many times over. So if k - k_i exceeds
-`max_slowdown` times its smallest value so far, that smallest value is used instead. A node's first job includes the
-start-up of its process. So a first job that spans more than `max_slowdown` updates does not count toward the smallest
-value, which is 1 until another job sets it.
+`max_slowdown` times its smallest value so far, that smallest value is used instead. A node's first work item includes
+the start-up of its process. So if it spans more than `max_slowdown` updates, it does not count toward the smallest
+value, which is 1 until another work item sets it.
 
 Reference: Fraboni, Vidal, Kameni and Lorenzi 2023 (JMLR, arXiv:2206.10189).
 """

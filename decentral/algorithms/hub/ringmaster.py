@@ -6,7 +6,7 @@
 R = 1 is SGD at the fastest node; R above every delay is `async-sgd` with the constant rule, bit for bit. The best R is
 of the order of sigma^2 / eps, the variance of gradients over the target squared norm of the mean gradient; then even
 methods that know every node's speed are not faster by an order of magnitude. In the paper's second version a
-computation stops when its delay reaches R; here it runs to completion, and its gradient dropped.
+computation stops when its delay reaches R; here it runs to completion, and its gradient is dropped.
 
 With non-IID data, dropping biases the model toward fast nodes.
 

@@ -1,4 +1,4 @@
-"""Gossip over public copies of the models, which are updated by compressed differences; see `public_copy`.
+"""Gossip over public copies of the models, which are updated by compressed differences, as in `choco`.
 
     q_i = C(x_i - h_i);    h_i <- h_i + q_i;    x_i <- x_i + gamma sum_j w_ij (h_j - h_i)
 

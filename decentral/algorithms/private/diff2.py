@@ -4,8 +4,8 @@
     otherwise:       v = v + mean clip_C(g_k(x) - g_k(x-)) + C s2 z,  C = C2 ||x - x-||
     x+ = x - eta v
 
-The mean is over all samples k of a node, then over the n nodes; z is standard normal. T is `restart_every`, C1 `clip`,
-C2 `difference_clip`, 1/u `restart_share`. With N samples on the smallest node, and R rounds:
+The mean is over all samples k of a node, then over the n nodes; z is standard normal. T is `restart_every`, C1 is
+`clip`, C2 is `difference_clip`, and 1/u is `restart_share`. With N samples on the smallest node, and R rounds:
 
     s1 = noise / (N n),   s2 = s1 sqrt(T / (u - 1))
     the authors' noise = sqrt(4 u a R / (T epsilon)),   a = 1 + ceil(2 log(1/delta) / epsilon),   u = 1 if T = 1

@@ -3,7 +3,8 @@
     S_i: each of the N_i samples of node i, with probability b_i / N_i
     x+ = x - eta (1/n) sum_i [(1/b_i) sum_{k in S_i} clip_C(g_k(x)) + C s_i z_i],   z_i standard normal
 
-C is `clip` and b_i `batch_size`. s_i is noise / b_i with `trust: nobody`, and otherwise noise / (sqrt(n) min_j b_j).
+C is `clip`, and b_i is `batch_size`. s_i is noise / b_i with `trust: nobody`, and otherwise
+noise / (sqrt(n) min_j b_j).
 """
 
 from collections import Counter

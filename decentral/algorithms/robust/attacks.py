@@ -66,7 +66,7 @@ class SignFlip(Attack):
 
 
 class LabelFlip(Attack):
-    """Byzantine nodes train on labels in reverse order, 9 for 0 among ten classes, and send these models."""
+    """Byzantine nodes train on reversed labels (with ten classes, 0 becomes 9), and send these models."""
 
     name: Literal["label-flip"]
 

@@ -33,7 +33,7 @@ class RobustGossip(Wrapper, RobustMethod):
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # `adapt_topology` checks what the method needs
 
     of: Annotated[Algorithm, InFile(Protectable)]
-    """Method: dsgd, qg-dsgdm, qg-dadam, decentlam, slowmo, gasloc, noloco, sparta, epidemic, delayed-dsgd,
+    """Wrapped method: dsgd, qg-dsgdm, qg-dadam, decentlam, slowmo, gasloc, noloco, sparta, epidemic, delayed-dsgd,
     local-descent, or yours."""
     aggregation: Annotated[Rule, InFile(RuleSection)]
     """Rule that replaces the weighted mean, such as `{name: trimmed-mean, f: 2}`."""

@@ -1,16 +1,18 @@
 """Random-walk SGD, or Markov chain gradient descent (MCGD): the model walks, and each visit is one step.
 
-With i_t the node of visit t = 0, 1, ... (`topology.random_walk`), g_i its gradient at x and eta the learning rate:
+With i_t the node of visit t = 0, 1, ... (`topology/walks/random_walk.py`), g_i its gradient at x and eta the learning
+rate:
 
     x+ = x - eta (t + 2)^-q g_{i_t}(x)
 
-`- g` represents a step of `token_optimizer`, whose state travels with the model. A fraction mu_i of all visits is at
-node i, so sum_i mu_i f_i is minimized: with equal weights for kernel `metropolis`, by degree for `simple`. It converges
-for 1/2 < q < 1; q = 0 keeps the learning rate of the round.
+`- g` represents a step of the optimizer that `step_by` selects, whose state travels with the model. A fraction mu_i of
+all visits is at node i, so the method minimizes sum_i mu_i f_i. The mu_i are equal with the kernel `metropolis`, and
+proportional to the degrees with `simple`. The method converges for 1/2 < q < 1; q = 0 keeps the learning rate of the
+round.
 
-Several tokens may regulate their number: they fork if fewer than about 2 `fork_below` seem to exist, and drop out if
-more than 2 `drop_above` seem to exist (`topology.token_population`). `loss` is the probability that a visit loses its
-token.
+With several tokens, nodes can estimate and regulate their number. Tokens fork if the estimate is below about twice
+`fork_below`, and drop out if it is above twice `drop_above` (`topology/walks/token_population.py`). `loss` is the
+probability that a visit loses its token.
 
 Reference: Sun, Sun and Yin 2018 (arXiv:1809.04216).
 """

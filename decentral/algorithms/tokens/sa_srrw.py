@@ -1,20 +1,20 @@
 """SA-SRRW: stochastic approximation along a self-repellent random walk, whose visits have less variance.
 
-With X_n the node of visit n = 1, 2, ..., K[x] the self-repellent kernel of `topology.random_walk`, e_i the i-th unit
-vector, g_i node i's minibatch gradient at theta and eta the learning rate:
+With X_n the node of visit n = 1, 2, ..., K[x] the self-repellent kernel (`topology/walks/random_walk.py`), e_i the i-th
+unit vector, g_i node i's minibatch gradient at theta and eta the learning rate:
 
     X_n     ~  K[x](X_(n-1), .)
     x+      =  x + gamma_n (e_{X_n} - x),             gamma_n = (n + 1)^-a;  x = mu before the first visit
     theta+  =  theta - eta beta_n g_{X_n}(theta),     beta_n  = (n + 1)^-b
 
-`- g` represents a step of `token_optimizer`. There are three cases: (i) a < b, where the variance of theta falls as
-1 / alpha^2 asymptotically; (ii) a = b, where it falls as 1 / alpha; (iii) a > b, where alpha gains nothing. With a = 1
-visits are counted, initial fake ones included: gamma_n = 1 / (n + N) for N fake visits of all nodes. alpha = 0 is
-random-walk SGD with kernel `metropolis`, bit for bit.
+`- g` represents a step of the optimizer that `step_by` selects. There are three cases: (i) a < b, where the variance of
+theta falls as 1 / alpha^2 asymptotically; (ii) a = b, where it falls as 1 / alpha; (iii) a > b, where alpha gains
+nothing. With a = 1, x is the frequency of visits, including the N initial `fake_visits` of all nodes:
+gamma_n = 1 / (n + N). alpha = 0 is random-walk SGD with kernel `metropolis`, bit for bit.
 
-If nodes keep their own counts, a visit cannot shrink those of all others. Since the kernel needs x only up to a factor,
-visit n raises the count of its node instead, by gamma_n / prod_{m <= n} (1 - gamma_m), and counts are kept as
-logarithms. They give the same visit frequencies x, up to rounding.
+If nodes keep their own counts, a visit cannot scale down the counts of all other nodes. Since the kernel needs x only
+up to a factor, visit n raises the count of its node instead, by gamma_n / prod_{m <= n} (1 - gamma_m), and counts are
+kept as logarithms. They give the same visit frequencies x, up to rounding.
 
 Reference: Hu, Doshi and Eun 2024 (arXiv:2401.09665); Doshi, Hu and Eun 2023 (arXiv:2305.05097).
 """
@@ -40,14 +40,14 @@ class SASRRW(RandomWalkSGD):
     """SA-SRRW (Hu, Doshi and Eun 2024): random-walk SGD along a walk that is repelled by its past visits."""
 
     kernel: Literal["srrw", "hdt"] = "srrw"
-    """How tokens hop."""
+    """Transition kernel of the self-repellent random walk."""
     alpha: Annotated[float, Field(ge=0)] = 5.0
-    """Strength of the repulsion by past visits: 1 is safe, 5 to 10 are usual, 0 is the kernel metropolis."""
+    """Strength of the repulsion by past visits: 1 is safe, 5 to 10 are usual, and 0 gives the kernel `metropolis`."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.9
     """b: visit t = 0, 1, ... uses the learning rate times (t + 2)^-b."""
     gamma_decay: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """a: visit t enters the counts with the weight (t + 2)^-a; with 1, all visits count equally. alpha helps most if
-    this is smaller than decay."""
+    """a: visit t enters the counts with the weight (t + 2)^-a; with 1, all visits count equally. `alpha` helps most if
+    this option is smaller than `decay`."""
 
     def initial_counts(self) -> Tensor | None:
         counts = super().initial_counts()

@@ -6,21 +6,21 @@ With z_i node i's model (state.x), x_i its dual sum, g_i its last gradient, t_k 
                           x+ = x_i - eta (grad f_i(z+) - g_i) + (1 + K / n) (z+ - z_i);      g_i+ = grad f_i(z+)
     token k visits i      d = x_i - t_k;      x_i+ = x_i - c d;      t_k+ = t_k + c d
 
-All of z, x and t start from the same model, and all g from 0. Both kinds of event keep
+All of z, x and t start from the same model, and all g from 0. Both kinds of event preserve
 
     sum_i [x_i + eta g_i - (1 + K / n) z_i] + sum_k t_k = 0,
 
-with the eta of each g_i's own round, so the gradients sum to 0 once all agree, even after the learning rate changes. It
-converges linearly if each f_i is strongly convex with at least (1 + K / n) / eta, and rho is at most 1 / (2 + eta L)
-for smoothness L; the noise of minibatches is scaled by eta. In the first round every node computes once. In the paper
-one random event happens at a time, an exchange with probability p. Here each token makes all visits of a round, and
-exchanges at each, or at every gap-th. Before that, each node computes a random number of gradients, on average
-tokens * visits / gap * (1 - p) / (p n). If a node dies in a fault-tolerant job, its part of the sum is missing from
-then on.
+with the eta of each g_i's own round, so the gradients sum to 0 once all agree, even after the learning rate changes.
+The method converges linearly if each f_i is strongly convex with a constant of at least (1 + K / n) / eta, and rho is
+at most 1 / (2 + eta L) for smoothness L; the noise of minibatches is scaled by eta. In the first round every node
+computes once. In the paper one random event happens at a time, an exchange with probability p. Here each token makes
+all visits of a round, and exchanges once every `gap` visits. Before that, each node computes a random number of
+gradients, on average tokens * visits / gap * (1 - p) / (p n). If a node dies in a fault-tolerant job, its part of the
+sum is missing from then on.
 
 Reference: Hendrikx 2023, "A principled framework for the design and analysis of token algorithms" (arXiv:2205.15015),
-with sigma = 1 / eta; gap above 1 is its variant that mixes before it exchanges. Its variance-reduced variant needs
-gradients of chosen samples, which a minibatch method does not have.
+with sigma = 1 / eta; `gap` above 1 is the paper's variant in which the walk mixes before each exchange. Its
+variance-reduced variant needs gradients of chosen samples, which a minibatch method does not have.
 """
 
 from dataclasses import dataclass, field
@@ -70,7 +70,7 @@ class TokenExchange(TokenMethod):
     exchange_share: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """p: fraction of all events that are exchanges. The other events are gradients at randomly chosen nodes."""
     gap: Annotated[int, Field(ge=1)] = 1
-    """Visits of a token per exchange; above 1, the walk mixes in between."""
+    """Visits of a token per exchange. Above 1, the token hops several times between two exchanges."""
 
     def for_topology(self, graph: Topology) -> Self:
         prepared = super().for_topology(graph)

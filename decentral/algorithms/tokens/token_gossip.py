@@ -6,10 +6,11 @@ In a round, with x_i node i's model, z_k token k's, g_i the gradient at x_i and 
     a visit of k to i     d = x_i - z_k;   x_i <- x_i - p d;   z_k <- z_k + p d
 
 `- eta g` represents the step of the local optimizer. A visit preserves the sum of all nodes' and tokens' models, so
-only local steps change it; with p = 1/2 both leave with their mean. Only visited nodes send anything.
+only local steps change it; with p = 1/2, the node's model and the token's both become their mean. Only visited nodes
+send anything.
 
 Reference: in the manner of Hendrikx 2022, "A principled framework for the design and analysis of token algorithms",
-where tokens are vertices without data of a graph between them and the nodes.
+which treats tokens as additional vertices of the graph that have no data.
 """
 
 from copy import copy

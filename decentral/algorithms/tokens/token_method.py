@@ -76,13 +76,13 @@ class TokenMethod(Algorithm):
     alpha: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the repulsion by past visits, for the kernels srrw and hdt."""
     fake_visits: Annotated[float, Field(gt=0)] = 1.0
-    """Initial visit count of `srrw` and `hdt`, at a node whose target probability is the mean."""
+    """Initial visit count for the kernels `srrw` and `hdt`, at a node of average target probability."""
     target: Literal["uniform", "degree"] | None = None
     """Target distribution of the visits over the nodes. The default is the kernel's own distribution."""
     tokens: Annotated[int, Field(ge=1, le=100_000)] = 1
     """Number of walking models."""
     visits: Annotated[int, Field(ge=1)] = 1
-    """Visits per token and round. With more visits, fewer control messages are needed to end rounds. But a node waits
+    """Visits per token and round. With more visits, fewer position messages are needed to end rounds. But a node waits
     at most `transport.timeout_s` for a round, and holds the memory of one gradient per visit until the round ends."""
     meeting: Literal["independent", "average"] = "independent"
     """Whether tokens that are at the same node between two rounds stay independent, or are averaged."""
@@ -91,10 +91,10 @@ class TokenMethod(Algorithm):
     each. `nodes`: each node counts the visits of all tokens to itself, and a token's holder requests the counts of its
     neighbors (`hdt`: of one neighbor), at 72 bytes each."""
     route: Literal["auto", "letters", "seeded"] = "auto"
-    """How a node learns that a token is arriving. `letters`: it waits for a message from any neighbor, and control
+    """How a node learns that a token is arriving. `letters`: it waits for a message from any neighbor, and position
     messages end each round. `seeded`: every node computes the routes of all tokens from the seed, so only tokens are
-    sent, over any transport, including NCCL. `auto`: `seeded`, through CPU memory; but `letters` with `survive`,
-    `counts_at`, `fork_below`, `loss` or a custom method."""
+    sent, over any transport, including NCCL. `auto` chooses `letters` with `survive`, `counts_at`, `fork_below`, `loss`
+    or a custom method. Otherwise it chooses `seeded`, and stages the tokens in CPU memory."""
     compression: SixteenBits = "none"
     """Send a token's model in 16 bits per element, as its difference from the initial model."""
     chain: Internal[Chain | None] = None

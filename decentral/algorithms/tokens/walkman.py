@@ -7,10 +7,10 @@ At node i, with the token's x, the node's y_i and z_i, alpha the learning rate, 
     z+ = z + x - y+
     x+ = x + [(y+ - z+) - (y - z)] / n
 
-Duals are scaled, beta = 1 / alpha. Before the first visit y_i = x and z_i = 0, so x = mean_i (y_i - z_i), which every
-visit preserves. It converges linearly if the f_i are strongly convex and alpha is small: 1 / alpha above 2 L + 2. A
-visit adds to x the change of the node's y_i - z_i, which a second token would miss, so there is only one token. If a
-node dies in a fault-tolerant job, its last y_i - z_i stays in x.
+The dual variables z_i are scaled, and the penalty is beta = 1 / alpha. Before the first visit y_i = x and z_i = 0, so
+x = mean_i (y_i - z_i), which every visit preserves. The method converges linearly if the f_i are strongly convex and
+alpha is small: 1 / alpha above 2 L + 2. A visit adds to x the change of the node's y_i - z_i, which a second token
+would miss, so there is only one token. If a node dies in a fault-tolerant job, its last y_i - z_i stays in x.
 
 The proximal y+ is approximated by `inner_steps` steps, each with the next minibatch and s = `inner_lr`, from y = y_i:
 

@@ -4,7 +4,7 @@ With W the mixing matrix, eta the learning rate, g_i^k node i's minibatch gradie
 
     x^1 = W (x^0 + u^0);    x^(k+1) = W (2 x^k - x^(k-1) + u^k - u^(k-1))
 
-The same with c = x - x^(k-1) - u^(k-1), in units of parameters:
+Equivalently, with the correction c = x - x^(k-1) - u^(k-1), which is in units of parameters:
 
     h = x + u + c;    c+ = c + (W h - h);    x+ = x + u + c+ = W h;    c = 0 before the first round
 

@@ -13,11 +13,11 @@ mixed models are enough. With z = W x and h = z - eta g, the step of plain D-SGD
 
 So one vector is kept, and D-SGD's message is the only one. The mean of y is the mean of g, so the mean of x moves as in
 D-SGD. At the fixed point x+ = z - (1 - mu) eta g, so the bias is that of combine-then-adapt D-SGD with (1 - mu) eta. If
-the learning rate rises, eta / eta' is taken as 1 (`rising_rate`).
+the learning rate rises, eta / eta' is taken as 1 (`rescale`).
 
 Without gradients, r^2 - l (1 + mu) r + l mu is the characteristic polynomial of the part of x along W's eigenvalue l.
-Its roots are within the unit circle if l is above -1 / (1 + 2 mu), -.36 at mu = 0.9. Below that bound, differences
-between nodes grow at any learning rate, so (I+W)/2 replaces W.
+Its roots are within the unit circle if l is above -1 / (1 + 2 mu), which is -0.36 at mu = 0.9. Below that bound,
+differences between nodes grow at any learning rate, so (I+W)/2 replaces W.
 
 Reference: Aketi, Hashemi and Roy 2023 (arXiv:2305.04792), Algorithm 1, with averaging rate 1, without momentum, and
 with the gradient at the mixed model, as in their code.

@@ -6,9 +6,9 @@ With W the mixing matrix, eta the learning rate and g(.) each node's gradient on
     y^k     = W (y^(k-1) + v^k - v^(k-1))                        y^0 = W v^0
     x^(k+1) = W (x^k - eta y^k)
 
-beta = 1 is gradient tracking, and beta = 0 the recursion of SARAH. Of noise that does not depend on x, v keeps the
-fraction beta / (2 - beta) of the variance, as a moving average does, but it does not lag behind the model. `- eta y`
-represents the step of the local optimizer.
+beta = 1 is gradient tracking, and beta = 0 the recursion of SARAH. Like a moving average, v scales the variance of
+noise that does not depend on x by beta / (2 - beta). Unlike a moving average, it does not lag behind the model.
+`- eta y` represents the step of the local optimizer.
 
 v is local to the node, and is valid however x^k was obtained. So extra gossip and evicted neighbors affect only the
 tracking.

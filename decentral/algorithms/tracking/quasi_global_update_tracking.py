@@ -15,7 +15,7 @@ The authors send differences of models and keep copies of the neighbors' models,
 
 This is the same y. beta = 0 is GUT. With mu = 0, x+ = z - eta g + beta (x - x'): combine-then-adapt D-SGD with
 heavy-ball momentum of the total change. If the learning rate rises, m' and (z - r') / eta' are scaled down
-(`rising_rate`).
+(`rescale`).
 
 The mean of all models moves with momentum beta + mu, which must be below 1. Without gradients,
 r^2 - (beta + l (1 + mu)) r + beta + mu l + mu beta (1 - l) is the characteristic polynomial of the part of x along W's

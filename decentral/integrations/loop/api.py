@@ -285,9 +285,10 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 
     The state differs between ranks. To be able to resume, save all three state dicts on every rank.
 
-    A rank may call this function without the other ranks. With an asynchronous method, it then waits once for a few
-    seconds for the others, and the state omits messages that are in flight. The exceptions are methods with `max_delay`
-    or a parameter server: all ranks must make the call together, unless they have just completed `optimizer.steps`.
+    A rank may call this function without the other ranks. With an asynchronous method, the call then waits once, for a
+    few seconds, for the other ranks, and the state omits messages that are in flight. The exceptions are methods with
+    `max_delay` or a parameter server: all ranks must make the call together, unless they have just completed
+    `optimizer.steps`.
 
     Args:
         optimizer: the optimizer that `wrap` returned.
@@ -342,14 +343,14 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
 
     Some methods add keys:
 
-    - Token methods that end their rounds with control messages add `notice_bytes`, the size of those messages. It is
+    - Token methods that end their rounds with position messages add `notice_bytes`, the size of those messages. It is
       not included in `bytes_sent`.
     - Asynchronous `streaming` adds `pass_steps`, the recent sync interval in steps, and `limited_by_link`,
-      `limited_by_latency` and `limited_by_processor`. The key that names the bottleneck (bandwidth, latency or CPU) is
-      1. None of the three is 1 if the interval is as short as the method allows.
+      `limited_by_latency` and `limited_by_processor`. Of the last three, the one that names the bottleneck (bandwidth,
+      latency or CPU) has the value 1. None of them is 1 if the interval is as short as the method allows.
     - Streams that adapt to their links also add `streams`, the node's number of streams, and these values of its
-      slowest stream: `bits`, `offer_bits`, `fragment` (elements per message), `window` (messages in flight), `pass_s`
-      (seconds per sync) and `round_trip_s`.
+      slowest stream: `bits`, `offer_bits` (bits per element sent to a fragment's owner), `fragment` (elements per
+      message), `window` (messages in flight), `pass_s` (seconds per sync) and `round_trip_s`.
     - `streaming` with `schedule: auto` or `pass_steps` adds its current sync schedule: `pass_steps`, `delay`, `bits`
       and `warmup`.
 

@@ -1,7 +1,7 @@
 """Asynchronous streams: each stream averages the model as fast as its links allow, while the nodes compute.
 
-See `streaming` for the equations. Each fragment of a stream has an owner, which runs the fragment's exchanges. The
-window is the number of exchanges that an owner has in flight at a time. An exchange has three messages:
+See `streaming` for the equations. Each fragment of a stream has an owner, which runs the fragment's exchanges. `window`
+is the number of exchanges that an owner has in flight at a time. An exchange has three messages:
 
     owner -> members    request
     member -> owner     a snapshot (the offer), a request to copy the others' mean, or a refusal
@@ -12,8 +12,8 @@ exchange is a plain average of some nodes, whatever the order or delay of messag
 waits or is declined.
 
 Nodes need not agree on who takes part. An owner continues without members that take much longer than usual, and
-includes them again once they have answered. Until then it takes over some of their fragments. If two nodes both think
-that they own a fragment, both exchanges are valid averages.
+includes them again once they have answered. Until they answer, it takes over some of their fragments. If two nodes both
+think that they own a fragment, both exchanges are valid averages.
 
 The operator runs in the training thread, and hands a `StreamResponder` to the runtime after each step. Background
 threads then run the exchanges on the shadow, a copy of the model in CPU memory. So they never touch the model itself,
@@ -74,12 +74,13 @@ class PacingOptions:
     """Options that set the pace of free-running streams; the method `streaming` has them too."""
 
     window: Annotated[int | None, Field(ge=1)] = None
-    """Number of fragments that each owner has in flight in an asynchronous stream. The default is 2, or 1 if the owner
-    has fewer than 8 fragments (fewer than 16 with `bits: auto`). Raise it if a network round trip takes longer than
-    sending one fragment."""
+    """Number of fragments that a node has in flight as their owner, in an asynchronous stream. The default is 2, or 1
+    if the owner has fewer than 8 fragments (fewer than 16 with `bits: auto`). Raise it if a network round trip takes
+    longer than sending one fragment."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
     """Largest fraction of the training time that a node may lose to the CPU work of its asynchronous streams. On fast
-    links, the streams slow down to stay within it. Work on cores that training leaves idle does not count."""
+    links, the streams sync less often to stay within this budget. Work on cores that training leaves idle does not
+    count."""
 
 
 @dataclass(frozen=True, kw_only=True)

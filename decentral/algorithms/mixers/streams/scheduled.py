@@ -1,13 +1,13 @@
 """Synchronous streams: fragments are averaged on a fixed sync schedule, and all work runs in the training thread.
 
-See `streaming` for the equations. The exchange of a fragment that begins in turn t has three stages:
+See `streaming` for the equations. An exchange of a fragment has three stages. If it begins in turn t:
 
-    t                      each member takes its snapshot and its outer step, and posts its offer to the owner
-    t + floor(delay / 2)   the owner collects the offers, and posts their mean
+    t                      each member takes a snapshot, adds its outer step, and sends this offer to the owner
+    t + floor(delay / 2)   the owner collects the offers, and sends their mean
     t + delay              all members apply their changes
 
-Nothing depends on when a message arrives, so the simulator and real processes give bitwise identical results. A
-`Timetable` says which fragments begin in a turn. `schedule: auto` replaces the timetable once, after the first steps.
+Nothing depends on when a message arrives, so the simulator and real processes give bitwise identical results. The sync
+schedule determines which exchanges begin in each turn. `schedule: auto` replaces it once, after the first steps.
 """
 
 from collections.abc import Callable, Collection

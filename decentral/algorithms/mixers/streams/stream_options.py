@@ -53,8 +53,8 @@ class StreamOptions:
     default. Otherwise the default is 16."""
     fragment: Annotated[int | None, Field(ge=1)] = None
     """Number of elements per fragment. By default a model has 32 fragments, or fewer if a fragment would have less than
-    about 1,000 elements, and more from 32 M parameters on. Large groups get more fragments, and a sync schedule gets as
-    many as it needs."""
+    about 1,000 elements, and more if it has 32 M parameters or more. Large groups get more fragments, and a sync
+    schedule gets as many as it needs."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov momentum of the outer step, which acts on a fragment's change between two averages."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
