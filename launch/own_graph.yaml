@@ -1,4 +1,4 @@
-# One method of each family against the tree all-reduce, where your graph is the network: nothing uses other pairs.
+# One method of each family against the tree all-reduce, when only the edges of your graph are links.
 #   decentral speedup own_graph --simulated -s topology=./backbone.gml -s nodes=19
 #   mpirun -n 4 decentral speedup own_graph
 # Each method has the best of up to 12 simulated trials on the graph below, and the baselines of a further grid.

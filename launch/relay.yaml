@@ -1,4 +1,4 @@
-# Gossip on a ring, push-sum on a directed schedule, and models relayed along trees, on 16 nodes.
+# Gossip on a ring, push-sum on a time-varying directed graph, and models relayed along trees, on 16 nodes.
 #   decentral speedup relay --simulated
 # Each node has few classes of digits.
 nodes: 16

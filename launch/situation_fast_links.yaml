@@ -1,4 +1,4 @@
-# Fast equal links: a 16-bit model takes a 50th of a step over each uplink.
+# Fast equal links: a 16-bit model takes 1/50 of a step over each uplink.
 #   apt install dataset-fashion-mnist
 #   decentral speedup situation_fast_links --simulated --tune
 nodes: 8

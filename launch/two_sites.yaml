@@ -1,4 +1,4 @@
-# The five families and all-reduce on two sites, which one slow link joins. `make run` runs this.
+# The five families and all-reduce on two sites, joined by one slow link. `make run` runs this.
 #   decentral speedup two_sites
 #   decentral speedup two_sites -s 'seeds=[0,1,2,3,4,5]'
 # Sending the model in float32 over that link takes 60 steps, as it does for a billion parameters at 1 Gbit/s with

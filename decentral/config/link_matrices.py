@@ -58,10 +58,10 @@ def read_matrix(source: MatrixSource, quantity: Quantity, nodes: int, folder: Pa
 
 
 def describe_matrix(matrix: Matrix, quantity: Quantity) -> str:
-    """Describe the range of the given values, such as `links of 10 to 100 Mbit/s, lines of 1000 Mbit/s`."""
+    """Describe the range of the given values, such as `links of 10 to 100 Mbit/s, uplinks of 1000 Mbit/s`."""
     scale, unit = (1e-6, "Mbit/s") if quantity is RATES else (1e3, "ms one way")
     parts = []
-    for name, is_own in (("links", False), ("lines", True)):
+    for name, is_own in (("links", False), ("uplinks", True)):
         cells = [value for i, row in enumerate(matrix) for j, value in enumerate(row) if (i == j) == is_own]
         if given := [value * scale for value in cells if value is not None and value < inf]:
             parts.append(f"{name} of {' to '.join(dict.fromkeys(f'{end(given):g}' for end in (min, max)))} {unit}")

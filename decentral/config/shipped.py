@@ -4,18 +4,18 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 PURPOSES = {
-    "First runs": "two_sites quickstart cluster_line five_families own_graph unequal_links",
-    "Tasks to build on": "characters gpt resnet20 quadratics streaming_images",
+    "First runs": "quickstart two_sites cluster_line five_families own_graph unequal_links",
+    "Starting points for your own tasks": "characters gpt resnet20 quadratics streaming_images",
     "Gossip and graphs": "topologies relay hierarchical consensus_control sharpness",
     "Compression": "choco_topk compressors low_communication slow_links",
     "Non-IID data and momentum": "heterogeneity skewed_*",
     "Tokens, stragglers and failures": "srrw_tokens slow_node straggler* failures",
     "Scaling": "scaling many_nodes",
     "Experiments of papers": "paper_*",
-    "Situations, which the manual's results compare": "situation_*",
+    "Networks that the manual's results compare": "situation_*",
     "Local training": "optimizers batch_sizes data_order sparsity weight_matching",
     "Further families": "federated byzantine bucketing privacy distillation",
-    "Rows of `decentral bench`": "bench_*",
+    "Benchmarks for `decentral bench`": "bench_*",
 }
 """The shipped experiments by what they are for, as patterns of their names."""
 

@@ -86,7 +86,7 @@ def drop_incomplete_rows(
         kept.append(table.select(~is_dropped) if is_dropped.any() else table)
         count += int(is_dropped.sum())
     columns = list_names([f"{name} ({rows:,})" for name, rows in lacking.items()])
-    notes = [f"left out {count:,} row{'s' * (count > 1)} without a value in {columns}"] if count else []
+    notes = [f"dropped {count:,} row{'s' * (count > 1)} without a value in {columns}"] if count else []
     if choice.label in lacking:
         kept = [_restore_whole_numbers(table, choice.label) for table in kept]
     return kept[0], None if test is None else kept[1], notes
@@ -145,7 +145,7 @@ def _fit_encoding(
 ) -> Encoding:
     inputs = fit_inputs(train, test, choice.inputs, is_earlier=section.is_earlier)
     if section.size is not None and len(inputs[0].shape) != 3:
-        raise ConfigError(f"{section.name} has no pictures; remove size", (*section.path, "size"))
+        raise ConfigError(f"{section.name} has no images; remove size", (*section.path, "size"))
     columns = {column.name: column for column in inputs}
     columns |= {name: ColumnEncoding(name=name, kind="unused", reason=why) for name, why in choice.unused.items()}
     columns[choice.label] = ColumnEncoding(name=choice.label, kind="targets")

@@ -106,7 +106,9 @@ def _collect_position_warnings(raw: RawTopology, links: nx.Graph) -> list[Warnin
     )
     if not had_positions or any("pos" in data for data in links.nodes.values()):
         return []
-    return [Notice(f"{raw.source}: the nodes' `pos` are not used; pictures need two finite numbers at every node")]
+    return [
+        Notice(f"{raw.source}: the nodes' `pos` are not used; a drawing needs two finite coordinates at every node")
+    ]
 
 
 def _build_cyclic(

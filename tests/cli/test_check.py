@@ -54,7 +54,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     told = [line.partition(": the data is non-IID")[0] for line in result.complaints.splitlines()]
     expected = ("no paper describes qg-dsgdm with compression=sign", "no paper describes fedbuff", "streaming steps ")
     told = [line for line in told if not line.removeprefix("decentral: ").startswith(expected)]
-    biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more jobs"
+    biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more work items"
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
     costs = {"stragglers": [biased], "batch_sizes": [rule]}
     costs["situation_skewed_data"] = [biased.replace("async-sgd", "fedbuff")]
@@ -71,6 +71,7 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     ]
     costs["two_sites"] = [
         "decentral: ./two_sites.csv: bandwidth 1 to 100 Mbit/s, from `bandwidth`; latency 0 to 10 ms, from `latency`",
+        "decentral: no paper describes choco with overlap=3, so no proof covers it",
         "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.5, nesterov=False",
         "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48, so no proof covers it",
         "decentral: no paper describes sa-srrw with compression=bf16 and every=60, so no proof covers it",

@@ -32,7 +32,7 @@ def test_lists_have_directions_and_may_be_the_diagonal():
     assert read_matrix([["1ms", 0.5], ["20 ms", None]], LATENCIES, 2) == [[None, 0.5], [0.02, None]]
     assert read_matrix([[None, "inf"], [8, 1e6]], RATES, 2) == [[None, inf], [8, 1e6]]
     assert read_matrix(["1gbit", 5e6], RATES, 2) == [[1e9, None], [None, 5e6]]
-    assert describe_matrix([[1e9, 1e7], [2e7, 1e9]], RATES) == "links of 10 to 20 Mbit/s, lines of 1000 Mbit/s"
+    assert describe_matrix([[1e9, 1e7], [2e7, 1e9]], RATES) == "links of 10 to 20 Mbit/s, uplinks of 1000 Mbit/s"
 
 
 @for_each_row(

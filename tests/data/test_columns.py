@@ -152,7 +152,7 @@ def test_all_columns_at_fault_are_in_one_message(tmp_path):
 def test_rows_with_missing_values_are_dropped(tmp_path):
     data, said = load_table(tmp_path, replace_cells(GAPS, "label", [11], None), missing="drop")
     assert all(map(torch.equal, data.tensors, load_table(tmp_path, TABLE.drop([5, 6, 9, 11]))[0].tensors))
-    assert "left out 4 rows without a value in age (2), town (1), label (1)" in said
+    assert "dropped 4 rows without a value in age (2), town (1), label (1)" in said
     assert "every row lacks one of age, x" in fault(
         load_table, tmp_path, TABLE.assign(age=TABLE.age[:9], x=TABLE.x[9:]), missing="drop"
     )

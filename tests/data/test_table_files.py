@@ -144,7 +144,7 @@ def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
         ({"label": "kind", "exclude": ["height", "year", "color"]}, "found no column beside 'kind'"),
         ({"label": "kind", "targets": "numbers"}, "found numbers, but the targets are text"),
         ({"label": "height", "targets": "classes"}, "found classes, but the file has"),
-        ({"label": "kind", "size": 8}, "table.csv has no pictures; remove size"),
+        ({"label": "kind", "size": 8}, "table.csv has no images; remove size"),
         ({"label": "kind", "test": "none.csv"}, "none.csv: no such file"),
         ({"label": "kind", "test": "table.csv", "test_fraction": 0.1}, "remove test_fraction"),
     ],

@@ -47,7 +47,7 @@ def load(**settings: Any) -> Any:
     return decentral.load(SMALL | {"topology": build_barbell(), "clock": {}} | settings).experiment
 
 
-@pytest.mark.filterwarnings("ignore:topology. edges changes nothing")
+@pytest.mark.filterwarnings("ignore:topology. edges has no effect")
 def test_one_key_binds_the_all_reduce_to_the_bridge_and_a_file_without_it_keeps_its_network(tmp_path: Path) -> None:
     """On all pairs, the ring misses a bridge between nodes 1 and 4, and crosses one between 2 and 3."""
 

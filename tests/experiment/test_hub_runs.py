@@ -99,7 +99,7 @@ def test_bytes_of_every_method_are_foretold(name: str, tmp_path: Path) -> None:
 def test_where_nodes_hold_different_data_what_favors_fast_ones_is_warned_of(tmp_path: Path) -> None:
     skewed = {"partition": {"name": "dirichlet", "alpha": 0.5}}
     warned = {
-        "async-sgd": ({}, "async-sgd with assign: ready, by which fast nodes get more jobs"),
+        "async-sgd": ({}, "async-sgd with assign: ready, by which fast nodes get more work items"),
         "async-sgd rule": ({"assign": "random", "rule": "koloskova"}, "async-sgd with rule: koloskova"),
         "ringmaster": ({"drop_after": 4}, "ringmaster with drop_after: 4, by which stale gradients are dropped"),
         "fedfix": ({"every_s": 1.0, "weights": "identical"}, "fedfix with weights: identical"),

@@ -104,7 +104,7 @@ def test_the_published_weight_of_matcha() -> None:
 @for_each_row(
     ("options", "message"),
     [
-        ({"schedule": "matcha", "weights": "metropolis"}, "found weights: metropolis; leave weights out"),
+        ({"schedule": "matcha", "weights": "metropolis"}, "found weights: metropolis; remove weights"),
         ({"schedule": "matcha", "scaling": "lazy"}, "found scaling: lazy; leave scaling out"),
         ({"schedule": "matcha", "name": "equi_static"}, "topologies/equi_static.py has weights: given; use schedule"),
         (

@@ -87,7 +87,7 @@ def test_every_picture_has_words(found, html):
     pictures = [attributes for tag, attributes in Reader(html).tags if tag == "svg"]
     assert len(pictures) == len(found)
     assert all(attributes["role"] == "img" for attributes in pictures)
-    assert "Picture of ring: 16 nodes, 16 edges" in {attributes["aria-label"] for attributes in pictures}
+    assert "Drawing of ring: 16 nodes, 16 edges" in {attributes["aria-label"] for attributes in pictures}
 
 
 def test_the_numbers_of_a_card(found):

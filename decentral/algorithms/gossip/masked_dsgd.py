@@ -63,7 +63,7 @@ class MaskedDSGD(DSGD):
 
     def build_mixer(self) -> Mixer:
         if self.mixer is not None:
-            raise ConfigError("found a mixer for masked messages, which have their own; omit it")
+            raise ConfigError("found `mixer` with masked messages, which mix in their own way; omit `mixer`")
         return self.build_part(Masked)
 
 

@@ -49,7 +49,7 @@ class SlowRule(UpdateRule):
 
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~(Guarantee.ABSENCE | Guarantee.SURVIVAL | Guarantee.WHOLE_MODELS)
     follows_resets: ClassVar[bool] = True
-    remedy: ClassVar[str] = "use another mixer, or average: none"
+    remedy: ClassVar[str] = "use another `mixer`, or average: none"
 
     gossip: bool
     average: str

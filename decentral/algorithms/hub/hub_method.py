@@ -9,7 +9,7 @@ Node 0, the hub, keeps the model x and computes no gradients; the M = n - 1 othe
 Other jobs return meanwhile, so v belongs to an x that is tau = k - k' updates old, k' being their number when the job
 was handed out. C jobs are outstanding at any time, M unless `concurrency` is given. The next job goes to:
 
-    ready      the node that returned the last               fast nodes get more jobs
+    ready      the node that returned the last               fast nodes get more work items
     random     any, each as likely (Koloskova et al.)        a busy node does the job later
     shuffled   each node once, in random order, and so on    the same, and all get equally many (AsGrad)
 
@@ -62,7 +62,7 @@ class HubMethod(AsynchronousMethod):
     works_on_request: ClassVar[bool] = True
     never_waits: ClassVar[bool] = False
     uses_weights: ClassVar[bool] = False
-    staleness_counts: ClassVar[str] = "updates of the parameter server's model since it assigned the job"
+    staleness_counts: ClassVar[str] = "updates of the parameter server's model since it assigned the work item"
     keeps_start_models: ClassVar[bool] = False
     """Whether the hub keeps the initial model of each outstanding job."""
     batches_results: ClassVar[bool] = False
@@ -98,7 +98,7 @@ class HubMethod(AsynchronousMethod):
         return 1
 
     def describe_speed_bias(self) -> str:
-        return "assign: ready, by which fast nodes get more jobs" if self.assign == "ready" else ""
+        return "assign: ready, by which fast nodes get more work items" if self.assign == "ready" else ""
 
     def describe_traffic(self, nodes: int) -> str:
         own = f"the parameter server counts one step for every {nodes - 1} gradients that it receives"
@@ -118,14 +118,14 @@ class HubMethod(AsynchronousMethod):
         jobs = others if self.concurrency is None else self.concurrency
         if self.assign == "ready" and jobs != others:
             raise ConfigError(
-                f"found concurrency: {jobs}; assign: ready requires one job for each of {others} nodes; use assign: "
+                f"found concurrency: {jobs}; assign: ready requires one work item for each of {others} nodes; use assign: "
                 "random or shuffled, or omit concurrency"
             )
         if self.wait_for > jobs:
-            raise ConfigError(f"found wait_for: {self.wait_for}; required: at most the {jobs} outstanding jobs")
+            raise ConfigError(f"found wait_for: {self.wait_for}; required: at most the {jobs} outstanding work items")
         if self.max_delay is not None and not self.batches_results and self.max_delay < jobs - 1:
             raise ConfigError(
-                f"found max_delay: {self.max_delay}; one of {jobs} outstanding jobs becomes {jobs - 1} updates stale, "
+                f"found max_delay: {self.max_delay}; one of {jobs} outstanding work items becomes {jobs - 1} updates stale, "
                 "however fast nodes are; raise max_delay, or lower concurrency"
             )
         return self

@@ -31,7 +31,7 @@ class UpdateRule:
 
     guarantees: ClassVar[Guarantee] = EVERYTHING
     needs: ClassVar[Guarantee] = NOTHING
-    remedy: ClassVar[str] = "use another mixer"  # if its needs are not met
+    remedy: ClassVar[str] = "use another `mixer`"  # if its needs are not met
     limits: ClassVar[Limits] = {}
     replaces_optimizer: ClassVar[bool] = False
     observes_mixing: ClassVar[bool] = False

@@ -49,7 +49,7 @@ def build_verdict(comparison: Comparison) -> Verdict:
     most_seeds = max((len(method.per_seed) for method in decentralized), default=0)
     decentralized = [method for method in decentralized if len(method.per_seed) == most_seeds]
     if any(method.rounds_to_target == 0 for method in comparison.methods):
-        sentence = f"The model meets {describe_target(comparison)} before any training."
+        sentence = f"The model reaches {describe_target(comparison)} before any training."
         return Verdict([sentence, "Set a harder target."], names=names)
     rivals = list_rivals(comparison)
     best = decentralized[0] if decentralized else None

@@ -41,7 +41,7 @@ def write_paper_files(
     with warnings.catch_warnings(action="ignore"):  # one for each letter that the font lacks
         files |= {f"{name}.pdf": _render_pdf(picture) for name, _, picture in figures}
     if figures and (lacking := _find_lacking_signs(texts["results.csv"])):
-        warnings.warn(f"the font of the PDF figures lacks {lacking[:20]}, and shows boxes", Notice, stacklevel=2)
+        warnings.warn(f"the font of the PDF plots lacks {lacking[:20]}, and shows boxes", Notice, stacklevel=2)
     try:
         _replace_files(folder / FOLDER, files)
     except OSError as error:

@@ -63,7 +63,7 @@ def _limit_jobs(algorithm: HubMethod, section: Participation, method: ResolvedMe
             "give only a fraction",
         )
     if algorithm.concurrency is not None:
-        raise _build_refusal(section, "concurrency also sets the number of jobs", "remove concurrency")
+        raise _build_refusal(section, "concurrency also sets the number of work items", "remove concurrency")
     if algorithm.assign == "ready" and "assign" in options.model_fields_set:
         raise _build_refusal(section, "assign: ready keeps the same clients busy", "use random or shuffled")
     jobs = count_drawn(section, max(clients, 1))

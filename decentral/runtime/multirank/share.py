@@ -213,7 +213,7 @@ def check_method_takes_shares(method: Algorithm) -> None:
         )
     if method.works_on_request:
         raise ConfigError(
-            f"with {name} a rank computes when a token or a job reaches it, but the ranks of a node must compute "
+            f"with {name} a rank computes when a token or a work item reaches it, but the ranks of a node must compute "
             "together; use a gossip method, or omit ranks_per_node",
             ("algorithm",),
         )

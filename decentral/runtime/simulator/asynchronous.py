@@ -63,7 +63,7 @@ class AsynchronousSimulator(EventSimulator):
         return self._queue.now_s
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:  # noqa: ARG002
-        raise TypeError(f"{type(self).__name__} does not run in rounds")
+        raise TypeError(f"{type(self).__name__} is not synchronous")
 
     def run_asynchronous(self, run: AsynchronousRun) -> None:
         """Simulate one segment, and leave its end time and the simulator's state in `run`.

@@ -85,7 +85,7 @@ def _svg(card: Card) -> str:
     turns = min(card.topology.schedule.period or CARD_FRAMES, CARD_FRAMES)
     grid = FrameGrid(2.9 if turns == 1 else 1.45, 2, has_titles=False)
     figure = draw_topology(card.topology, frames=CARD_FRAMES, grid=grid)
-    return render_svg(figure, card.name, f"Picture of {card.name}: {describe_topology(card.topology)}")
+    return render_svg(figure, card.name, f"Drawing of {card.name}: {describe_topology(card.topology)}")
 
 
 def _facts(card: Card) -> dict[str, str]:

@@ -187,7 +187,7 @@ _EXPECTED: dict[Callable[..., FileGraph], str] = {
     parse_graphml: "GraphML without DTD or entities, its node ids 0..nodes-1",
     parse_gml: "GML, its labels or else its ids 0..nodes-1",
     parse_edges: (
-        "one edge a line, as `i j`, `i j weight` or columns with a header of source, target and weight; or a matrix"
+        "one edge per line, as `i j`, `i j weight` or columns with a header of source, target and weight; or a matrix"
     ),
     parse_adjacency_list: "a node and its neighbors in each line, as `i j k`",
     parse_npz: "a square sparse matrix as scipy.sparse.save_npz writes it",

@@ -412,10 +412,10 @@ BAD: dict[str, tuple[str, dict[str, Any], Callable[[], Topology], str]] = {
         "async-sgd",
         {"concurrency": 2},
         lambda: star(4),
-        "found concurrency: 2; assign: ready requires one job for each of 4 nodes",
+        "found concurrency: 2; assign: ready requires one work item for each of 4 nodes",
     ),
-    "waits for ever": ("async-sgd", {"wait_for": 5}, lambda: star(4), "required: at most the 4 outstanding jobs"),
-    "impatient": ("fedasync", {"max_delay": 2}, lambda: star(4), "one of 4 outstanding jobs becomes 3 updates stale"),
+    "waits for ever": ("async-sgd", {"wait_for": 5}, lambda: star(4), "at most the 4 outstanding work items"),
+    "impatient": ("fedasync", {"max_delay": 2}, lambda: star(4), "4 outstanding work items becomes 3 updates stale"),
     "too important": ("fedfix", {"every_s": 1.0, "importance": [1.0] * 5}, lambda: star(4), "found 5 values"),
 }
 

@@ -197,7 +197,7 @@ STAR = {"topology": "star"}
 REFUSALS: dict[str, dict[str, Any]] = {
     "at most 1": {"participation": 10},
     "found '10%'; required: a number": {"participation": "10%"},
-    "none of 6 clients": {"participation": 0.01},
+    "none of the 6 clients": {"participation": 0.01},
     "cannot be read": {"participation": "missing.csv"},
     "no node is ever absent": {"participation": {"every": 2}},
     "multiple of the method's 10": {"algorithm": "mime", "participation": {"fraction": 0.5, "every": 15}},

@@ -165,7 +165,7 @@ def test_own_model_gets_its_options_and_the_seed(own):
         ("number", r":number returned int; it must return a torch.nn.Module"),
         ("frozen", r":frozen returned a Linear with no trainable parameter"),
         ("empty", r":empty returned a ReLU with no trainable parameter"),
-        ("lazy", r":lazy returned a LazyLinear with lazy parameters"),
+        ("lazy", r":lazy returned a LazyLinear with uninitialized lazy parameters"),
         ("broken", r"broken failed: .*RuntimeError: no such layer"),
         ("smal", r"no function 'smal'; did you mean 'small'"),
     ],

@@ -126,7 +126,7 @@ def test_methods_and_ddp_get_the_same_models_and_tables_say_that_links_are_emula
     (free, _), (paced, table) = compare("free"), compare("paced", "--emulate", "home-lines")
     assert len(free) == 6
     assert paced == pytest.approx(free, rel=1e-5)
-    assert "emulated links: 3 hosts, lines of 20 to 50 Mbit/s, links of 15 ms one way" in table
+    assert "emulated links: 3 hosts, uplinks of 20 to 50 Mbit/s, links of 15 ms one way" in table
     assert "Emulated links" in (tmp_path / "paced" / "report.html").read_text()
 
 

@@ -48,7 +48,9 @@ def wrap(session: Session, algorithm: Any) -> Any:
     ],
 )
 def test_it_is_refused_at_once(session: Session, algorithm: Any, told: str) -> None:
-    with pytest.raises(ConfigError, match=f"^algorithm: {told} needs access to the samples .* from an experiment file"):
+    with pytest.raises(
+        ConfigError, match=f"^algorithm: {told} needs access to the samples, .* from an experiment file"
+    ):
         wrap(session, algorithm)
 
 

@@ -290,7 +290,7 @@ def test_the_installed_mpirun_knows_every_option_and_starts_all_ranks(tmp_path: 
         ({"ranks_per_host": 8}, "use --ranks-per-host 4"),
         ({"host_names": ("a", "b", "c")}, "--hosts names 3 hosts; 4 nodes at 2 ranks per host need 2"),
         ({"host_names": ("a", "b;c")}, "found 'b;c'; required: comma-separated host names"),
-        ({"host_names": ("a", "-oProxyCommand=x")}, "required: host names"),
+        ({"host_names": ("a", "-oProxyCommand=x")}, "required: comma-separated host names"),
         ({"overrides": ("x=a\nb",)}, "must be printable text on one line"),
         ({"file": "a\u2028b.yaml"}, "must be printable"),
         ({"setup": "a\tb"}, "must be printable"),
