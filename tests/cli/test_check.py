@@ -73,7 +73,8 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         "decentral: ./two_sites.csv: bandwidth 1 to 100 Mbit/s, from `bandwidth`; latency 0 to 10 ms, from `latency`",
         "decentral: no paper describes choco with overlap=3, so no proof covers it",
         "decentral: qg-dsgdm steps in place of SGD, with its momentum=0.5, nesterov=False",
-        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48, so no proof covers it",
+        "decentral: no paper describes qg-dsgdm with compression=bf16 and every=48 and overlap=32, so no proof covers "
+        "it",
         "decentral: no paper describes sa-srrw with compression=bf16 and every=60, so no proof covers it",
     ]
     costs["scaling"] = costs["five_families"][:1]

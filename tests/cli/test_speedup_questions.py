@@ -85,7 +85,7 @@ def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup
 
 @pytest.mark.usefixtures("blank_curves")
 def test_notes_on_a_method_are_in_the_report_and_not_in_the_log(speedup: Command) -> None:
-    result = speedup("-s", "baselines=[]", "-s", "budget_s=0.05", "-s", "optimizer.momentum=0.9", "--json")
+    result = speedup("-s", "baselines=[]", "-s", "budget_s=0.05", "--json")
     ((note,),) = (method["notes"] for method in result.json["methods"])
     assert note.startswith("streaming steps SGD")
     assert "streaming steps SGD" in Path(result.json["report"]).read_text()

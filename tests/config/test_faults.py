@@ -122,8 +122,8 @@ METHODS = ", ".join(sorted(registry.METHODS))
         (
             "topology: {name: ring, scaling: 3}",
             "6:24: topology.scaling: found 3; required: one of none, lazy, optimal, or a number, above 0, at most 2 - "
-            "Replaces the mixing matrix W by W_s = (1-s) I + s W. lazy: s = 1/2. optimal: the s with the fastest consensus, by the "
-            "spectrum, that keeps the diagonal of W_s nonnegative",
+            "Replaces the mixing matrix W by W_s = (1-s) I + s W. lazy: s = 1/2. optimal: the s with the "
+            "fastest consensus, by the spectrum, that keeps the diagonal of W_s nonnegative",
         ),
         ("optimizer: Adam", "7:1: optimizer.name: found 'Adam'; did you mean 'torch.optim.Adam'?"),
         ("optimizer: {name: SDG}", "7:13: optimizer.name: found 'SDG'; did you mean 'torch.optim.SGD'?"),

@@ -105,7 +105,7 @@ def test_the_published_weight_of_matcha() -> None:
     ("options", "message"),
     [
         ({"schedule": "matcha", "weights": "metropolis"}, "found weights: metropolis; remove weights"),
-        ({"schedule": "matcha", "scaling": "lazy"}, "found scaling: lazy; leave scaling out"),
+        ({"schedule": "matcha", "scaling": "lazy"}, "found scaling: lazy; remove scaling"),
         ({"schedule": "matcha", "name": "equi_static"}, "topologies/equi_static.py has weights: given; use schedule"),
         (
             {"schedule": "matcha", "name": "directed_exponential"},

@@ -118,15 +118,15 @@ class HubMethod(AsynchronousMethod):
         jobs = others if self.concurrency is None else self.concurrency
         if self.assign == "ready" and jobs != others:
             raise ConfigError(
-                f"found concurrency: {jobs}; assign: ready requires one work item for each of {others} nodes; use assign: "
-                "random or shuffled, or omit concurrency"
+                f"found concurrency: {jobs}; assign: ready requires one work item for each of {others} nodes; "
+                "use assign: random or shuffled, or omit concurrency"
             )
         if self.wait_for > jobs:
             raise ConfigError(f"found wait_for: {self.wait_for}; required: at most the {jobs} outstanding work items")
         if self.max_delay is not None and not self.batches_results and self.max_delay < jobs - 1:
             raise ConfigError(
-                f"found max_delay: {self.max_delay}; one of {jobs} outstanding work items becomes {jobs - 1} updates stale, "
-                "however fast nodes are; raise max_delay, or lower concurrency"
+                f"found max_delay: {self.max_delay}; one of {jobs} outstanding work items becomes {jobs - 1} updates "
+                "stale, however fast nodes are; raise max_delay, or lower concurrency"
             )
         return self
 

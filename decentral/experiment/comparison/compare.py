@@ -337,7 +337,7 @@ def write_comparison(
             pairs=network.pairs.get(method_run.label),
             nodes=method_run.method.nodes,
             recipe=read_recipe(method_run),
-            notes=method_run.plan.notes,
+            notes=method_run.notes,
             consensus_step=method_run.consensus_step,
             tuning=tunings.get(method_run.label),
             steps_per_round=method_run.steps_per_round,

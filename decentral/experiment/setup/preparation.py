@@ -76,6 +76,7 @@ class PreparedRun:
     # The experiment's graph, if `topology` is derived from it: by expanding groups of nodes, or as D2's (I+W)/2.
     original_topology: Topology | None = None
     diagnostics: frozenset[str] = frozenset()  # names of what evaluations measure in addition
+    notes: tuple[str, ...] = ()  # how the method differs from its paper, or changes the optimizer
 
     @property
     def nodes(self) -> int:
@@ -96,7 +97,8 @@ class PreparedRun:
         """The algorithm and its graph, without any data. The plan is the same on all nodes."""
         keys = _name_keys(self.method)
         seed = self.task.seed
-        return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, self.original_topology)
+        original = self.original_topology
+        return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, original, self.notes)
 
     @cached_property
     def training_task(self) -> Task:
@@ -257,7 +259,9 @@ def prepare(
     if (clock := complete_clock(experiment)) is not None:
         build_virtual_time(clock, experiment.nodes, seed, experiment.folder)  # only to check the section
     original = plan.original_topology
-    prepared = PreparedRun(experiment, method, task, local, topology, algorithm, schedule, original, diagnostics)
+    prepared = PreparedRun(
+        experiment, method, task, local, topology, algorithm, schedule, original, diagnostics, plan.notes
+    )
     _check_stragglers_and_parameters(prepared)
     return prepared
 

@@ -27,7 +27,7 @@ BY_HAND = ("two levels", "slow nodes left out")
 """Rivals that are our own method, with groups that were chosen by hand."""
 IN_README = {
     "slow_links": "equal links, ratio far above 10",
-    "two_sites": "two sites, slow links between them",
+    "two_sites": "two sites, many slow links between them",
     "come_and_go": "machines that fail and return",
 }
 

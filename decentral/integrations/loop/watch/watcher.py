@@ -172,9 +172,9 @@ class Watcher:
         self._check_model()
         if replica.works_on_request and not self.is_in_loop:
             raise ConfigError(
-                f"with {type(replica.algorithm).__name__} a node computes when a token or a work item reaches it, so a loop "
-                "of fixed length does not work; write `for step in optimizer.steps(n)`, and run other forward passes "
-                "under model.eval() or torch.no_grad()"
+                f"with {type(replica.algorithm).__name__} a node computes when a token or a work item reaches it, "
+                "so a loop of fixed length does not work; write `for step in optimizer.steps(n)`, and run other "
+                "forward passes under model.eval() or torch.no_grad()"
             )
         if not replica.node.is_prepared:
             self._prepare_replica()
