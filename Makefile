@@ -12,8 +12,8 @@ run: $(VENV)/compiled
 	@echo "Six processes train on two sites, joined by one emulated link that takes 60"
 	@echo "steps to send the model. Each of nine methods trains for 13 s, at one seed."
 	@echo "For six seeds: $(BIN)/decentral speedup two_sites -s 'seeds=[0,1,2,3,4,5]'"
-	@echo "Faster links shrink the gains, and non-IID data change the order: see"
-	@echo "docs/results/two-sites.md."
+	@echo "A faster link shrinks all gains, and on non-IID data plain gossip loses to one"
+	@echo "node. docs/results/two-sites.md says where else the result would differ."
 	@$(BIN)/decentral speedup two_sites
 
 test: $(VENV)/tests-compiled

@@ -72,6 +72,14 @@ def test_slow_first_steps_do_not_shorten_a_run(speedup: Command) -> None:
 
 
 @pytest.mark.usefixtures("blank_curves")
+def test_a_token_with_local_steps_spends_its_budget(speedup: Command) -> None:
+    """Its `every` counts the steps of a visit, and not the rounds between two messages."""
+    token = ("-s", "algorithm={name: sa-srrw, decay: 0, every: 4}", "-s", "topology=ring", "-s", "baselines=[]")
+    (ours,) = speedup(*token, "-s", "clock.rates=100mbit", "--json").json["methods"]
+    assert ours["per_seed"][0]["seconds"] == pytest.approx(0.4, abs=0.045)
+
+
+@pytest.mark.usefixtures("blank_curves")
 def test_a_method_with_fewer_seeds_is_shown_but_not_named_in_the_verdict(speedup: Command, tmp_path: Path) -> None:
     slower = ("-s", "optimizer.lr=0.01", "-s", "seeds=[3, 4]", "-s", "budget_s=0.1", "-s", "limit=true")
     entry = "compare=[{label: lucky, optimizer: {lr: 0.3}, first_seeds: 1}]"

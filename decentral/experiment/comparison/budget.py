@@ -22,7 +22,7 @@ from decentral.experiment.training.loop import TrainingSchedule
 EVALUATIONS = 20
 """Number of evaluations within the budget, unless the experiment has `evaluate_every_s`."""
 FIRST_ROUNDS = 3
-"""Rounds that the first pilot run measures, before rounding up to whole periods, if it has no warm-up."""
+"""Rounds that the first pilot run measures, before rounding up to whole periods."""
 ROUNDS_AFTER_WARMUP = 24
 """Least rounds that a pilot run measures after a method's own warm-up; most short periods divide this number."""
 PILOT_S = 1.0
@@ -72,12 +72,11 @@ class Budget:
         A message right after the last round is not charged: it stands for the final merge, which is extra.
         """
         max_rounds = prepared.experiment.rounds
-        warmup = prepared.algorithm.warmup_rounds if prepared.algorithm else 0
+        warmup = prepared.algorithm.warmup_rounds
         if 0 < warmup < max_rounds:
             return self._count_rounds_with_warmup(prepared, budget_s, warmup)
-        # A token makes its `every` steps within one round.
-        every = None if prepared.algorithm.passes_tokens else getattr(prepared.method.stepping_algorithm, "every", None)
-        period = int(every or 1)
+        every = int(getattr(prepared.method.stepping_algorithm, "every", None) or 1)
+        period = 1 if prepared.algorithm.passes_tokens else every  # a token takes its `every` steps within one round
         # A pilot that ends before the first message measures a step alone. If the period is too short for such a
         # pilot and its warm-up, `step_s` is 0 for now, and all rounds will count as equally long.
         step_s = self._time_round(prepared, min((period - 1) // 2, FIRST_ROUNDS)) if period > 2 else 0.0
@@ -86,8 +85,7 @@ class Budget:
             if local_rounds <= period:
                 return max(local_rounds, 1)
         # Pilots of whole periods measure the mean round, including its share of the messages.
-        # One period may take seconds on a slow network. Short ones are measured again by a longer pilot.
-        short_pilot = period * ceil(FIRST_ROUNDS / period) if self.is_steady else period
+        short_pilot = period * ceil(FIRST_ROUNDS / every)
         round_s = self._time_round(prepared, short_pilot)
         affordable_rounds = min(_choose_pilot_s(budget_s) / round_s, max_rounds)
         long_pilot = int(affordable_rounds / 2) // period * period  # the other half is the warm-up
