@@ -13,7 +13,7 @@ from tests.docs.pages import PAGES, ROOT
 from tests.docs.shell import BLOCK, copy_checkout, type_commands
 
 # Commands that install, need root or a cluster, or have a placeholder for the reader's own hosts and folders.
-ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|RUN\b).*\n", re.MULTILINE)
+ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|NUMBER|RUN\b).*\n", re.MULTILINE)
 ALARM = re.compile(r"nothing like it|node \d+ (differs|was rejected):")
 """Of a spike, or a changed script, which no page has."""
 SHORTER: dict[str, dict[str, str]] = {
