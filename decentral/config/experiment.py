@@ -242,8 +242,8 @@ class Experiment(Section):
     """PyTorch threads per rank. `train` and `simulate` use the same number, since it affects the rounding of sums."""
     vectorize: bool | None = None
     """Whether the simulator computes the gradients of all nodes in one batch, with `torch.func`. Results then differ
-    from those of real ranks by rounding. It is on by default in sweeps and in tuning trials. If it is not possible, a
-    notice says why."""
+    from those of real ranks by rounding. It is on by default in sweeps, in tuning trials and for `limit`. If it
+    is not possible, a notice says why."""
     data: Data
     targets: Literal["classes", "numbers"] | None = None
     """Whether the targets of your own data are classes or numbers (regression). By default, integers and one-hot rows

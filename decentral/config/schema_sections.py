@@ -133,7 +133,10 @@ class Sections:
                 if (kind := first.partition(":")[0]) in self._elsewhere:
                     return f"a [method]({self._elsewhere[kind]})"
                 return f"one of the [{kind} sections]({self._link(first)})"
-            return " or ".join(dict.fromkeys(map(self._describe_type, options)))
+            *others, last = dict.fromkeys(map(self._describe_type, options))
+            single = " or ".join(others)
+            is_repeated = " or " in single and last == f"list of {single}"
+            return " or ".join([*others, "a list of these" if is_repeated else last])
         if "enum" in schema or "const" in schema:
             return ", ".join(f"`{one}`" for one in schema.get("enum", [schema.get("const")]))
         if schema.get("type") == "array":

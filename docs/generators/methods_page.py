@@ -151,7 +151,7 @@ def build_family(family: str) -> str:
         text = sys.modules[method.__module__].__doc__.strip()
         if first != name:
             text = f"{method.__doc__.splitlines()[0]} See [`{first}`](#{first})."
-        text = re.sub(r"arXiv:(\d{4}\.\d{5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
+        text = re.sub(r"arXiv:(\d{4}\.\d{4,5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
         lines += ["", f"## `{name}`", "", text, *format_keys(list_options("../")[title], links)]
     if shared:
         lines += ["", "## Shared keys", "", *format_shared_table(shared)]

@@ -100,6 +100,15 @@ def test_notes_on_a_method_are_in_the_report_and_not_in_the_log(speedup: Command
     assert "streaming steps SGD" not in result.err
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("blank_curves")
+def test_the_report_of_a_sweep_has_the_notes_on_its_methods(decentral: Command, tmp_path: Path) -> None:
+    (tmp_path / "swept.yaml").write_text(BUDGET + "sweep: {batch_size: [8, 16]}\n")
+    options = ("--simulated", "-s", "baselines=[]", "-s", "budget_s=0.05", "--out", "swept")
+    assert decentral("sweep", "swept.yaml", *options).code == 0
+    assert "streaming steps SGD" in (tmp_path / "swept" / "report.html").read_text()
+
+
 @pytest.mark.usefixtures("blank_curves")
 def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
     free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
@@ -249,3 +258,35 @@ def test_real_processes_search_end_a_hopeless_trial_and_resume(decentral: Comman
     first = decentral(*options, "--out", "a").json
     assert any(HOPELESS in (each["failure"] or "") for each in first["methods"][0]["tuning"]["candidates"])
     assert decentral(*options, "--resume", "a").json == first
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_two_sites_prints_a_bar_one_table_and_a_short_verdict(tmp_path: Path) -> None:
+    """This is `make run`, with shorter runs. Resumed, its bar counts only the run that is missing."""
+    command = [
+        sys.executable,
+        "-m",
+        "decentral",
+        "speedup",
+        "two_sites",
+        "-s",
+        "budget_s=1",
+        "--out",
+        "a",
+        "--continue",
+    ]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert re.findall(r"run (\d) of 9", done.stderr) == [*"123456789"]
+    assert done.stderr.count("two_sites.csv") == 1
+    assert "no paper" not in done.stderr
+    assert done.stdout.count("\nMethod") == 1
+    *verdict, report = done.stdout.rpartition("\n\n")[2].splitlines()
+    assert len(verdict) <= 4
+    assert report == "report: a/report.html"
+    comparison = read_comparison(tmp_path / "a" / "comparison.json")
+    bridge_s = 32 * comparison.parameters / comparison.links.rate_bit_s[0]
+    assert 30 <= bridge_s / 0.02 <= 100
+    (tmp_path / "a" / comparison.methods[1].per_seed[0].folder / "result.json").unlink()
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert re.findall(r"run \d of \d", done.stderr) == ["run 1 of 1"]

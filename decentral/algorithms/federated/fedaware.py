@@ -4,7 +4,7 @@ With the symbols of `server_method`, and m_i = 0 at first:
 
     for i in S      m_i+ = (1 - alpha) m_i + alpha (x - y_i)
     d = the shortest vector in the convex hull of all u_i = m_i+ / ||m_i+||,     so that <d, u_i> >= ||d||^2
-    x+ = x - gamma d,     or with `project`     x+ = x - gamma d <d, mean_S (x - y_i)> / ||d||^2
+    x+ = x - gamma d,     or with project:      x+ = x - gamma d <d, mean_S (x - y_i)> / ||d||^2
 
 The length of d does not depend on the learning rate, so at a learning rate near 0 the server would keep moving along
 old directions. Without `project`, gamma is therefore multiplied by the mean of eta / eta_0 over the work item. Here

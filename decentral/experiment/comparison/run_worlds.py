@@ -45,7 +45,7 @@ def run_in_own_world(
     except DivergedError:
         _wait_for_all(world.job, epoch)
         raise
-    _wait_for_all(world.job, epoch)
+    _wait_for_all(world.job, epoch, is_idle=job.rank >= job.size)
     return trained
 
 
@@ -71,6 +71,8 @@ def _run_as_node(world: World, run: Callable[[World], TrainedModules]) -> Traine
         world.leave_node(graceful=True)
 
 
-def _wait_for_all(job: World, epoch: int) -> None:
+def _wait_for_all(job: World, epoch: int, is_idle: bool = False) -> None:
     """Wait until all ranks have ended a run, however long that takes; a launcher ends the job if one of them dies."""
-    job.meet(f"world/{epoch}/ended", call="the barrier between two runs of a comparison", patience_s=inf)
+    job.meet(
+        f"world/{epoch}/ended", call="the barrier between two runs of a comparison", patience_s=inf, is_idle=is_idle
+    )

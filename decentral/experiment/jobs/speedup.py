@@ -11,6 +11,7 @@ from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import MethodNotice
 from decentral.experiment.comparison.compare import compare_on_ranks
+from decentral.experiment.comparison.finished_runs import RESULT_FILE
 from decentral.experiment.comparison.limit import add_limit
 from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.jobs import ranks
@@ -66,7 +67,7 @@ def measure_speedup(
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:
-        with _show_comparison_progress(experiment, world, tune) as progress, omit_repeats("schedule"):
+        with _show_comparison_progress(experiment, world, folder, tune) as progress, omit_repeats("schedule"):
             log = ranks.choose_log_callback(world)
             with _leave_notes_to_report():
                 compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
@@ -78,12 +79,15 @@ def measure_speedup(
     return folder
 
 
-def _show_comparison_progress(experiment: Experiment, world: World, tune: bool) -> AbstractContextManager[Progress]:
+def _show_comparison_progress(
+    experiment: Experiment, world: World, folder: Path, tune: bool
+) -> AbstractContextManager[Progress]:
     """Show one bar for the whole comparison if its length is known, and otherwise the progress of each run."""
     if experiment.budget_s is None or tune or not world.speaks_for_job:
         return show_progress(experiment.rounds, world.speaks_for_job)
     runs = sum(method.count_seeds(experiment.seeds) for method in resolve_methods(experiment))
-    return show_budget_progress(runs, experiment.budget_s)
+    stored_runs = len([*folder.glob(f"*/seed-*/{RESULT_FILE}")])  # which a resumed comparison skips
+    return show_budget_progress(runs - stored_runs, experiment.budget_s)
 
 
 def _leave_notes_to_report() -> AbstractContextManager[None]:

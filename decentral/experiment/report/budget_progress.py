@@ -28,7 +28,7 @@ class BudgetProgress:
     each run, and then once a minute.
 
     Args:
-        runs: number of runs.
+        runs: expected number of runs; it grows if more are started.
         budget_s: training time of each run.
         live: the terminal's line; None to print lines.
     """
@@ -48,6 +48,7 @@ class BudgetProgress:
         is_new = name not in self._names
         if is_new:
             self._names.append(name)
+            self._runs = max(self._runs, len(self._names))
             self._started_s = now_s
             self._score = ""
         if not isinstance(at, int) and at.round:

@@ -148,10 +148,12 @@ class JointReport:
 
 
 def _describe_point(point: Point) -> list[str]:
-    """Return the verdict of one comparison, its caveats, its network, and how its methods were tuned."""
+    """Return the verdict of one comparison, its caveats, its network, how its methods were tuned, and their notes."""
     verdict = build_verdict(point.comparison)
     caveats = [caveat.text for caveat in verdict.caveats]
-    return [verdict.answer, *caveats, *list_network_lines(point.comparison), *describe_tuning(point.comparison)]
+    setup = [*list_network_lines(point.comparison), *describe_tuning(point.comparison)]
+    notes = dict.fromkeys(f"{note}." for method in point.comparison.methods for note in method.notes)
+    return [verdict.answer, *caveats, *setup, *notes]
 
 
 def read_joint_report(folders: Sequence[Path]) -> JointReport:

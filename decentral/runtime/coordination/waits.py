@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Collection, Sequence
-from math import inf
 from time import monotonic, sleep
 from typing import Any
 
@@ -52,18 +51,20 @@ def open_outside_run(store: Store, node: int, nodes: Collection[int], place: Pla
     return Meeting(Reports(store, _NO_RUN, max(nodes) + 1), node, Members(lambda: living), place, value)
 
 
-def meet_outside_run(meeting: Meeting, announcements: Announcements) -> dict[int, Any]:
+def meet_outside_run(meeting: Meeting, announcements: Announcements | None) -> dict[int, Any]:
     """Wait for all nodes at a meeting of `open_outside_run`, and return their values by node.
+
+    Args:
+        announcements: None if a long wait is expected, and so is not reported.
 
     Raises:
         LostNeighborError: a node did not come in time.
     """
     node = meeting.node
     call = meeting.place.call
-    is_long_wait_expected = meeting.place.patience_s == inf
-    tell = LongWaits(announcements, node).tell_meeting
+    while_waiting = (lambda _: None) if announcements is None else LongWaits(announcements, node).tell_meeting
     try:
-        outcome = attend(meeting, (lambda _: None) if is_long_wait_expected else tell)
+        outcome = attend(meeting, while_waiting)
     except StoreError as error:
         raise LostNeighborError(f"node {node} waited for the others in {call}, but node 0 is gone") from error
     if not outcome.is_complete:

@@ -346,7 +346,9 @@ class World:
         """Propose a value, which must be fit for JSON, and return the first that any rank has proposed by this name."""
         return decide(self.store, f"decisions/{name}", value)
 
-    def meet(self, name: str, value: Any = None, call: str = "its start", patience_s: float = 0.0) -> dict[int, Any]:
+    def meet(
+        self, name: str, value: Any = None, call: str = "its start", patience_s: float = 0.0, is_idle: bool = False
+    ) -> dict[int, Any]:
         """Wait for all ranks that start the job, outside of any run, and return their values by rank.
 
         Args:
@@ -354,13 +356,14 @@ class World:
             value: fit for JSON.
             call: says where the rank waits, for the user.
             patience_s: how long to wait; by default `connect_timeout_s`.
+            is_idle: whether the others are known to work without this rank, so that a long wait is not reported.
 
         Raises:
             LostNeighborError: a rank did not come in time.
         """
         place = MeetingPlace(name, call, patience_s or self.transport.connect_timeout_s)
         meeting = open_outside_run(self.store, self.rank, self.starting_nodes, place, value)
-        return meet_outside_run(meeting, self.open_announcements())
+        return meet_outside_run(meeting, None if is_idle else self.open_announcements())
 
     def arrive(self, name: str, value: Any = None) -> None:
         """Come to a meeting of `meet` with a value, and go on without waiting for the others."""
