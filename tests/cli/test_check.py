@@ -79,6 +79,9 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     ]
     costs["scaling"] = costs["five_families"][:1]
     costs["paper_momentum_small"] = ["decentral: qg-dsgdm steps in place of SGD, with its momentum=0.9, nesterov=True"]
+    costs["paper_saturation"] = [
+        "decentral: targets of quadratic_problems:draw_noisy_problem are read as numbers to predict"
+    ]
     costs["resnet20"] = [
         "decentral: warning: model resnet20 has BatchNorm: its running statistics are not averaged in training, "
         "and each node normalizes by its own samples, which hurts on non-IID data; prefer GroupNorm"
