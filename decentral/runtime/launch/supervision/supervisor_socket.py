@@ -103,7 +103,8 @@ class RankServer:
             socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
         )
         self._is_closed = False
-        Thread(target=self._accept, name="rank server", daemon=True).start()
+        self._acceptor = Thread(target=self._accept, name="rank server", daemon=True)
+        self._acceptor.start()
 
     def _accept(self) -> None:
         with self._listener:
@@ -112,6 +113,9 @@ class RankServer:
                     connection = close_in_forks(self._listener.accept()[0])
                 except OSError:  # such as too many open files
                     sleep(_ACCEPT_PAUSE_S)
+                    continue
+                if self._is_closed:
+                    connection.close()
                 else:
                     Thread(target=self._serve, args=(connection,), name="rank server", daemon=True).start()
 
@@ -171,6 +175,7 @@ class RankServer:
         self._is_closed = True
         with socket.socket(socket.AF_UNIX) as waker, suppress(OSError):
             waker.connect(self.path)
+            self._acceptor.join()  # Python cannot start a thread safely while it exits
         self._folder.cleanup()
 
 

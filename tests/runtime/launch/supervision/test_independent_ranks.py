@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from threading import Barrier, Lock
+from threading import Barrier, Lock, Thread
+from threading import enumerate as list_threads
 from time import sleep
 
 import pytest
@@ -252,3 +253,15 @@ def test_two_supervisors(
 
     with ThreadPoolExecutor(2) as pool:
         assert [*pool.map(run, supervisors, (first, second))] == codes
+
+
+def test_closing_starts_no_thread(store: JobStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A supervisor exits right after it, and Python cannot start a thread safely then."""
+    before = set(list_threads())
+    store.build_environment(0, 1)
+    (acceptor,) = set(list_threads()) - before
+    started: list[Thread] = []
+    monkeypatch.setattr(Thread, "start", lambda thread: started.append(thread))
+    store.close()
+    acceptor.join()
+    assert started == []
