@@ -96,7 +96,13 @@ class TreeAverage:
         """Begin to average a bucket of DDP; return the future that a communication hook returns."""
         parameters = bucket.parameters()
         matrices = tuple(map(Matrix.of_parameter, parameters))
-        return self.average(bucket.buffer(), bucket.index(), parameters, matrices, memory)
+        gradient = bucket.buffer()
+        if gradient.is_sparse or not gradient.is_complex():
+            return self.average(gradient, bucket.index(), parameters, matrices, memory)
+        # torch 2.8 has complex buckets, where newer versions have pairs of real numbers.
+        pairs = torch.view_as_real(gradient).flatten()
+        averaged = self.average(pairs, bucket.index(), parameters, matrices, memory)
+        return averaged.then(lambda done: torch.view_as_complex(done.value().view(-1, 2)))
 
     def average(
         self,
