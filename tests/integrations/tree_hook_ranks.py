@@ -119,7 +119,8 @@ def add_hook(module: nn.Module, state: Any, **options: Any) -> DistributedDataPa
 
 def build_average(like: Sequence[Tensor], state: Any, **options: Any) -> Callable[[Sequence[Tensor]], list[Tensor]]:
     """Return a function that takes this rank's gradients through one backward pass, and returns what DDP leaves."""
-    model = add_hook(Prescribed(like), state, **options)
+    # The weights are zeros at all ranks. In torch 2.8, gloo could not broadcast complex ones.
+    model = add_hook(Prescribed(like), state, init_sync=False, **options)
 
     def average(gradients: Sequence[Tensor]) -> list[Tensor]:
         model.zero_grad()

@@ -293,9 +293,7 @@ def check_mixed_types_and_odd_shapes() -> None:
     rows = product(((2, 2), (2, 1), (8, 1), (32, 4)), ({}, {"bucket_cap_mb": 1e-6}))
     for (bits, ranks_per_node), options in select_rows(rows):
         with note(bits, ranks_per_node, options):
-            state = TreeState("ring", bits, ranks_per_node=ranks_per_node)
-            # In torch 2.8, gloo cannot broadcast complex parameters.
-            average = build_average(given, state, init_sync=False, **options)
+            average = build_average(given, TreeState("ring", bits, ranks_per_node=ranks_per_node), **options)
             for _ in range(3):
                 assert_mean(average(given), given, LARGEST_ERRORS[bits] + 0.01)
 
