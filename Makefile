@@ -113,11 +113,11 @@ docs: $(VENV)/installed
 	$(BIN)/pip install --quiet --disable-pip-version-check -c launch/constraints.txt -e '.[docs]'
 	$(BIN)/sphinx-build --quiet --fail-on-warning --nitpicky docs build/docs
 
-# Beside the tests, mypy takes the time in which they wait.
+# mypy yields to the tests beside it. At the lowest priority, it would hardly run on a busy machine.
 lint: $(VENV)/installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	nice -n 19 $(BIN)/mypy
+	nice -n 5 $(BIN)/mypy
 
 $(VENV)/installed: EXTRAS := dev
 $(RELEASE)/installed: EXTRAS := dev,gpu,integrations
