@@ -25,7 +25,8 @@ model = torch.nn.Sequential(torch.nn.Linear(32, width), torch.nn.ReLU(), torch.n
 if settings.get("replicas"):
     fully_shard(model, mesh=decentral.node_mesh(replicas=settings["replicas"]))
 torch.manual_seed(1000 * settings.get("seed", 0) + rank)
-optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+lr = settings.get("lr", 0.01)
+optimizer = torch.optim.AdamW(model.parameters(), lr)
 algorithm, topology = settings.get("algorithm", "streaming"), settings.get("topology", "auto")
 model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology=topology)
 steps, epochs = settings.get("steps", 100), settings.get("epochs", 2)
@@ -52,7 +53,8 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
 with decentral.evaluate_averaged(model), torch.no_grad():
     loss = cross_entropy(model(test), (test @ teacher).argmax(1)).item()
 state_bytes = sum(each.nbytes for each in decentral.state_dict(optimizer)["algorithm"].values())
-result = {"loss": loss, "rate": scheduler.get_last_lr()[0], "state_bytes": state_bytes, **decentral.stats(optimizer)}
+decay = scheduler.get_last_lr()[0] / lr
+result = {"loss": loss, "decay": decay, "state_bytes": state_bytes, **decentral.stats(optimizer)}
 Path(f"result-{rank}").write_text(json.dumps(result))
 decentral.shutdown()
 """

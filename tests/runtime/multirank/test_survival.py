@@ -39,9 +39,9 @@ def check_results(folder: Path, ranks: Sequence[int]) -> None:
     """Assert that just these ranks have ended with one good model, and at the end of their schedule."""
     results = {int(path.name[7:]): json.loads(path.read_text()) for path in folder.glob("result-*")}
     assert sorted(results) == [*ranks]
-    ((loss, rate),) = {(each["loss"], each["rate"]) for each in results.values()}
+    ((loss, decay),) = {(each["loss"], each["decay"]) for each in results.values()}
     assert loss < 0.6
-    assert rate == pytest.approx(0.001, abs=1e-4)
+    assert decay == pytest.approx(0.1, abs=0.01)
     assert "Traceback" not in (folder / "log").read_text()
 
 
@@ -55,7 +55,7 @@ def wait_for_steps(job: Any, folder: Path, rank: int, holds: Any) -> None:
     ("victim", "settings"),
     [
         (3, {"replicas": 1}),
-        pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75, "batch": 32}, marks=long),
+        pytest.param(0, {"has_own_group": True, "width": 30_000, "lr": 0.001, "steps": 75, "batch": 32}, marks=long),
         pytest.param(1, {"replicas": 2}, marks=long),
         pytest.param(2, {"algorithm": "dsgd"}, marks=long),
         pytest.param(1, {"algorithm": SCHEDULED, "replicas": 2, "steps": 150, "batch": 32, "later_s": 0.3}, marks=long),
