@@ -148,18 +148,22 @@ def fine_tune_and_resume(hosts: Hosts, loop: str, model: str) -> list[float]:
     )
     guide = guide.replace("    optimizer.step()\n", '    optimizer.step()\n    print(f"took step {step}")\n')
     hosts.write("large.py", guide if is_own else TRAINER)
+    taken = [0, 0]  # each host's steps since the first start
     for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):
         commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", model, steps, *resumes)
-        taken = []
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
             assert "all nodes start from the averaged model" not in command.output
             if is_own:  # a job that trained all steps anew would end as well
                 assert steps - 8 <= int(command.wait_for(r"took step (\d+)")[1]) <= steps - 6
+                taken[host] += command.output.count("took step") // 2  # both ranks of a host print it
             if is_own and host:  # the guide saves once
                 continue
             loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
-            taken.append(int(own_steps))
+            if is_own:
+                assert int(own_steps) == taken[host]
+            else:
+                taken[host] = int(own_steps)
             saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", model)
             assert saved == pytest.approx(float(loss), abs=2e-3)
         assert abs(mean(taken) - steps) <= 2  # a faster host takes more of the job's steps
