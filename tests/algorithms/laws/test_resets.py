@@ -172,7 +172,7 @@ def test_a_reset_counts_once_in_a_job_that_survives(name: str) -> None:
         script.train(range(12), lambda step: step == 3 and script.model[0].data.zero_())
         return script.finish()[0]
 
-    assert_between(torch.stack(in_sessions(work, 2, survive=True)).mean(0), 0, 0, name=name)
+    assert_between(torch.stack(in_sessions(work, 2, survive=True)).mean(0), 0, 0)
 
 
 @pytest.mark.long_except("streaming")
