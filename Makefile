@@ -119,18 +119,19 @@ lint: $(VENV)/installed
 	$(BIN)/ruff format --check .
 	nice -n 5 $(BIN)/mypy
 
+$(VENV)/installed-to-run: EXTRAS := data,mpi
 $(VENV)/installed: EXTRAS := dev
 $(RELEASE)/installed: EXTRAS := dev,gpu,integrations
-$(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
+$(VENV)/installed-to-run $(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit("decentral needs Python 3.11 or newer; this is " + sys.version.split()[0] + ": make PYTHON=python3.11 run") if sys.version_info < (3, 11) else 0'
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
 
-# Compiles the modules and numba's loops once. Otherwise each of six ranks would, on few cores.
-# A short simulation imports the modules, but does without the loops.
-$(VENV)/compiled: $(VENV)/installed
-	@echo "compiling, once"
+# Finishes the installation. pip would compile all modules; this compiles only those in use, and numba's loops.
+# Otherwise each of six ranks would, on few cores. A short simulation imports the modules, but does without the loops.
+$(VENV)/compiled: $(VENV)/installed-to-run
+	@echo "finishing the installation: compiling"
 	@rm -rf $@.run
 	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
 	$(BIN)/python -c 'import torch; from decentral.interface.fused import warm_up; warm_up(torch.float32); warm_up(torch.float64)' & \
