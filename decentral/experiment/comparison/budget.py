@@ -26,8 +26,15 @@ FIRST_ROUNDS = 3
 ROUNDS_AFTER_WARMUP = 24
 """Least rounds that a pilot run measures after a method's own warm-up; most short periods divide this number."""
 PILOT_S = 1.0
-"""Approximate length of the longest pilot run, if that is within `PILOT_FRACTIONS` of the budget."""
+"""Most time that a pilot run may measure, if that is within `PILOT_FRACTIONS` of the budget."""
 PILOT_FRACTIONS = (0.05, 0.25)
+
+
+class _PilotSchedule(TrainingSchedule):
+    """The length of a pilot run, whose clock is read only after its first `evaluate_every` rounds and at its end."""
+
+    def is_evaluation_due(self, round: int) -> bool:
+        return round + 1 in (self.evaluate_every, self.rounds)
 
 
 @dataclass
@@ -79,18 +86,19 @@ class Budget:
         period = 1 if prepared.algorithm.passes_tokens else every  # a token takes its `every` steps within one round
         # A pilot that ends before the first message measures a step alone. If the period is too short for such a
         # pilot and its warm-up, `step_s` is 0 for now, and all rounds will count as equally long.
-        step_s = self._time_round(prepared, min((period - 1) // 2, FIRST_ROUNDS)) if period > 2 else 0.0
+        steps = min((period - 1) // 2, FIRST_ROUNDS)
+        step_s = self._time_round(prepared, steps, warmup=steps) if steps else 0.0
         if step_s:
             local_rounds = min(max_rounds, int(budget_s / step_s))
             if local_rounds <= period:
                 return max(local_rounds, 1)
         # Pilots of whole periods measure the mean round, including its share of the messages.
         short_pilot = period * ceil(FIRST_ROUNDS / every)
-        round_s = self._time_round(prepared, short_pilot)
+        round_s = self._time_round(prepared, short_pilot, warmup=period)
         affordable_rounds = min(_choose_pilot_s(budget_s) / round_s, max_rounds)
-        long_pilot = int(affordable_rounds / 2) // period * period  # the other half is the warm-up
+        long_pilot = int(affordable_rounds / 2) // period * period
         if long_pilot > short_pilot and not self.is_steady:
-            round_s = self._time_round(prepared, long_pilot)
+            round_s = self._time_round(prepared, long_pilot, warmup=short_pilot)
         step_s = min(step_s, round_s) or round_s
 
         def predict_s(rounds: int) -> float:
@@ -103,9 +111,10 @@ class Budget:
     def _count_rounds_with_warmup(self, prepared: PreparedRun, budget_s: float, warmup: int) -> int:
         """Do as `_count_rounds` for a method whose first `warmup` rounds take another time than the later ones."""
         max_rounds = prepared.experiment.rounds
-        affordable_rounds = int(_choose_pilot_s(budget_s) / self._time_round(prepared, FIRST_ROUNDS))
+        first_round_s = self._time_round(prepared, FIRST_ROUNDS, warmup=FIRST_ROUNDS)
+        affordable_rounds = int(_choose_pilot_s(budget_s) / first_round_s)
         later_rounds = min(max(ROUNDS_AFTER_WARMUP, affordable_rounds), max_rounds - warmup)
-        seconds = self._run_pilot(prepared, TrainingSchedule(warmup + later_rounds, warmup))
+        seconds = self._run_pilot(prepared, _PilotSchedule(warmup + later_rounds, warmup))
         if len(seconds) < 3:  # it has diverged
             return max_rounds
         warmup_s = seconds[1]
@@ -114,12 +123,13 @@ class Budget:
         round_s = max((seconds[-1] - warmup_s) / later_rounds, 1e-9)
         return min(warmup + int((budget_s * (1 + 1e-9) - warmup_s) / round_s), max_rounds)
 
-    def _time_round(self, prepared: PreparedRun, rounds: int) -> float:
+    def _time_round(self, prepared: PreparedRun, rounds: int, warmup: int) -> float:
         """Run a pilot, and return the mean seconds of a round, the same at all ranks.
 
-        The pilot measures `rounds` rounds. Unless the budget `is_steady`, it first warms up for as many.
+        The pilot measures `rounds` rounds. Unless the budget `is_steady`, it first takes `warmup` rounds.
         """
-        seconds = self._run_pilot(prepared, TrainingSchedule(rounds if self.is_steady else 2 * rounds, rounds))
+        schedule = _PilotSchedule(rounds, rounds) if self.is_steady else _PilotSchedule(warmup + rounds, warmup)
+        seconds = self._run_pilot(prepared, schedule)
         return max((seconds[-1] - seconds[-2]) / rounds if len(seconds) > 1 else 0.0, 1e-9)
 
     def _run_pilot(self, prepared: PreparedRun, schedule: TrainingSchedule) -> list[float]:
