@@ -4,8 +4,6 @@ Exit codes: 0 success, 2 bad input, 3 missing environment, 4 lost neighbor or ti
 ended by SIGTERM, after a checkpoint if possible. Exit code 1 comes with a traceback and means a bug in decentral.
 """
 
-import atexit
-import gc
 import os
 import signal
 import sys
@@ -138,7 +136,6 @@ def run() -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
-    atexit.register(gc.freeze)  # or Python would search all objects for garbage as it exits, for a third of a second
     sys.exit(code or 0)
 
 
