@@ -1,0 +1,71 @@
+"""What was written by and for release 85a04de2 (0.5.0) works with today's code, unchanged."""
+
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from decentral.experiment.api.results import RunResult
+from tests.cli.conftest import Command
+from tests.released.evaluations import last_evaluation
+
+RELEASED = Path(__file__).parent / "85a04de2"
+RUNS = ["run-network", "run-streams", "run-trees"]
+
+
+@pytest.fixture
+def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the release's folder, as the working directory."""
+    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
+@pytest.mark.usefixtures("copy")
+def test_the_program_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    """It resumes the runs from their last checkpoints, and compares their ends with the release's."""
+    runpy.run_path("uses_api.py", run_name="__main__")
+
+    assert capsys.readouterr().out.splitlines()[-1] == "ok"
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decentral: Command) -> None:
+    """The last checkpoint is that of the run's end, so only the first one shows that a state is whole.
+
+    `streams.yaml` names no `outer_momentum`, but its run was trained with one, and ends far behind without it.
+    """
+    before = RunResult(RELEASED / name)
+    shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
+
+    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+
+    assert done.code == 0, done.err
+    after = RunResult(name)
+    assert after.curves["round"].tolist() == before.curves["round"].tolist()
+    assert after.curves["test_loss"][-1] == pytest.approx(before.curves["test_loss"][-1], rel=0.05)
+
+
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.usefixtures("copy")
+def test_a_run_is_opened_and_exported(name: str, decentral: Command) -> None:
+    result = RunResult(name)
+    assert result.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
+    assert result.model("average").state_dict().keys() == result.model(0).state_dict().keys()
+    done = decentral("export", name)
+    assert done.code == 0, done.err
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("copy")
+def test_the_ddp_script_resumes_with_its_hook() -> None:
+    """It loads the `TreeState` that the release saved, and checks that the ranks keep equal weights."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "hook.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[-1] == "ok"
