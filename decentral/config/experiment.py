@@ -34,8 +34,9 @@ class Transport(Section):
     is encrypted, and needs one port per host. tcp replaces gloo with `survive`, and under auto for asynchronous
     methods."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
-    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4). Each 10 MB in flight
-    adds one second, and the timeout starts at the end of the previous transfer."""
+    """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4), besides the time
+    that the bytes in flight need. Between hosts and on emulated links, a node waits 30 minutes unless you set this.
+    With `survive`, it limits a node that makes no progress, and not a slow link."""
     connect_timeout_s: float = Field(120.0, gt=0, le=86_400)
     """Seconds that processes wait for each other at the start."""
     interface: str | None = None
@@ -100,7 +101,8 @@ class Checkpoint(Section):
     """Seconds on the run's clock between checkpoints of asynchronous runs with `duration_s`. Nodes finish their current
     step first."""
     interval_s: float | None = Field(600.0, gt=0)
-    """Wall-clock seconds between checkpoints of synchronous runs, if `every` is not given; null for none."""
+    """Wall-clock seconds between checkpoints, if neither `every` nor `every_s` is given; null for none. Simulated
+    asynchronous runs ignore it, so that their results do not depend on the machine's speed."""
     keep: int = Field(3, ge=1)
     """Number of checkpoints to keep; older ones are removed once a new one is complete on the disk."""
 

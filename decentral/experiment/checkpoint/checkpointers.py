@@ -135,7 +135,7 @@ class RankCheckpointer(Checkpointer):
         super().__init__(policy, signals, [world.rank])
         self._world = world
         self._failed_attempts = 0
-        patience_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
+        patience_s = max(world.transport.timeout_s + world.grace_s, world.transport.connect_timeout_s)
         self._coordinator = CheckpointCoordinator(tree, patience_s, self._complete_checkpoint, self._store_manifest)
 
     def _begin(self, round: int) -> None:

@@ -8,6 +8,7 @@ import logging
 import socket
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from decentral.runtime.coordination.meeting import Members
@@ -86,6 +87,7 @@ def build_driver(
     lead = Lead() if runs_ahead else None
     load = 1.0 if topology is None else _compute_neighbor_load(topology, world.rank)
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive, piece_device, lead, load)
+    info = replace(info, grace_s=world.grace_s, bytes_per_s=_find_known_bytes_per_s(world, topology))
     stream = None if world.backend is None else world.backend.stream
     return builder.build(info, links, TransferWatch(info, stream, partial(end_rank, world, epoch)))
 
@@ -94,6 +96,15 @@ def _compute_neighbor_load(topology: Topology, node: int) -> float:
     """Return a node's `RunInfo.neighbor_load`."""
     graph = topology.graph
     return max([1.0, *(len(graph[other]) / len(graph[node]) for other in graph[node])])
+
+
+def _find_known_bytes_per_s(world: World, topology: Topology | None) -> float:
+    """Return `RunInfo.bytes_per_s`, from the links that are emulated, or whose bandwidths the plan records."""
+    rates_bit_s = [rate for row in world.pacer.table.rates for rate in row] if world.pacer else []
+    if topology is not None and topology.plan is not None:
+        rates_bit_s += [1e6 * group.mbit_s for group in topology.plan.groups if group.mbit_s]
+    # At worst, the transfers of all nodes are routed over the slowest link.
+    return min(filter(None, rates_bit_s), default=inf) / 8 / world.size
 
 
 def _choose_builder(world: World, topology: Topology | None, epoch: int) -> "_PlainBuilder | SurvivalBuilder":

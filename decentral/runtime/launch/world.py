@@ -48,6 +48,7 @@ from decentral.runtime.launch.rendezvous.link_address import select_nccl_interfa
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.transport.connect import Connector, MakeLink
+from decentral.runtime.transport.deadlines import compute_grace_s
 from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
@@ -238,6 +239,11 @@ class World:
     def has_lines(self) -> bool:
         """False if the processors of one host both compute and copy the messages, which nothing can then hide."""
         return not self.one_machine or self.pacer is not None or self.compute_device.type == "cuda"
+
+    @property
+    def grace_s(self) -> float:
+        """Seconds by which a transfer may exceed `timeout_s`; 0 unless it crosses a real or an emulated network."""
+        return 0.0 if self.one_machine and self.pacer is None else compute_grace_s(self.transport)
 
     @property
     def job(self) -> "World":

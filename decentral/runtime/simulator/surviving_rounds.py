@@ -38,6 +38,7 @@ from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.simulator.watchdog import Waiting, describe_waiting
 from decentral.runtime.survival.node import SurvivingNode
 from decentral.runtime.survival.protocol.edges import Edge
+from decentral.runtime.transport.deadlines import compute_grace_s
 from decentral.runtime.transport.payload_checks import check_alike
 
 
@@ -63,7 +64,7 @@ class SurvivingRoundSimulator(EventSimulator):
         self.bridges = self.cluster.bridges
         self.time_all_reduce = time.all_reduce_s
         self._round = -1
-        self._timeout_s = scenario.transport.timeout_s
+        self._timeout_s = scenario.transport.timeout_s + compute_grace_s(scenario.transport)
         self._exchange_counts: Counter[int] = Counter()  # exchanges that each node has begun in this round
         # By node. The key of an exchange is the ticket of its `Post`, or else its `Exchange` or `Mix` itself.
         self._posted: list[dict[Ticket | Effect[Any], _PostedExchange]] = [{} for _ in gradients]

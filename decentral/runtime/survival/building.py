@@ -105,7 +105,7 @@ class SurvivalBuilder:
         else:
             membership.start(RankEdge(j, *(kind.by_neighbor[j] for kind in kinds)) for j in links.by_neighbor)
         graph = nx.restricted_view(topology.graph, [], [*topology.graph.edges(transport.vacant)])
-        group = SurvivingGroup(graph, membership, lock)
+        group = SurvivingGroup(graph, membership, lock, run.grace_s)
         timeout_s = max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
         relinker = Relinker(connector, store, pools, timeout_s)

@@ -8,6 +8,7 @@ what the sender has sent, and the receiver compares it with the header that it e
 from ctypes import memmove, string_at
 from dataclasses import dataclass
 from functools import lru_cache
+from math import inf
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
@@ -53,6 +54,8 @@ class RunInfo:
         lead: None unless the method lets nodes run ahead; each round of it then adds `timeout_s` to a wait.
         neighbor_load: how many times as many links the busiest neighbor has as this node, and at least 1. A transfer
             shares that neighbor's uplink with all of them.
+        grace_s: further seconds that each transfer may take, if it crosses a network.
+        bytes_per_s: the least bandwidth that the network is known to give a transfer.
     """
 
     digest: int
@@ -64,6 +67,8 @@ class RunInfo:
     piece_device: str = "cpu"
     lead: Lead | None = None
     neighbor_load: float = 1.0
+    grace_s: float = 0.0
+    bytes_per_s: float = inf
 
     @property
     def id(self) -> tuple[int, int]:
@@ -73,7 +78,11 @@ class RunInfo:
     def allowed_s(self, nbytes: int) -> float:
         """Return the seconds to wait for a transfer, while this node's links carry `nbytes` in one direction."""
         rounds = 1 if self.lead is None else 1 + self.lead.rounds
-        return extend_timeout_s(rounds * self.timeout_s, self.neighbor_load * nbytes)
+        return self.extend_timeout_s(rounds * self.timeout_s, nbytes)
+
+    def extend_timeout_s(self, timeout_s: float, nbytes: int) -> float:
+        """Return a timeout plus the seconds that this node's links may need to carry `nbytes` in one direction."""
+        return extend_timeout_s(timeout_s + self.grace_s, self.neighbor_load * nbytes, self.bytes_per_s)
 
 
 class Header(NamedTuple):

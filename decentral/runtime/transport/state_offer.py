@@ -13,6 +13,7 @@ from typing import Any
 
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.handover import Handover
+from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.state_transfer import Copy, StateFetch, serve_state
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
@@ -33,7 +34,8 @@ def offer_state(port: Port, state: Handover) -> Iterator[str]:
 
     def serve(call: Call) -> None:
         # BrokenLinkError is also the normal end, when the other node closes the stream.
-        with closing(SealedStream(call.ends[0], SILENT_S)) as stream, suppress(BrokenLinkError):
+        # This end sees no progress while its bytes wait in the buffers of a slow link.
+        with closing(SealedStream(call.ends[0], PATIENCE_S)) as stream, suppress(BrokenLinkError):
             serve_state(stream, copy_at_once)
 
     def start_serving(call: Call) -> None:

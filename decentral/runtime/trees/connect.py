@@ -74,4 +74,4 @@ def _connect_lanes(job: World, epoch: int, neighbors: list[int]) -> ThreadLanes:
                 "MPI_THREAD_MULTIPLE: use another build of MPI, or transport: gloo"
             )
         links_of_all = opened.pop_all()
-    return ThreadLanes(job.rank, wires, lambda _: links_of_all.close(), job.transport.timeout_s)
+    return ThreadLanes(job.rank, wires, lambda _: links_of_all.close(), job.transport.timeout_s + job.grace_s)

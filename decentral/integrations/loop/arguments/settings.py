@@ -21,6 +21,7 @@ from decentral.interface.optimizer import OptimizerFactory
 from decentral.interface.plain_step import PlainStep
 from decentral.runtime.launch.launchers.detection import is_first_rank
 from decentral.runtime.planning.method_loading import build_algorithm, build_user_algorithm, check_mixing_weights
+from decentral.runtime.transport.deadlines import PATIENCE_S
 from decentral.topology import gallery
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.request import AUTO, Request
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
 
 SectionSpec = str | Mapping[str, Any]
 """A name, or a mapping with `name` and options, as in a section of an experiment file."""
-PATIENCE_S = 1800.0
-"""Default seconds that the ranks of a user's loop wait for each other, as long as in torch's process groups."""
 
 
 def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:

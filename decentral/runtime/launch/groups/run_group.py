@@ -44,7 +44,7 @@ def open_node_group(world: World, epoch: int) -> Iterator[GroupBuilder]:
 
 def get_timeout_s(world: World) -> float:
     """Return the timeout of torch's group, which also bounds the time in which the ranks connect."""
-    return max(world.transport.timeout_s, world.transport.connect_timeout_s)
+    return max(world.transport.timeout_s + world.grace_s, world.transport.connect_timeout_s)
 
 
 @contextmanager

@@ -5,7 +5,8 @@ other at the same time.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 
@@ -55,6 +56,7 @@ class Activity:
         self._read_s = clock()  # when the clock was last read
         self._frozen_s = 0.0
         self._is_stepping = False
+        self._is_in_collective = False
         self._step_durations_s = deque[float](maxlen=USUAL_STEPS)
         self._progressed_s = self._read_s
         self._waited_s = 0.0  # since the last exchange began
@@ -97,6 +99,16 @@ class Activity:
             self._waited_s += self._progressed_s - self.wait.began_s
             self.wait = None
 
+    @contextmanager
+    def join_collective(self) -> Iterator[None]:
+        """Record that the node is in a collective of all nodes, which may take long on slow links."""
+        self._is_in_collective = True
+        try:
+            yield
+        finally:
+            self._progressed_s = self.read_clock()
+            self._is_in_collective = False
+
     @property
     def busy_s(self) -> float:
         """Seconds since the node last began or ended a step, or ended a wait; 0 while it waits for a neighbor."""
@@ -105,7 +117,7 @@ class Activity:
     @property
     def is_stuck(self) -> bool:
         """Whether the node has computed for `transport.timeout_s` without progress."""
-        return self.busy_s >= self._transport.timeout_s
+        return not self._is_in_collective and self.busy_s >= self._transport.timeout_s
 
     def lags(self, awaited: ExchangeId, waited_s: float) -> bool:
         """Whether this node must leave, because its step has kept a neighbor waiting for too long.
@@ -152,5 +164,7 @@ class Activity:
         if wait.exchange <= heartbeat.begun:  # only from then on can the transfer be late
             wait.sent_s = min(wait.sent_s, now_s)
             return now_s >= wait.sent_s + wait.allowed_s
+        if heartbeat.is_stuck:  # it sends nothing, so the time for slow links does not apply
+            return now_s >= wait.began_s + min(wait.allowed_s, self._transport.timeout_s)
         # The neighbor may wait for a chain of others, each of which may use up its own timeout.
-        return now_s >= wait.began_s + wait.allowed_s * (1 if heartbeat.is_stuck else nodes)
+        return now_s >= wait.began_s + wait.allowed_s * nodes

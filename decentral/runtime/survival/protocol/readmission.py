@@ -42,7 +42,7 @@ from decentral.runtime.transport.state_transfer import (
 )
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import resolve_future
-from decentral.runtime.transport.tcp.sealed_stream import SealedStream
+from decentral.runtime.transport.tcp.sealed_stream import RECORD_BYTES, SealedStream
 
 NOTICE_S = 60.0
 """Seconds of failed attempts to come back after which the user is told; the job may have ended meanwhile."""
@@ -161,7 +161,7 @@ class Readmission:
                     outcome.set_exception(TurnedAwayError(refusal))
             return outcome
 
-        with closing(SealedStream(caller.ends[0], self._run.timeout_s)) as stream:
+        with closing(SealedStream(caller.ends[0], self._run.allowed_s(RECORD_BYTES))) as stream:
             self._serving.add(stream)
             try:
                 serve_state(stream, request_copy)

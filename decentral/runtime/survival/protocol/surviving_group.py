@@ -38,16 +38,18 @@ class SurvivingGroup(GraphGroup):
     Args:
         graph: of all nodes; vacant nodes have no edges in it.
         lock: held during every call of the membership.
+        grace_s: the part of each timeout that is for slow links, and that a node which is stuck does not get.
 
     Attributes:
         summands: by link, the unread pieces that a member of a `SteppingGroup` has sent.
         has_summand: guards `summands`, and is notified of each new one.
     """
 
-    def __init__(self, graph: nx.Graph, membership: Membership[RankEdge], lock: Lock) -> None:
+    def __init__(self, graph: nx.Graph, membership: Membership[RankEdge], lock: Lock, grace_s: float = 0.0) -> None:
         super().__init__(membership.node, graph.adj, Links())
         self._membership = membership
         self._lock = lock
+        self.grace_s = grace_s
         self._edges: dict[ControlLink, RankEdge] = {}
         self.summands: dict[ControlLink, deque[Summand]] = {}
         self.has_summand = Condition()
@@ -77,7 +79,8 @@ class SurvivingGroup(GraphGroup):
         if operations >= _ALL_OPERATIONS and not self._membership.is_left_out:
             raise SkippedOperationError("it has just rejoined, or has skipped a part of this measurement")
         try:
-            return super()._perform(x, timeout_s, is_broadcast)
+            with self._membership.activity.join_collective():
+                return super()._perform(x, timeout_s, is_broadcast)
         except SkippedOperationError:
             # Skip the rest of the round too: nodes that skip in different places would sum different things.
             self._tell_neighbors(["skipping", *self._key])
@@ -142,12 +145,15 @@ class SurvivingGroup(GraphGroup):
         with self._lock:
             self._membership.leave_if_lagging(EVERY_EXCHANGE, waited_s)
 
-    def on_overdue(self, late: list[int], timeouts: float) -> None:
+    def _check_neighbors(self, mail: Any, timeout_s: float) -> None:
+        super()._check_neighbors(mail, timeout_s - self.grace_s)
+
+    def on_overdue(self, late: list[int], waited_s: float, timeout_s: float) -> None:
         """Give up the late neighbors that are stuck; others may wait for a chain of nodes, each for a timeout."""
         for edge in self._edges.values():
             if edge.neighbor in late and edge.heartbeat.is_stuck:
                 self._give_up(edge, NO_ANSWER)
-        if timeouts > len(self._adjacencies):
+        if waited_s > len(self._adjacencies) * timeout_s + self.grace_s:
             raise SkippedOperationError(NO_ANSWER)
 
     def close(self) -> None:
@@ -201,6 +207,7 @@ class SteppingGroup(ProcessGroup):
         """Wait for the `count` pieces of a member's next vector; return none if it has stopped stepping, or is lost."""
         world = self._world
         began = monotonic()
+        timeout_s -= world.grace_s
         while True:
             is_coming = self._is_stepping(link) and link in world.list_usable_links().values()
             with world.has_summand:
@@ -214,7 +221,7 @@ class SteppingGroup(ProcessGroup):
                 world.has_summand.wait(LOOK_S)
             waited_s = monotonic() - began
             if waited_s > timeout_s:
-                world.on_overdue([link.neighbor], waited_s / timeout_s)
+                world.on_overdue([link.neighbor], waited_s, timeout_s)
 
     def close(self) -> None:
         """Do nothing, since the membership closes the links."""

@@ -217,7 +217,7 @@ class GraphGroup(WorldGroup):
             elif key == self._key and kind != self._kind:
                 raise SkippedOperationError(f"node {neighbor} is in a {kind}, but this node is in a {self._kind}")
         if now > self._progressed + timeout_s:
-            self.on_overdue(late, (now - self._progressed) / timeout_s)
+            self.on_overdue(late, now - self._progressed, timeout_s)
 
     def _pass_on(self, attempt: TreeSum, timeout_s: float) -> None:
         """Announce the result, and serve copies of it until all neighbors have it, or the time is up."""
@@ -289,12 +289,12 @@ class GraphGroup(WorldGroup):
     def _on_awaited(self, waited_s: float) -> None:
         """Called in a link's thread when a neighbor has waited `waited_s` in an operation that has not begun here."""
 
-    def on_overdue(self, late: list[int], timeouts: float) -> None:  # noqa: ARG002
+    def on_overdue(self, late: list[int], waited_s: float, timeout_s: float) -> None:  # noqa: ARG002
         """Handle an operation that has made no progress for too long.
 
         Args:
             late: the neighbors that have not begun the operation.
-            timeouts: the time without progress, in multiples of the operation's timeout.
+            waited_s: the time without progress, which exceeds the operation's `timeout_s`.
         """
         raise BrokenLinkError(f"{NO_ANSWER} of node {late[0]}" if late else NO_ANSWER)
 

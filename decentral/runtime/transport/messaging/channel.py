@@ -20,7 +20,6 @@ from torch import Tensor
 
 from decentral.errors import MissingEnvironmentError
 from decentral.interface.peer import Payload
-from decentral.runtime.transport.deadlines import extend_timeout_s
 from decentral.runtime.transport.frames import (
     HEADER_BYTES,
     FrameError,
@@ -262,7 +261,7 @@ class Channel:
 
     def extend_timeout_s(self, timeout_s: float) -> float:
         """Return the seconds to wait for a message, while the longest frame may travel over each link."""
-        return extend_timeout_s(timeout_s, self.neighbors.run.neighbor_load * len(self.connections) * self.size)
+        return self.neighbors.run.extend_timeout_s(timeout_s, len(self.connections) * self.size)
 
     def begin_close(self, graceful: bool) -> float:
         """Stop announcing broken links; return the time of `monotonic` until which to wait for close frames."""
