@@ -1,7 +1,7 @@
 """Gossip for the Trainer of Hugging Face's transformers, and for those that extend it, such as trl's SFTTrainer.
 
 While it trains, the Trainer is told that it is not distributed, and only keeps its share of the data. So it makes no
-DDP, and none of its collectives, nor those of a subclass.
+DDP, and none of its collectives, nor those of a subclass. `TokenCount` stands in for the one that its loss needs.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from pathlib import Path
 from typing import Any
 
+import torch
 from accelerate import DistributedType
 from torch.optim import Optimizer
 from transformers import TrainerCallback
@@ -30,6 +31,7 @@ from decentral.integrations.trainers.own_pace import OwnPace
 from decentral.integrations.trainers.prepared_models import guard_prepared_models
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import read_own_batches
+from decentral.integrations.trainers.token_count import TokenCount
 from decentral.integrations.trainers.trl_trainers import check_independent_steps
 from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
 from decentral.patches.accelerate_state import use_state
@@ -66,8 +68,6 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
         raise ConfigError("found a Trainer with DeepSpeed, which shards one model over all ranks; use FSDP2 instead")
     if any(isinstance(callback, _Gossip) for callback in trainer.callback_handler.callbacks):
         raise ConfigError("this Trainer is wrapped already; call wrap_trainer once")
-    # Otherwise the Trainer multiplies the loss by the number of ranks, by which DDP divides the gradient.
-    trainer.args.average_tokens_across_devices = False
     read_own_batches(trainer.accelerator)
     take_over_fsdp(trainer.accelerator)
     guard_prepared_models(
@@ -76,6 +76,17 @@ def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **
     trainer.is_fsdp_enabled = False
     trainer.accelerator.no_sync = lambda model: getattr(model, "no_sync", nullcontext)()
     trainer.callback_handler.callbacks.insert(0, _Gossip(trainer, arguments))
+
+
+@contextmanager
+def _count_own_tokens(args: Any) -> Iterator[None]:
+    """Keep the Trainer from multiplying a loss by the number of ranks, where it has only this rank's count."""
+    setting = args.average_tokens_across_devices
+    args.average_tokens_across_devices = False
+    try:
+        yield
+    finally:
+        args.average_tokens_across_devices = setting
 
 
 class _Gossip(TrainerCallback):  # type: ignore[misc]
@@ -90,6 +101,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._saved: NodeState | None = None
         self._has_loaded_node_state = False
         self._is_checkpointing = False
+        self._tokens: TokenCount | None = None
         contexts: dict[str, Callable[..., AbstractContextManager[None]]] = {
             "_load_from_checkpoint": self._read_checkpoint,
             "create_optimizer": self._wrap_optimizer,
@@ -108,6 +120,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         for name, context in contexts.items():
             run_within(trainer, name, context)
         wrap_method(trainer, "train", self._train)
+        wrap_method(trainer, "get_batch_samples", self._count_all_tokens)
         self._pace = OwnPace(trainer)
         callbacks = trainer.callback_handler.callbacks
         for place, callback in enumerate(callbacks):
@@ -133,6 +146,14 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             return output._replace(training_loss=output.metrics["train_loss"])  # as `_add_metrics` has corrected it
         finally:
             self._pace.end()
+
+    def _count_all_tokens(self, take: Any, *positional: Any, **named: Any) -> tuple[Any, Any]:
+        """Return a step's batches, and the tokens of all ranks; the Trainer multiplies its loss by their number."""
+        batches, count = take(*positional, **named)
+        if count is None or self._tokens is None:
+            return batches, count
+        total = self._tokens.compute_mean(float(count)) * self._trainer.accelerator.num_processes
+        return batches, torch.tensor(total, dtype=torch.float32, device=self._trainer.args.device)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         if self._pace.is_idle:
@@ -180,10 +201,13 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._has_loaded_node_state = True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        self._tokens = None
         wrapped = self._wrapped
         if not self._has_loaded_node_state:  # later releases of transformers load nothing without a checkpoint
             self._load_node_state(None)
         self._has_loaded_node_state = False
+        if wrapped is not None and args.average_tokens_across_devices and wrapped.world.job.size > 1:
+            self._tokens = TokenCount(wrapped)
         self._pace.begin(wrapped, state)
         if wrapped is not None and self._pace.steps is None:
             check_same_step(wrapped, state.global_step)
@@ -219,6 +243,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         with (
             self._merge(),
             use_state(distributed_type=DistributedType.NO if self._evaluates_alone else self._distributed_type),
+            _count_own_tokens(self._trainer.args) if self._evaluates_alone else nullcontext(),
         ):
             yield
 

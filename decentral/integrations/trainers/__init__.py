@@ -10,5 +10,6 @@ whole_states.py    state dicts with whole tensors for a model with shards
 job_steps.py       the Trainer of transformers, where ranks have their own pace or may die
 job_events.py      its callbacks there, and its checkpoint at SIGTERM
 own_pace.py        connects these two to the Trainer's methods
+token_count.py     the tokens of all ranks, by which that Trainer divides its loss
 trl_trainers.py    the trainers of trl that cannot be wrapped
 """

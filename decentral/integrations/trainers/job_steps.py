@@ -11,6 +11,8 @@ from collections.abc import Generator, Iterator
 from math import ceil
 from typing import Any, cast
 
+import torch
+from torch import Tensor
 from transformers import DefaultFlowCallback
 
 from decentral.integrations.loop.data.epochs import Standing
@@ -49,10 +51,10 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         self._end = 0  # the step of the next planned meeting
         self._epoch = 0
         self._epoch_start = 0  # the step at which this epoch began
-        self._logged_step = 0  # the step when the loss was last logged
-        self._first_step = 0  # the step when this training began
         self._own_steps = 0  # the steps that this node has taken
         self._logged_own_steps = 0  # their number when the loss was last logged
+        self._loss_sum: Tensor | float = 0.0  # of this node's steps since the loss was last logged
+        self._logged_loss_sum = 0.0  # of its earlier steps
         self.has_ended_epoch = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
@@ -70,7 +72,7 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         if step and not (feed.position.is_restored or (has_position if feed.is_common else feed.has_loaded)):
             self._guess_position(step, args.gradient_accumulation_steps)
         self._begin_first_epoch(step, saved_start, self._epochs.meet())
-        self._step = self._met_step = self._logged_step = self._first_step = state.global_step = step
+        self._step = self._met_step = state.global_step = step
         self._loop.convert_step = self._estimate_step
 
     @abstractmethod
@@ -177,17 +179,23 @@ class JobSteps(DefaultFlowCallback, ABC):  # type: ignore[misc]
         self._epoch = epoch
         self._epoch_start = self._feed.first_step = start
 
+    def add_loss(self, loss: Tensor, *, skips_nonfinite: bool) -> None:
+        """Count a batch's part of the loss of a step. If it is skipped, the mean loss so far stands in for it."""
+        if skips_nonfinite:
+            loss = torch.where(loss.isfinite(), loss, self._loss_sum / max(self._own_steps - self._logged_own_steps, 1))
+        self._loss_sum = self._loss_sum + loss.float()
+
     def correct_losses(self, logs: dict[str, float]) -> None:
-        """Average the logged losses over this node's steps; the Trainer has divided their sums by the job's steps."""
-        if "loss" in logs:
-            total = logs.pop("loss") * (self._step - self._logged_step)
-            steps = self._own_steps - self._logged_own_steps
-            if steps:
-                logs["loss"] = total / steps
-            self._logged_step = self._step
-            self._logged_own_steps = self._own_steps
+        """Log the mean losses of this node's own steps. The Trainer divides by the job's steps since its checkpoint."""
+        loss_sum = float(self._loss_sum)
+        steps = self._own_steps - self._logged_own_steps
+        self._loss_sum = 0.0
+        self._logged_loss_sum += loss_sum
+        self._logged_own_steps = self._own_steps
+        if logs.pop("loss", None) is not None and steps:
+            logs["loss"] = loss_sum / steps
         if "train_loss" in logs:
-            logs["train_loss"] *= (self._step - self._first_step) / max(self._own_steps, 1)
+            logs["train_loss"] = self._logged_loss_sum / max(self._own_steps, 1)
 
     def close(self) -> None:
         """End a part that an error has left."""

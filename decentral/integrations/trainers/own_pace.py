@@ -113,7 +113,10 @@ class OwnPace:
     def _compute_gradients(self, compute: Any, model: Any, inputs: Any, *positional: Any, **named: Any) -> Any:
         if isinstance(inputs, _NoBatch):
             return torch.zeros((), device=self._trainer.args.device)
-        return compute(model, inputs, *positional, **named)
+        loss = compute(model, inputs, *positional, **named)
+        if self.steps is not None:
+            self.steps.add_loss(loss, skips_nonfinite=self._trainer.args.logging_nan_inf_filter)
+        return loss
 
     def _pass_event(self, stand_in: Any, call: Any, *positional: Any, **named: Any) -> Any:
         if self._events is None:

@@ -17,7 +17,9 @@ from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
     LlamaForSequenceClassification,
+    Trainer,
     TrainerCallback,
+    TrainingArguments,
 )
 
 import decentral
@@ -84,6 +86,63 @@ def keeps_the_best_model() -> None:
         assert torch.equal(flatten(trainer.model), best), wrapping
         assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
         assert torch.equal(flatten(decentral.unwrap(trainer.model)), best), wrapping
+
+
+def cut_answer(row: torch.Tensor, tokens: int) -> dict[str, torch.Tensor]:
+    return {"input_ids": row, "labels": row.where(torch.arange(len(row)) <= tokens, -100)}
+
+
+def weighs_tokens_as_ddp_does() -> None:
+    """Each rank divided its loss by its own tokens, so those of short answers weighed more."""
+    data = [cut_answer(row, 1 + 6 * (number % 2)) for number, row in enumerate(TOKENS)]
+    options = {"optim": "sgd", "learning_rate": 0.3, "max_steps": 4, "max_grad_norm": 0}
+    options |= {"per_device_train_batch_size": 1, "average_tokens_across_devices": True}
+    torch.manual_seed(0)
+    plain = Trainer(LlamaForCausalLM(LLAMA), TrainingArguments("out", **OPTIONS | options), train_dataset=data)
+    plain.train()
+    for algorithm in ("ddp", "allreduce"):
+        trainer = build_trainer({"algorithm": algorithm}, data=data, **options)
+        trainer.train()
+        torch.testing.assert_close(flatten(trainer.model), flatten(plain.model))
+        assert trainer.evaluate(data[:10])["eval_loss"] == pytest.approx(plain.evaluate(data[:10])["eval_loss"])
+
+
+class Coin(torch.nn.Module):
+    """Learns how often a label is 1."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.mean = torch.nn.Parameter(torch.zeros(1))
+
+    def forward(self, labels: torch.Tensor, **arguments: Any) -> dict[str, torch.Tensor]:
+        errors = self.mean - labels[labels >= 0]
+        return {"loss": errors.square().sum() / arguments.get("num_items_in_batch", len(errors))}
+
+
+def weighs_tokens_equally_at_its_own_pace() -> None:
+    """One token in eight is a 1, but one sample in two."""
+    data = [{"labels": torch.tensor(labels)} for labels in ([0] * 7, [1] + [-100] * 6)] * 50
+    options = {"optim": "sgd", "learning_rate": 0.05, "max_steps": 100, "max_grad_norm": 0}
+    options |= {"per_device_train_batch_size": 1, "average_tokens_across_devices": True}
+    trainer = build_trainer({"algorithm": "streaming", "topology": "complete"}, Coin(), data, **options)
+    trainer.train()
+    assert trainer.model.mean.item() == pytest.approx(1 / 8, abs=0.1)
+
+
+def logs_the_mean_loss_after_it_has_taken_a_newer_state() -> None:
+    """The Trainer counts steps from its own checkpoint, which a restarted rank or one without a checkpoint has left."""
+    data = [{"labels": torch.ones(4, dtype=torch.int64)}] * 200
+    options = {"learning_rate": 0.0, "logging_steps": 4, "save_steps": 4}
+    wrapping = {"algorithm": "streaming", "topology": "complete"}
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*the same first gradient")
+        build_trainer(wrapping, Coin(), data, max_steps=8, save_strategy="steps", **options).train()
+        torch.distributed.barrier()
+        trainer = build_trainer(wrapping, Coin(), data, max_steps=24, **options)
+        result = trainer.train(resume_from_checkpoint=f"out/checkpoint-{4 + 4 * decentral.rank()}")
+    losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+    assert losses == pytest.approx([1] * len(losses))
+    assert result.training_loss == pytest.approx(1 if decentral.stats(trainer.optimizer)["steps"] else 0)
 
 
 def trains_parameters_of_two_dtypes() -> None:
@@ -254,7 +313,8 @@ def refuses_what_cannot_work() -> None:
 
 
 QUICK = (resumes_exactly, evaluates_saves_and_ends_with_the_merged_model, trains_parameters_of_two_dtypes)
-QUICK += (waits_for_no_slow_rank, refuses_what_cannot_work)
+QUICK += (waits_for_no_slow_rank, refuses_what_cannot_work, weighs_tokens_as_ddp_does)
+QUICK += (weighs_tokens_equally_at_its_own_pace, logs_the_mean_loss_after_it_has_taken_a_newer_state)
 LONG = (resumes_exactly_with_any_method, resumes_at_its_own_pace, trains_with_every_method_that_has_its_own_pace)
 LONG += (stops_early_and_trains_again, reads_an_iterable_data_set_on_each_rank, trains_with_trl)
 LONG += (shuffles_without_meeting, refuses_the_trainers_of_trl_that_gather, keeps_the_best_model)
