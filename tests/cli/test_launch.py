@@ -218,4 +218,6 @@ def test_hosts_that_start_apart_read_one_secret_from_a_private_file(decentral: C
     (programs / "torchrun").write_text('#!/bin/sh\necho "$DECENTRAL_SECRET $1 $2"\n')
     assert rendering.run(script, programs, "first", "0", DECENTRAL_SECRET="").stdout == f"{secret} --nnodes 3\n"
     file.unlink()
-    assert "links are not authenticated" in rendering.run(script, programs, "first", DECENTRAL_SECRET="").stderr
+    stopped = rendering.run(script, programs, "first", "0", DECENTRAL_SECRET="")
+    assert (stopped.returncode, stopped.stdout) == (2, "")
+    assert stopped.stderr.startswith("small.torchrun.secret is missing or empty")

@@ -15,6 +15,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError, suggest_name
 from decentral.runtime.launch.process_settings import CHECKPOINT_S
+from decentral.runtime.launch.scripts import variables
 
 NO_CONTROL = "must be printable text on one line"
 WORD = r"[A-Za-z0-9][A-Za-z0-9._-]*"
@@ -295,8 +296,10 @@ def _build_environment() -> Environment:
         autoescape=False,  # for HTML; the filters below quote for shell and YAML
     )
     environment.globals["checkpoint_s"] = CHECKPOINT_S
+    environment.globals["variables"] = variables
     environment.filters |= {
         "sh": shlex.quote,
+        "patterns": lambda names: " | ".join(names.split()),
         "yaml": quote_yaml,
         "literal": to_literal_yaml,
         "kubernetes": escape_kubernetes,

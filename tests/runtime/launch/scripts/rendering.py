@@ -20,7 +20,7 @@ CONTAINERS = ("kubernetes", "kubernetes-mpi")
 EXPERIMENT = "# $(PATH) $$ é\nnodes: 4\n\n  odd: 'x'\t# end \n"
 STUB = r"""#!/bin/sh
 name=${0##*/}
-{ printf '%s\0' "$name" "$@"; echo; } >> "$SAID"
+{ printf '%s\0' "$name" "$@"; echo; } >> "${0%/*}/../said"
 [ "$name" != scontrol ] || printf 'first-host\nsecond-host\n'
 """
 
@@ -98,7 +98,7 @@ def calls(tmp_path: Path, launcher: str, result: RenderedJob) -> dict[str, list[
     script.write_text(script_of(launcher, result))
     (tmp_path / "said").unlink(missing_ok=True)
     path = tmp_path / "bin" if (tmp_path / "bin").exists() else stubs(tmp_path / "bin")
-    told = {"SAID": str(tmp_path / "said"), "EXPERIMENT": EXPERIMENT, "SLURM_JOB_NODELIST": "h[1-2]"}
+    told = {"DECENTRAL_SECRET": "given", "EXPERIMENT": EXPERIMENT, "SLURM_JOB_NODELIST": "h[1-2]"}
     told |= {"SLURM_JOB_ID": "123456", "SKYPILOT_NODE_IPS": "10.0.0.1\n10.0.0.2", "SKYPILOT_NODE_RANK": "1"}
     placeholders = {"FIRST_HOST": "first-host", "NUMBER": "1"}
     arguments = [placeholders[word] for word in result.submit.split() if word in placeholders]

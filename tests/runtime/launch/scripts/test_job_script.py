@@ -78,9 +78,9 @@ def list_torchrun_words(tmp_path: Path, launcher: str, **more: Any) -> list[str]
     if "srun" in called:
         task = tmp_path / "task.sh"
         task.write_text(shlex.join(dropwhile(lambda word: word.startswith("--"), called["srun"])))
-        said = tmp_path / "said by the task"
+        said = tmp_path / "said"
         said.unlink(missing_ok=True)
-        assert run(task, tmp_path / "bin", SAID=str(said), SLURM_NODEID="1").returncode == 0
+        assert run(task, tmp_path / "bin", SLURM_NODEID="1").returncode == 0
         return said.read_text().removesuffix("\0\n").split("\0")[1:]
     return called["torchrun"]
 
@@ -122,7 +122,7 @@ def test_torchrun_on_many_hosts_asks_for_the_first_and_for_the_number_of_each(tm
     assert rendered(tmp_path, "torchrun").submit == "bash 'job torchrun.sh' FIRST_HOST NUMBER"
     programs = stubs(tmp_path / "bin")
     for arguments, advice in (((), "give the name of the first host"), (("a",), "give the number of this host")):
-        done = run(tmp_path / "job torchrun.sh", programs, *arguments, SAID=str(tmp_path / "said"))
+        done = run(tmp_path / "job torchrun.sh", programs, *arguments, DECENTRAL_SECRET="given")
         assert done.returncode != 0
         assert advice in done.stderr
     assert rendered(tmp_path, "torchrun", host_names=("a", "b")).submit == "bash 'job torchrun.sh' NUMBER"
