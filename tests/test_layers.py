@@ -86,7 +86,7 @@ NOT_FOR_DSGD = (
     *(f"decentral.runtime.transport.tcp.{name}" for name in ("certificates", "endpoint", "session")),
     *SURVIVAL,
     "decentral.runtime.launch.supervision",
-    *("cryptography", "decentral.data", "decentral.experiment"),
+    *("cryptography.x509", "decentral.data", "decentral.experiment"),
 )
 """What a script with `dsgd` does not load: other families, the simulator, readers of files, survival, and TLS."""
 TORCH_FREE = (TOP, "config", "topology")

@@ -3,7 +3,6 @@
 import os
 from datetime import UTC, datetime
 from pathlib import Path
-from secrets import token_hex
 from shlex import quote
 
 from decentral.cli.console import print_json
@@ -13,6 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report.console import stdout
 from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.launch.scripts.job_script import Job, RenderedJob
+from decentral.runtime.transport.secret import draw_secret
 
 
 def make_relative(folder: Path, file: Path) -> str:
@@ -46,7 +46,7 @@ def make_secret(path: Path, launcher: str, job: Job) -> None:
     from decentral.runtime.launch.rendezvous.job_secret import write_secret  # which loads torch
 
     if not path.exists():  # hosts may have copies of it
-        write_secret(path, token_hex(32))
+        write_secret(path, draw_secret())
     advice = "each host needs it beside the script"
     if launcher == "kubernetes":
         advice = f"first run `kubectl create secret generic {job.label} --from-file=secret={quote(str(path))}`"

@@ -27,7 +27,7 @@ def status(
 ) -> None:
     """Show each node of a running job: step, throughput, last heartbeat, links, sync time and its bottleneck.
 
-    If the job has a secret, set DECENTRAL_SECRET to the same value.
+    If the job was started with DECENTRAL_SECRET, set the same value.
     """
     with import_without_collection():
         from decentral.experiment.jobs.status import NoJobError, read_status

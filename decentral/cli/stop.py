@@ -22,7 +22,7 @@ def stop(
     """Stop a fault-tolerant job (`survive`) on all its hosts, and wait until it has ended.
 
     A script exits its `optimizer.steps` loops, and continues to the code that saves its model. An experiment writes a
-    checkpoint, as after SIGTERM. If the job has a secret, set DECENTRAL_SECRET to the same value.
+    checkpoint, as after SIGTERM. If the job was started with DECENTRAL_SECRET, set the same value.
     """
     with import_without_collection():
         from decentral.experiment.jobs.status import NoJobError, read_status, request_stop

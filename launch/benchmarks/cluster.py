@@ -80,7 +80,7 @@ class Cluster:
         variables = {"PYTHONPATH": str(ROOT)}
         if job.program not in PACKAGES:
             variables |= {"RANK": str(host), "LOCAL_RANK": "0", "WORLD_SIZE": str(self._hosts.count)}
-            variables |= {"MASTER_ADDR": [*peers, job.address][0], "MASTER_PORT": str(PORT), "DECENTRAL_SECRET": "lab"}
+            variables |= {"MASTER_ADDR": [*peers, job.address][0], "MASTER_PORT": str(PORT)}
             words = [*DECENTRAL, "supervise", "--", *words] if job.survive else words
             self.locate(host, "address").write_text(job.address)  # a supervisor first waits for the others
         self.living[host] = self._hosts.start(host, words, variables)

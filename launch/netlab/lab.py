@@ -6,6 +6,8 @@ which joins TUN devices.
 """
 
 import json
+import os
+import secrets
 import subprocess
 import sys
 from dataclasses import asdict
@@ -48,6 +50,7 @@ class Lab:
 
     def __init__(self, hosts: int, link: Link, debian: bool = False) -> None:
         self.names, self.link, self.debian = Names.new(hosts), link, debian
+        self._secret = os.environ.get("DECENTRAL_SECRET") or secrets.token_hex(32)  # which a job between hosts needs
         self.router: subprocess.Popen[str] | None = None
 
     def __enter__(self) -> "Lab":
@@ -80,6 +83,7 @@ class Lab:
             addresses
             | interfaces
             | {
+                "DECENTRAL_SECRET": self._secret,
                 "NETLAB": names.lab,
                 "NETLAB_HOST": str(host),
                 "NETLAB_HOSTS": str(names.hosts),

@@ -17,20 +17,21 @@ from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import announce_start
 from decentral.runtime.survival.protocol.liveness import announce_linked
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 from tests.cli.conftest import Command
+from tests.support.job_secrets import OTHER_SECRET, SECRET
 
 
 @contextmanager
 def running(file: Path, *more: str) -> Iterator[JobStore]:
-    with use_environment({SECRET_VARIABLE: "made"}):
+    with use_environment({SECRET_VARIABLE: SECRET}):
         job, overrides = JobStore.keep("", 30), ["transport.survive=true", *more]
         publish_experiment(job.store, experiment_digest(load_experiment(file, overrides).experiment))
     announce_start(job.store, range(4))
     for rank in range(4):
         announce_linked(job.store, rank)
     folder = create_run_folder(file.with_name("run"), "")
-    with closing(job), use_environment({SECRET_VARIABLE: ""}), announce_job(job, folder, file, overrides, [], "made"):
+    with closing(job), use_environment({SECRET_VARIABLE: ""}), announce_job(job, folder, file, overrides, [], SECRET):
         yield job
 
 
@@ -45,7 +46,7 @@ def test_only_a_missing_node_with_the_secret_and_the_experiment_joins(decentral:
         assert refuse(decentral, "--node", "1").startswith("node 1 is alive")
         assert refuse(decentral, "--node", "4").startswith("--node 4: no such node; the job has nodes 0 to 3")
         assert refuse(decentral).startswith("all 4 nodes of the job have a process")
-        with use_environment({SECRET_VARIABLE: "wrong"}):
+        with use_environment({SECRET_VARIABLE: OTHER_SECRET}):
             assert "a different secret than the job" in refuse(decentral)
         assert job.endpoint.refusals == 1
         small.write_text(small.read_text().replace("rounds: 12", "rounds: 13"))
@@ -61,7 +62,7 @@ def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> No
         assert refuse(decentral).startswith("the job in run has ended; ")
     assert refuse(decentral).startswith("the job in run has ended, or runs without transport.survive")
     file.write_text(left_by_a_kill.replace('"id": "', '"id": "earlier'))
-    with use_environment({SECRET_VARIABLE: "made"}):
+    with use_environment({SECRET_VARIABLE: SECRET}):
         assert refuse(decentral).startswith("the job in run has ended, or does not answer at 127.0.0.1:")
     file.write_text("{")
     assert "was not written by decentral" in refuse(decentral)

@@ -11,6 +11,7 @@ from tests.cli.conftest import Command
 from tests.cli.paced_jobs import DECENTRAL, Jobs, jobs  # noqa: F401  a fixture
 from tests.hosts.streaming_script import SCRIPT
 from tests.runtime.transport.tcp.endpoints import open_job
+from tests.support.job_secrets import OTHER_SECRET, SECRET
 from tests.support.ports import find_port
 
 
@@ -18,7 +19,7 @@ from tests.support.ports import find_port
 @pytest.mark.timeout(300)
 def test_two_scripts_join_at_once_and_all_end_with_one_model(jobs: Jobs) -> None:  # noqa: F811
     (jobs.folder / "train.py").write_text(SCRIPT)
-    port, variables = find_port(), {"DECENTRAL_SECRET": "common", "MAX_NODES": "4", "STEPS": "200", "EPOCHS": "1"}
+    port, variables = find_port(), {"DECENTRAL_SECRET": SECRET, "MAX_NODES": "4", "STEPS": "200", "EPOCHS": "1"}
     variables |= {"STEP_S": "0.5", "RATE": "0.1"}
 
     def count_living(node: int) -> str:
@@ -45,15 +46,15 @@ def test_a_newcomer_is_told_what_is_wrong(decentral: Command) -> None:
         return done.line
 
     Path("train.py").touch()
-    with use_environment({"DECENTRAL_SECRET": "common"}), open_job() as (job,):
+    with use_environment({"DECENTRAL_SECRET": SECRET}), open_job() as (job,):
         publish_experiment(job.store, 7)
         assert "required: HOST:PORT" in refuse("supervise", "--join", "localhost", "train.py")
         assert "(unknown host)" in refuse("supervise", "--join", "a..b:29400", "train.py")
         line = refuse("supervise", "--join", str(job.address), "train.py")
         assert line.endswith(f"runs an experiment, not a script; join it with `decentral join {job.address}`")
-        with use_environment({"DECENTRAL_SECRET": "other"}):
+        with use_environment({"DECENTRAL_SECRET": OTHER_SECRET}):
             assert "a different secret than the job" in refuse("join", str(job.address))
         with use_environment({"DECENTRAL_SECRET": ""}):
-            assert refuse("join", str(job.address)).startswith("found no DECENTRAL_SECRET")
+            assert "it has no secret, but the job has one" in refuse("join", str(job.address))
         job.close()
         assert refuse("join", str(job.address)).startswith(f"found no job at {job.address} (connection refused)")

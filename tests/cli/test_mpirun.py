@@ -50,7 +50,7 @@ def test_mpi_links_need_mpirun(small: Path, decentral: Command, monkeypatch: pyt
 def test_variables_without_mpirun_are_told(small: Path, decentral: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each such process would initialize an MPI of its own, believe to be alone, and leave a file in /dev/shm."""
     before = set(os.listdir("/dev/shm"))
-    launched(monkeypatch, OMPI_COMM_WORLD_RANK="0", OMPI_COMM_WORLD_SIZE="4")
+    launched(monkeypatch, OMPI_COMM_WORLD_RANK="0", OMPI_COMM_WORLD_SIZE="4", OMPI_COMM_WORLD_LOCAL_SIZE="4")
     told = decentral("train", small.name)
     assert told.code == 3
     assert "Open MPI's variables name rank 0 of 4, but mpirun did not start this process" in told.err

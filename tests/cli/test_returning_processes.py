@@ -1,6 +1,5 @@
 """Real processes that come to a running job: by `decentral join`, and under each launcher."""
 
-import json
 import shutil
 import subprocess
 import sys
@@ -8,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from decentral.runtime.transport.secret import find_secret
 from tests.cli.paced_jobs import DECENTRAL, TRAIN, Jobs, list_family
 from tests.cli.paced_jobs import jobs as jobs
 from tests.support.forking.process_tree import list_alive
+from tests.support.job_secrets import OTHER_SECRET, SECRET
 from tests.support.ports import find_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
@@ -40,7 +41,7 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.vacant=[2]")
     jobs.find(1)
     new = jobs.start(*DECENTRAL, "join", "run")
-    assert jobs.start(*DECENTRAL, "join", "run", DECENTRAL_SECRET="another one").wait() == 2
+    assert jobs.start(*DECENTRAL, "join", "run", DECENTRAL_SECRET=OTHER_SECRET).wait() == 2
     jobs.wait_until(lambda: "rejected a process that does not have the job's secret" in jobs.log)
     jobs.find(2)
     jobs.kill(0)
@@ -48,9 +49,7 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     back = jobs.start(*DECENTRAL, "join", "run", "--node", "0")
     jobs.find(0)
     known = len(jobs.read_evaluations())
-    file = Path(json.loads((jobs.run / "job.json").read_text())["secret_file"])
-    secret, pids = file.read_bytes(), [pid for process in (train, new, back) for pid in list_family(process.pid)]
-    assert (len(secret), file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (64, 0o600, 0o700)
+    secret, pids = find_secret(), [pid for process in (train, new, back) for pid in list_family(process.pid)]
     assert list_listening(pids) == {"127.0.0.1"}
     seen = [path.read_bytes() for path in (jobs.run / "job.json", *(Path(f"/proc/{pid}/cmdline") for pid in pids))]
     # Until nodes 0 and 2 are linked, the loss of node 1 would part them, and each would record for itself.
@@ -59,7 +58,6 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     assert jobs.finish(train, new, back, absent=1)[0][2] is None
     seen += [path.read_bytes() for path in jobs.folder.rglob("*") if path.is_file()]
     assert not any(secret in content for content in seen)
-    assert not file.parent.exists()
 
 
 @pytest.mark.long
@@ -117,7 +115,7 @@ def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
 
 @pytest.mark.long
 def test_a_rank_by_hand_comes_back_and_ranks_outlive_the_store(jobs: Jobs) -> None:
-    where = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port(), "DECENTRAL_SECRET": "common"}
+    where = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port(), "DECENTRAL_SECRET": SECRET}
     command = (sys.executable, *TRAIN, "-s", "transport.name=gloo")
     first, second, third = (jobs.start(*command, RANK=str(rank), **where) for rank in range(3))
     jobs.kill(2)

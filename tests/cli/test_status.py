@@ -18,6 +18,7 @@ from decentral.runtime.launch.world import World
 from tests.cli.conftest import Command
 from tests.hosts.jobs import wait_until
 from tests.integrations.loop.launchers import start
+from tests.support.job_secrets import OTHER_SECRET, SECRET
 
 TRAINING = Report(
     "here", 1, Activity.TRAINING, 0.1, 90, job_step=100, steps_per_s=20.0, neighbors=[1], lost_neighbors=[2]
@@ -33,7 +34,7 @@ def write_reports(store: object) -> None:
 
 
 def test_a_member_tells_the_nodes(decentral: Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DECENTRAL_SECRET", "common")
+    monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
     with closing(JobStore.keep("", 5.0)) as job:
         assert decentral("status", str(job.address)).out == "the job is running, but no node has started training yet\n"
         write_reports(job.store)
@@ -50,7 +51,7 @@ def test_a_member_tells_the_nodes(decentral: Command, monkeypatch: pytest.Monkey
         assert [node["state"] for node in nodes] == ["silent", "silent", "vacant"]
         assert nodes[0].keys() == nodes[2].keys()
         assert job.mesh.cards.keys() == {job.endpoint.id}  # who asks does not join
-        monkeypatch.setenv("DECENTRAL_SECRET", "other")
+        monkeypatch.setenv("DECENTRAL_SECRET", OTHER_SECRET)
         refused = decentral("status", str(job.address))
         assert (refused.code, "a different secret than the job" in refused.line) == (2, True)
     over = decentral("status", str(job.address))

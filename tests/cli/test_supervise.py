@@ -12,7 +12,7 @@ pytestmark = pytest.mark.timeout(60)
 RECORD = """\
 import os, sys
 with open(f"rank-{os.environ['RANK']}", "w") as file:
-    print(os.environ["WORLD_SIZE"], os.environ["DECENTRAL_SECRET"], *sys.argv[1:], file=file)
+    print(os.environ["WORLD_SIZE"], *sys.argv[1:], file=file)
 """
 
 
@@ -25,15 +25,15 @@ def _frequent_looks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("script", [["record.py"], ["-m", "record"], ["--", "./record.sh"]])
 @pytest.mark.processes
 @pytest.mark.unforked
-def test_ranks_get_their_arguments_untouched_and_one_secret(decentral: Command, script: list[str]) -> None:
+def test_ranks_get_their_arguments_untouched(decentral: Command, script: list[str]) -> None:
     Path("record.py").write_text(RECORD)
-    Path("record.sh").write_text('#!/bin/sh\necho $WORLD_SIZE $DECENTRAL_SECRET "$@" > rank-$RANK\n')
+    Path("record.sh").write_text('#!/bin/sh\necho $WORLD_SIZE "$@" > rank-$RANK\n')
     Path("record.sh").chmod(0o755)
     arguments = ["--nproc", "7", "-m", "--help", "--", "--json"]
     done = decentral("supervise", "--nproc", "2", *script, *arguments)
     assert (done.code, done.err) == (0, "")
-    size, secret, *received = Path("rank-0").read_text().split()
-    assert (size, len(secret), received) == ("2", 64, arguments)
+    size, *received = Path("rank-0").read_text().split()
+    assert (size, received) == ("2", arguments)
     assert Path("rank-1").read_text() == Path("rank-0").read_text()
 
 

@@ -18,13 +18,13 @@ class Job:
     """Node i runs on host i.
 
     Args:
-        variables: of all hosts; the job has a secret unless they set an empty one.
+        variables: of all hosts.
     """
 
     def __init__(self, hosts: Hosts, size: int | None = None, **variables: object) -> None:
         self.hosts = hosts
         self.size = size or hosts.count
-        self.variables = {"DECENTRAL_SECRET": "common", **{name: str(value) for name, value in variables.items()}}
+        self.variables = {name: str(value) for name, value in variables.items()}
         self.commands: dict[int, Command] = {}
         hosts.write("train.py", SCRIPT)
 

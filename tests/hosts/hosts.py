@@ -14,6 +14,7 @@ from time import monotonic, sleep
 from typing import Self
 
 from tests.launch.conftest import NETLAB
+from tests.support.job_secrets import SECRET
 
 PORT = 29400
 DECENTRAL = (sys.executable, "-m", "decentral")
@@ -106,6 +107,7 @@ class Hosts:
         log, disk = self._folder / f"{len(self._commands)}-host{host}.log", self.get_disk(host)
         boot = ["unshare", "--uts", "--ipc", "sh", "-c", _BOOT, f"host{host}", disk, disk.parent, self.home]
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(self.home / ".cache")}
+        variables |= {"HOME": str(self.home), "DECENTRAL_SECRET": SECRET}
         with log.open("wb") as file:
             process = subprocess.Popen(
                 ["ip", "netns", "exec", self._get_namespace(host), *map(str, boot), *words],

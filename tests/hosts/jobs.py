@@ -15,7 +15,7 @@ PATIENCE_S = 240
 ROUNDS = 200
 """They take 40 s if the job does not hurry, which is the time that a test has for its harm."""
 TRAIN = (*DECENTRAL, "train", "job.yaml", "--out", "run")
-VARIABLES = {FOLDER_VARIABLE: ".", "DECENTRAL_SECRET": "common"}
+VARIABLES = {FOLDER_VARIABLE: "."}
 PACED = '''\
 """Methods that are slow until a file appears."""
 

@@ -13,7 +13,7 @@ from tests.hosts.hosts import PORT, Command, Hosts
 from tests.hosts.jobs import PATIENCE_S
 
 OWN_PORT = 29417
-VARIABLES = {"DECENTRAL_SECRET": "common", "DECENTRAL_PORT": str(OWN_PORT)}
+VARIABLES = {"DECENTRAL_PORT": str(OWN_PORT)}
 LOOPS = "the guide's, with FSDP2", "the Trainer's, with DDP"
 SUPERVISED = ("-m", "decentral", "supervise")
 COMPARED = """\

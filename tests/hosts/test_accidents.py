@@ -15,6 +15,7 @@ from tests.hosts.accidents import SCRIPT, Job
 from tests.hosts.bad_steps import train_with_bad_step
 from tests.hosts.hosts import DECENTRAL, PORT, Hosts
 from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
+from tests.support.job_secrets import OTHER_SECRET
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -106,17 +107,15 @@ def test_a_changed_script_is_refused_at_the_start_and_all_hosts_learn_why(create
         assert "node 2 was rejected: layer '1' is Tanh(), where node 0 has ReLU()" in command.output
 
 
-def test_no_rank_of_another_job_or_script_takes_a_place_unless_it_is_allowed(create_hosts: CreateHosts) -> None:
-    job = Job(hosts := create_hosts(4), size=3, EPOCHS=100, DECENTRAL_SECRET="").start_all()
+def test_no_rank_of_another_script_takes_a_place_unless_it_is_allowed(create_hosts: CreateHosts) -> None:
+    job = Job(hosts := create_hosts(4), size=3, EPOCHS=100).start_all()
     hosts.kill(1)
     edited = SCRIPT.replace("torch.randn(32, 32)", "torch.randn(16, 32)")
-    for script, variables, difference in ((SCRIPT, {"SHIFT": "1"}, r"\$SHIFT is"), (edited, {}, "script's digest is")):
-        (hosts.get_disk(3) / "train.py").write_text(script)
-        stranger = job.start(1, host=3, **variables)
-        assert stranger.wait(PATIENCE_S) == 2
-        for command in job.commands.values():
-            command.wait_for(f"node 1 was rejected: .*{difference}")
-        assert job.read(3, "steps") == []
+    (hosts.get_disk(3) / "train.py").write_text(edited)
+    assert job.start(1, host=3).wait(PATIENCE_S) == 2
+    for command in job.commands.values():
+        command.wait_for("node 1 was rejected: .*script's digest is")
+    assert job.read(3, "steps") == []
     job.start(1, host=3, DECENTRAL_ALLOW_CHANGES="1")
     job.train_on([3], 5)
     for command in job.commands.values():
@@ -171,7 +170,7 @@ def test_any_member_tells_the_status(create_hosts: CreateHosts) -> None:
     assert [line.split()[:2] for line in table.output.splitlines() if "host" in line] == [
         [str(i), f"host{i}"] for i in range(3)
     ]
-    stranger = hosts.start(3, words, {"DECENTRAL_SECRET": "other"})
+    stranger = hosts.start(3, words, {"DECENTRAL_SECRET": OTHER_SECRET})
     assert (stranger.wait(), stranger.output.count("\n")) == (2, 1)
     assert "a different secret than the job" in stranger.output
     for host in (1, 2):

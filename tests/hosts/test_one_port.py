@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.hosts.hosts import PORT, Hosts
+from tests.hosts.hosts import DECENTRAL, PORT, Hosts
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, wait_until, write_job
 from tests.hosts.streaming_script import PLAIN, SCRIPT, SUPERVISE, count_living, read_result
 
@@ -162,14 +162,17 @@ def test_an_edge_between_two_such_hosts_ends_the_job_and_both_name_addresses_and
 
 
 @pytest.mark.long
-def test_without_a_secret_a_job_says_once_that_it_is_open_and_admits_no_newcomer(create_hosts: CreateHosts) -> None:
-    hosts = create_hosts(3)
+def test_without_a_secret_no_job_starts_on_several_hosts_and_no_host_joins(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2)
     hosts.write("train.py", SCRIPT)
-    commands = hosts.start_ranks(SUPERVISE, range(2), MAX_NODES="3", STEPS="50", STEP_S="0.5", DECENTRAL_SECRET="")
-    wait_until(lambda: count_living(hosts, [0, 1]) == {1})
-    join = (*SUPERVISE[:-1], "--join", f"{hosts.get_address(1)}:{PORT}", "train.py")
-    for secret, reason in (("", "found no DECENTRAL_SECRET"), ("any", "it has a secret, but the job has none")):
-        refused = hosts.start(2, join, {"DECENTRAL_SECRET": secret})
-        assert (refused.wait(PATIENCE_S), reason in refused.output) == (2, True), refused.output
-    finish(hosts, commands)
-    assert [command.output.count("anyone who can reach this job's ports") for command in commands] == [1, 0]
+    for command in hosts.start_ranks(SUPERVISE, DECENTRAL_SECRET=""):
+        assert (command.wait(PATIENCE_S), command.output.count("\n")) == (2, 1), command.output
+        assert "no DECENTRAL_SECRET; make one with" in command.output
+    variables = {"DECENTRAL_PORT": str(PORT), "MAX_NODES": "2", "STEPS": "5000", "STEP_S": "0.5"}
+    hosts.start(0, SUPERVISE, variables | {"DECENTRAL_SECRET": ""})
+    wait_until(lambda: f"*:{PORT}" in hosts.list_ports(0) or f"0.0.0.0:{PORT}" in hosts.list_ports(0))
+    address = f"{hosts.get_address(0)}:{PORT}"
+    for words in ((*SUPERVISE[:-1], "--join", address, "train.py"), (*DECENTRAL, "stop", address)):
+        refused = hosts.start(1, words, {"DECENTRAL_SECRET": ""})
+        assert (refused.wait(PATIENCE_S), "it has no secret" in refused.output) == (2, True), refused.output
+    assert hosts.start(0, (*DECENTRAL, "status", address), {"DECENTRAL_SECRET": ""}).wait(PATIENCE_S) == 0

@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.hosts import PORT
+from tests.hosts.hosts import PORT, Command
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, train_on, write_job
 from tests.runtime.transport.tcp import stranger
+from tests.support.job_secrets import OTHER_SECRET
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
+NO_SECRET = {"DECENTRAL_SECRET": ""}
 
 MOST_GROWTH_BYTES = 100e6
 OVERWRITE = """\
@@ -41,7 +43,7 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     commands = hosts.start_ranks(TRAIN, members, **VARIABLES)
     train_on(hosts, members, 5)
     job = {"MASTER_ADDR": hosts.get_address(0), "MASTER_PORT": str(PORT), "WORLD_SIZE": "3", "RANK": "1"}
-    refused = hosts.start(3, [*TRAIN, "-s", f"transport.survive={survive}"], job | {"DECENTRAL_SECRET": "another"})
+    refused = hosts.start(3, [*TRAIN, "-s", f"transport.survive={survive}"], job | {"DECENTRAL_SECRET": OTHER_SECRET})
     assert refused.wait(PATIENCE_S) == 2
     assert "node 1 was rejected: it has a different secret than the job" in refused.output
     if not survive:
@@ -58,3 +60,20 @@ def test_what_a_stranger_writes_and_sends_is_not_acted_on(create_hosts: CreateHo
     finish(hosts, commands)
     assert not any(words in command.output for command in commands for words in ("evicted", "the stranger"))
     assert None not in read_rows(hosts, 0)[-1]["node_accuracy"]
+
+
+def test_torchrun_needs_a_secret_only_for_an_asynchronous_method(create_hosts: CreateHosts) -> None:
+    """The checkpoints and averages of a synchronous one use our port too, with a secret that the ranks agree on."""
+    write_job(hosts := create_hosts(3), [(0, 1), (1, 2)], rounds=20, transport={}, checkpoint={"every": 10})
+    hosts.write("hurry", "")
+
+    def run(*options: str) -> list[Command]:
+        torchrun = (sys.executable, "-m", "torch.distributed.run", "--nnodes=3", f"--master-port={PORT}")
+        words = (f"--master-addr={hosts.get_address(0)}", *TRAIN[1:], *options)
+        return [hosts.start(host, [*torchrun, f"--node-rank={host}", *words], NO_SECRET) for host in range(3)]
+
+    for command in run("-s", "algorithm=streaming"):
+        assert command.wait(PATIENCE_S) != 0
+        assert "found no DECENTRAL_SECRET" in command.output
+    finish(hosts, run())
+    assert read_rows(hosts, 0)[-1]["round"] == 20

@@ -20,7 +20,7 @@ from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.newcomers import find_job
 from decentral.runtime.launch.supervision.supervise import Command, Joining
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import is_loopback
 
 

@@ -46,6 +46,7 @@ from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator
 from decentral.runtime.transport.media.gloo import check_tls
+from decentral.runtime.transport.secret import read_secret
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
@@ -103,7 +104,7 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     """Check a job before its ranks start; warnings within the context are ignored, since rank 0 repeats them.
 
     Raises:
-        ConfigError: `--nproc` does not fit the number of nodes, or other options are invalid.
+        ConfigError: `--nproc` does not fit the number of nodes, or other options or the secret are invalid.
         MissingEnvironmentError: this machine does not have the GPU, or cannot create the network lab.
     """
     nodes = experiment.nodes
@@ -112,6 +113,7 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
     with warnings.catch_warnings(action="ignore"):
         read_emulated_links(experiment.transport, nodes, experiment.folder, device, one_machine=lab is None)
     check_tls()
+    read_secret()
     if lab is not None:
         if experiment.transport.survive:
             raise ConfigError(

@@ -23,7 +23,7 @@ from decentral.experiment.results.run_folder import read_start, write_json
 from decentral.runtime.launch.rendezvous.job_secret import keep_secret, read_kept_secret
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import Address
 
 JOB_FILE = "job.json"
@@ -42,7 +42,7 @@ class RunningJob(BaseModel):
     file: Path  # the experiment file
     overrides: list[str]  # the command's `-s` settings, each as `key=value`
     options: list[str]  # the command's further options, such as `--resume`
-    secret_file: Path | None  # holds the generated secret; None if the user gave a secret
+    secret_file: Path | None  # holds the secret that a job script has made; None for any other secret
     # Further addresses at which the job answers, each as "host port". `add_addresses` fills the list.
     stores: list[Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]] = []
     start: str = ""  # content of started.json, which identifies the run; other hosts write it to their run folders
@@ -52,7 +52,7 @@ class RunningJob(BaseModel):
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
 
     def read_secret(self) -> str:
-        """Return the job's secret: from the environment if it is set there, else from `secret_file`."""
+        """Return the secret in the environment, or else that in `secret_file`; an empty text if there is none."""
         return os.environ.get(SECRET_VARIABLE) or read_kept_secret(self.secret_file)
 
     def list_addresses(self) -> list[Address]:
@@ -69,7 +69,7 @@ def announce_job(
 
     Args:
         file, overrides, options: the experiment file, the `-s` settings and the further options of the command.
-        made_secret: the secret that was generated for the job, to be kept in a file; None if the user gave a secret.
+        made_secret: the secret that a job script has made, to be kept in a file; None for any other secret.
     """
     with keep_secret(made_secret) as secret_file:
         running = RunningJob(

@@ -14,7 +14,7 @@ from decentral.experiment.jobs.status_file import STATUS_FILE
 from decentral.runtime.health.status import Status
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.supervision.status_service import ask_status
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import Address
 
 OUTDATED_S = 60.0

@@ -29,14 +29,14 @@ from decentral.experiment.setup.sites import load_present_sites
 from decentral.experiment.setup.stream_plans import keep_plan
 from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
 from decentral.runtime.launch.launchers.detection import LaunchedRank, count_restarts
-from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, provide_secret
+from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.independent_ranks import Disturb, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.supervise import Command
 from decentral.runtime.planning.method_loading import can_return
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.media.gloo import check_tls
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 
 
 def supervise_all(
@@ -55,10 +55,9 @@ def supervise_all(
     Raises:
         JobFailedError: the job failed.
     """
-    with provide_secret() as made_secret:
-        program = _AllRanks(invocation, experiment, folder, environment or {}, made_secret)
-        program.disturb = disturb
-        program.run()
+    program = _AllRanks(invocation, experiment, folder, environment or {})
+    program.disturb = disturb
+    program.run()
 
 
 def supervise_launched_rank(
@@ -93,18 +92,12 @@ class _AllRanks(SupervisedExperiment):
     """Begins a job with all its ranks on this machine."""
 
     def __init__(
-        self,
-        invocation: Invocation,
-        experiment: Experiment,
-        folder: Path,
-        environment: Mapping[str, str],
-        made_secret: str | None,
+        self, invocation: Invocation, experiment: Experiment, folder: Path, environment: Mapping[str, str]
     ) -> None:
         self.take(experiment, count_node_ranks(experiment, None))
         self.invocation = invocation
         self.folder = folder
         self._variables = {**environment, "LOCAL_WORLD_SIZE": str(len(self.starting))}
-        self._made_secret = made_secret
 
     def find_local_rank(self, job: JobStore, index: int, rank: int) -> int | None:  # noqa: ARG002
         return rank
@@ -112,7 +105,7 @@ class _AllRanks(SupervisedExperiment):
     @contextmanager
     def open(self, job: JobStore, supervisor: Supervisor) -> Iterator[Command]:
         invocation = self.invocation
-        with announce_job(job, self.folder, invocation.file, invocation.overrides, invocation.more, self._made_secret):
+        with announce_job(job, self.folder, invocation.file, invocation.overrides, invocation.more, None):
             yield self.build_command(supervisor, self._variables)
 
 

@@ -79,7 +79,10 @@ def _measure_memory_bytes_s(model_bytes: int) -> float:
 def _measure_loopback_bytes_s() -> float:
     """Measure the bytes per second that this process sends to itself through TCP while it receives as many."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as near:
-        far, _ = server.accept()
+        far, caller = server.accept()
+        while caller != near.getsockname():  # another process has found the port
+            far.close()
+            far, caller = server.accept()
         with far:
             times = [_time_transfer(near, far) for _ in range(1 + _REPETITIONS)]
     return _LOOPBACK_BYTES / median(times[1:])

@@ -11,7 +11,7 @@ from zlib import crc32
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.authentication import read_secret
+from decentral.runtime.transport.secret import read_secret
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import is_replicated, raise_number, read_values
 

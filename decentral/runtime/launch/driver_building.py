@@ -4,7 +4,6 @@ All ranks of a `World` call `build_driver` together, at the start of each run. T
 between a plain driver and one that survives failures.
 """
 
-import logging
 import socket
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,22 +15,19 @@ from decentral.runtime.coordination.rank import Coordination
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
-from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.launch.forced_exit import end_rank
 from decentral.runtime.launch.groups.link_groups import build_graph_group, build_linked_group
 from decentral.runtime.launch.process_settings import warn_of_file_limit
+from decentral.runtime.launch.rendezvous.job_secret import require_secret
 from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import Lead, RunInfo
 from decentral.runtime.transport.gpu.devices import describe_device
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.neighbors import Neighbors
-from decentral.runtime.transport.store.operations import is_first_to_ask
-from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.topology.topology import Topology
 
 if TYPE_CHECKING:
@@ -72,8 +68,7 @@ def build_driver(
         world = replace(world, backend=None)
     if runs_free and world.transport.name == "auto" and world.mpi_context is None and not world.one_machine:
         world = replace(world, prefers_tcp=True)
-    if world.links_by_tcp:
-        _warn_if_open(world)
+        require_secret(world.one_machine)
 
     builder = _choose_builder(world, topology, epoch)
     links = builder.connect(largest, pushed, has_exchanges)
@@ -153,19 +148,6 @@ def _agree_on_device_type(world: World, epoch: int) -> str:
     own_type = world.compute_device.type
     cpu_type = world.broadcast_first_text(f"run/{epoch}/devices", own_type if own_type == "cpu" else "")
     return world.broadcast_text(f"run/{epoch}/device", cpu_type or own_type)  # also for nodes that join later
-
-
-def _warn_if_open(world: World) -> None:
-    """Warn once for each job if other hosts can reach its ports, and no secret protects them."""
-    is_loopback_only = world.one_machine and Place.read(LOOPBACK, world.transport.interface or "").loopback
-    if not world.speaks_for_job or is_loopback_only:
-        return
-    if read_secret() is None and is_first_to_ask(world.store, "is open"):
-        line = (
-            f"anyone who can reach this job's ports can connect to it; set the same random {SECRET_VARIABLE} on all "
-            "hosts"
-        )
-        log_event(logging.WARNING, "no_secret", line)
 
 
 def _describe_links(world: World, links: Links) -> str:

@@ -45,7 +45,7 @@ from decentral.runtime.launch.process_settings import (
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST, Settings
 from decentral.runtime.launch.rendezvous.arrival import apply_supervisor_settings, arrive, find_supervisor
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
-from decentral.runtime.launch.rendezvous.meeting import get_named_interface
+from decentral.runtime.launch.rendezvous.meeting import check_secret, get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.deadlines import compute_grace_s
@@ -166,7 +166,8 @@ class World:
             settings: the experiment's settings, so that an error can name the setting that differs between ranks.
 
         Raises:
-            ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
+            ConfigError: there are more or fewer ranks than nodes, the secret is missing, or rank 0 has another
+                experiment or secret.
             MissingEnvironmentError: the store, the network interface or a required NCCL is not available.
         """
         raise_file_limit()
@@ -180,6 +181,7 @@ class World:
             check_interface(named_interface)
         supervisor = find_supervisor(transport.connect_timeout_s)
         launched, transport = apply_supervisor_settings(launched, transport, supervisor, max_nodes, ranks_per_node)
+        check_secret(launched, transport)
         size = launched.size
         compute_device = device or CPU
         with warnings.catch_warnings(action="ignore") if launched.rank else nullcontext():  # rank 0 says how it is read

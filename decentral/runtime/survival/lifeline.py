@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from queue import Empty, SimpleQueue
+from secrets import token_bytes
 from socket import gethostname
 from threading import Event, Thread
 from time import monotonic, sleep
@@ -33,6 +34,7 @@ from decentral.runtime.survival.protocol.activity import compute_silence_s
 from decentral.runtime.survival.protocol.liveness import Liveness, announce_ranks_per_node
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.errors import StoreError
+from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
@@ -42,7 +44,8 @@ ENDED_WITH_NODE = 75
 NOTICE_S = 2.0
 """Seconds in which a rank notices that another one of its node has died."""
 _RETRY_S = 0.1
-_MAX_MESSAGE_BYTES = 16
+_MAX_MESSAGE_BYTES = 64
+_KEY_BYTES = 32  # of the node's store, whose port other users of the host can reach
 _GOODBYE = b"goodbye"
 _HEARTBEAT = b"heartbeat"
 _SILENCE = b"silence"  # a heartbeat that also says that another rank is silent
@@ -140,12 +143,14 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
     try:
         if index == 0:
             store = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
+            store_key = token_bytes(_KEY_BYTES)
             streams = _accept_others(job_store, key, port, count - 1, deadline)
             for stream in streams:
-                stream.send(str(store.port).encode())
+                stream.send(store_key + str(store.port).encode())
         else:
-            stream, store_port = _call_first(job_store, key, port, index, deadline)
-            store = connect_to_store(LOOPBACK, store_port, timeout_s)
+            stream, answer = _call_first(job_store, key, port, index, deadline)
+            store_key = answer[:_KEY_BYTES]
+            store = connect_to_store(LOOPBACK, int(answer[_KEY_BYTES:]), timeout_s)
             streams = [stream]
     except (Empty, TimeoutError) as error:
         raise LostNeighborError(
@@ -166,7 +171,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
             sys.stdout.flush()
         os._exit(ENDED_WITH_NODE)
 
-    return store, Lifeline(streams, end_process, compute_silence_s(transport))
+    return SignedStore(store, store_key), Lifeline(streams, end_process, compute_silence_s(transport))
 
 
 def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline: float) -> list[SealedStream]:
@@ -185,8 +190,8 @@ def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline:
     return list(streams.values())
 
 
-def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: float) -> tuple[SealedStream, int]:
-    """Connect to the node's first rank, and return the stream and the port of the node's store.
+def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: float) -> tuple[SealedStream, bytes]:
+    """Connect to the node's first rank, and return the stream, and the key and port of the node's store.
 
     The contact at `key` may still be that of an earlier process, so a failed call is repeated until the deadline.
     """
@@ -196,6 +201,6 @@ def _call_first(job_store: Store, key: str, port: Port, index: int, deadline: fl
                 contact = Contact.from_text(job_store.get(key))
                 ends = port.call(contact, [index], [False])  # says which rank calls; one stream, not for bulk data
                 stream = SealedStream(ends[0])
-                return stream, int(stream.receive(_MAX_MESSAGE_BYTES))
+                return stream, bytes(stream.receive(_MAX_MESSAGE_BYTES))
         sleep(_RETRY_S)
     raise TimeoutError

@@ -7,8 +7,6 @@ an attacker: gloo interprets what arrives before this module sees it, and later 
 """
 
 import hmac
-import logging
-import os
 import secrets
 from typing import Any
 
@@ -16,31 +14,11 @@ import torch
 from torch.distributed import AllToAllOptions, Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError
-from decentral.runtime.events import log_event
 from decentral.runtime.transport.job_key import agree_on_salt, derive_key, get_salt
 from decentral.runtime.transport.links import FramePool, Link
+from decentral.runtime.transport.secret import SECRET_VARIABLE, read_secret
 
-SECRET_VARIABLE = "DECENTRAL_SECRET"
-"""Variable with the job's secret, the same for all ranks; without it, links are not authenticated."""
-LEAST_SECRET_BYTES = 16
-"""A shorter secret gets a warning. So many random hexadecimal digits have 64 bits."""
 _BYTES = 32  # of a random challenge
-
-
-def read_secret() -> bytes | None:
-    """Return the job's secret; None if there is none."""
-    return os.environ.get(SECRET_VARIABLE, "").encode() or None
-
-
-def warn_of_short_secret() -> None:
-    """Log a warning if the job has a secret that is short enough to be guessed. It does not tell the length."""
-    secret = read_secret()
-    if secret is not None and len(secret) < LEAST_SECRET_BYTES:
-        line = (
-            f"{SECRET_VARIABLE} has fewer than {LEAST_SECRET_BYTES} characters, so anyone who can reach this job's "
-            "ports may guess it; use a long random secret, such as the output of `openssl rand -hex 32`"
-        )
-        log_event(logging.WARNING, "short_secret", line)
 
 
 def authenticate(link: Link, frame_pool: FramePool, secret: bytes, ends: tuple[int, int], timeout_s: float) -> None:

@@ -19,7 +19,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config.transports import TRANSPORTS
 from decentral.errors import LostNeighborError, MissingEnvironmentError
-from decentral.runtime.transport.authentication import authenticate, read_secret
+from decentral.runtime.transport.authentication import authenticate
 from decentral.runtime.transport.link_errors import describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
@@ -33,6 +33,7 @@ from decentral.runtime.transport.media.shared_memory import (
     connect_locally,
 )
 from decentral.runtime.transport.media.tcp import TcpLink
+from decentral.runtime.transport.secret import read_secret
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.pairing import Pairing

@@ -11,6 +11,7 @@ from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from tests.support.job_secrets import SECRET
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -44,7 +45,7 @@ def report_steps(total: JobStep, steps: int) -> None:
 
 def test_a_far_rank_reports_while_a_near_one_keeps_stepping(monkeypatch: pytest.MonkeyPatch) -> None:
     """All ranks added to one signed key, by compare-and-set. The far rank lost until the near one had finished."""
-    monkeypatch.setenv("DECENTRAL_SECRET", "secret")
+    monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
     server = host_store(StoreAddress(LOOPBACK, LOOPBACK), 30)
     client: Any = FarClient(server.clone())
     stores = SignedStore(server, b"secret"), TimedStore(lambda: SignedStore(client, b"secret"), 30)

@@ -8,17 +8,14 @@ import runpy
 import pytest
 from torch.distributed import HashStore
 
-from decentral.config import Transport
-from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
-from decentral.runtime.launch.rendezvous.arrival import arrive
 from decentral.runtime.transport import authentication, job_key
 from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
 from decentral.runtime.transport.tcp import listener
 from tests.algorithms.contract.ranks import on_ranks
 from tests.runtime.transport.tcp.endpoints import open_job
+from tests.support.job_secrets import SECRET
 
-SECRET = "common"
 SALTS = [os.urandom(job_key.SALT_BYTES) for _ in range(2)]
 
 
@@ -81,13 +78,3 @@ def test_two_jobs_with_one_secret_have_different_certificates(monkeypatch: pytes
             certificates.add(tls.getpeercert(binary_form=True))
         assert job_key.get_salt() == salt
     assert len(certificates) == 2
-
-
-@pytest.mark.parametrize(("length", "lines"), [(0, 0), (15, 1), (16, 0)])
-def test_a_job_with_a_short_secret_starts_with_a_warning(
-    length: int, lines: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("DECENTRAL_SECRET", "x" * length)
-    launched = LaunchedRank("environment variables", 0, 1, "127.0.0.1", one_machine=True, port=0)
-    arrive(launched, Transport(survive=True), 0, None, None, None).close()
-    assert capsys.readouterr().err.count("DECENTRAL_SECRET has fewer than 16 characters") == lines

@@ -2,7 +2,8 @@
 
 Under `survive`, a rank whose script text or model layers differ is refused. The command line, and the environment
 variables that the script names, often differ from host to host. A difference in these refuses a rank only if it comes
-to a running job that has no secret: there, nothing else tells a rank of another job from one that comes back.
+to a running job without DECENTRAL_SECRET. All such jobs of a user share one secret, so nothing else tells a rank of
+another job from one that comes back.
 """
 
 import os
@@ -20,7 +21,7 @@ from decentral.errors import ConfigError
 from decentral.runtime.events import NodeEvent
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.authentication import read_secret
+from decentral.runtime.transport.secret import read_secret
 
 _VARIABLE_NAME = re.compile(r"""["']([A-Z][A-Z0-9_]+)["']""")
 """A quoted word in capitals, which may be the name of an environment variable that the script reads."""

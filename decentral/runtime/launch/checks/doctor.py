@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any, Literal
 
 from decentral.config.missing_packages import USE_LAUNCHERS_MPI
-from decentral.errors import MissingEnvironmentError
+from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.checks.subprocess_probe import ProbeResult, run_command, run_probe
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.mpi_library import is_in_python_environment, list_mpi_launchers
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs, rank_variables
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.transport.media.memory_files import find_sharing_obstacle
+from decentral.runtime.transport.secret import MAKE_COMMAND, SECRET_VARIABLE, read_secret
 
 Verdict = Literal["ok", "missing", "broken"]
 MPI_EXTRA = "pip install 'decentral[mpi]'"
@@ -216,11 +217,15 @@ def launcher_finding() -> Finding:
 
 
 def secret_finding() -> Finding:
-    """Report whether a secret for the authentication of links is set."""
-    if os.environ.get("DECENTRAL_SECRET"):  # not `SECRET_VARIABLE`: its module imports torch, which may be broken
-        return Finding("secret", "ok", "DECENTRAL_SECRET is set: links are authenticated")
-    remedy = "decentral train and job scripts generate one; set it if you call a launcher yourself"
-    return Finding("secret", "missing", f"no DECENTRAL_SECRET: {remedy}")
+    """Report whether the user has set a secret, and whether it is long enough."""
+    try:
+        is_set = read_secret() is not None
+    except ConfigError as error:
+        return Finding("secret", "broken", str(error))
+    if is_set:
+        return Finding("secret", "ok", f"{SECRET_VARIABLE} is set")
+    text = f"no {SECRET_VARIABLE}, which only jobs on several hosts need; make one with {MAKE_COMMAND}"
+    return Finding("secret", "missing", text)
 
 
 def tls_finding(answer: ProbeResult) -> Finding:

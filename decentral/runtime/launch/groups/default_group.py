@@ -72,6 +72,7 @@ def prepare_return() -> None:
 def _init_unconnected(rank: int, size: int, store: Any = None) -> None:
     if not hasattr(dist.Backend, UNCONNECTED.upper()):
         dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
+    _KEPT_STORES.append(store)
     _INIT(UNCONNECTED, store=store or dist.HashStore(), rank=rank, world_size=size)  # type: ignore[attr-defined]
 
 

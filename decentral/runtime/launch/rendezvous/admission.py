@@ -1,15 +1,17 @@
 """Checks that a process belongs to a job: it must have the same secret, experiment and release as node 0.
 
-Processes that meet at torch's store first call `prepare_store` or `enter_store`. With a secret, these return a part of
-that store whose values are signed. A process finds out there whether it has the right secret, before it links with any
-other: so a mistake is named at once, and disturbs nobody. Links check the secret once more.
+Processes that meet at torch's store first call `prepare_store` or `enter_store`. These return a part of that store
+whose values are encrypted and signed with the secret. Only torchrun's store on several hosts may be used without one. A
+process finds out there whether it has the right secret, before it links with any other: so a mistake is named at once,
+and disturbs nobody.
 
 Under `survive`, processes meet at their endpoints, where TLS proves the secret. They use those two functions only if
 torchrun or the script has a store at MASTER_PORT, through which node 0 then passes its address. With or without
 `survive`, `admit` compares experiment and release once the processes have met.
 
 The name of the job's part is drawn anew for each store, but the salt of its signature lies in the store unsigned. So
-whoever has read an earlier job with the same secret can write that job's salt, name and values again.
+whoever has read an earlier job with the same secret can write that job's salt, name and values again; `attempts.py`
+makes that useless.
 """
 
 import json
@@ -25,8 +27,9 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.events import NodeEvent, log_event
 from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
-from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
+from decentral.runtime.launch.rendezvous.job_secret import has_common_secret
 from decentral.runtime.transport.job_key import agree_on_salt, derive_key
+from decentral.runtime.transport.secret import SECRET_VARIABLE, describe_mismatch, find_secret, read_secret
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.store.signed_store import SignedStore
@@ -46,9 +49,9 @@ _PART = "decentral/part"  # holds the name of the job's part of the store
 _HAS_SECRET = "decentral/has secret"  # not signed; it only chooses the text of an error
 
 
-def prepare_store(store: Store) -> Store:
+def prepare_store(store: Store, one_machine: bool = False) -> Store:
     """Create the job's part of a store, and return it. Node 0 calls this, and the other ranks call `enter_store`."""
-    signed_store = _sign(store)
+    signed_store = _sign(store, one_machine)
     name = signed_store.compare_set(_PART, "", token_hex(16)).decode()
     store.set(_HAS_SECRET, "no" if read_secret() is None else "yes")
     return select_part(signed_store, name)
@@ -59,20 +62,20 @@ def is_prepared(store: Store) -> bool:
     return bool(store.check([_HAS_SECRET]))
 
 
-def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = False) -> Store:
+def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = False, one_machine: bool = False) -> Store:
     """Return the job's part of a store, once node 0 has prepared it.
 
     Args:
         who: names this process in errors, such as `node 3`.
         is_public: whether the store has run before node 0 came, so that a stranger may have prepared it for itself.
+        one_machine: whether all ranks are on this machine, so that they can read the user's own secret.
 
     Raises:
         ConfigError: this process does not have the job's secret.
         LostNeighborError: node 0 did not come in time.
     """
-    signed_store = _sign(store)
-    has_secret = signed_store is not store
-    may_be_another_job = is_public and has_secret
+    signed_store = _sign(store, one_machine)
+    may_be_another_job = is_public and read_secret() is not None
 
     def can_stop_waiting() -> bool:
         return not may_be_another_job and is_prepared(store)
@@ -81,20 +84,15 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
         return select_part(signed_store, signed_store.get(_PART).decode())
     if not is_prepared(store):
         raise explain_absence(who, "node 0")
-    job_has_secret = store.get(_HAS_SECRET) == b"yes"
-    if not has_secret:
-        fault = "no secret, but the job has one"
-    elif job_has_secret:
-        fault = "a different secret than the job"
-    else:
-        fault = "a secret, but the job has none"
+    fault = describe_mismatch(job_has_variable=store.get(_HAS_SECRET) == b"yes")
     raise ConfigError(f"{who} was rejected: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
 
 
-def _sign(store: Store) -> Store:
-    """Return a view of a store that signs its values with this process's secret; without a secret, the store itself."""
-    secret = read_secret()
-    return store if secret is None else SignedStore(store, derive_key(secret, agree_on_salt(store)))
+def _sign(store: Store, one_machine: bool) -> Store:
+    """Return a view of a store that protects its values with the job's secret; without one, the store itself."""
+    if not has_common_secret(one_machine):
+        return store
+    return SignedStore(store, derive_key(find_secret(), agree_on_salt(store)))
 
 
 def publish_experiment(store: Store, digest: int, settings: Settings | None = None) -> None:
@@ -197,6 +195,5 @@ def explain_absence(who: str, awaited: str, hint: str = "") -> LostNeighborError
     """Return the error of `who`, which has waited in vain for `awaited` at the start of a job."""
     return LostNeighborError(
         f"{who} timed out waiting for {awaited} at the start; check that all ranks are running, with the same "
-        f"{SECRET_VARIABLE} or none, or raise transport.connect_timeout_s (--connect-timeout of `decentral "
-        f"supervise`){hint}"
+        f"{SECRET_VARIABLE}, or raise transport.connect_timeout_s (--connect-timeout of `decentral supervise`){hint}"
     )

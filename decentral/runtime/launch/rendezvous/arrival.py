@@ -15,10 +15,10 @@ from decentral.config import Transport
 from decentral.errors import ConfigError
 from decentral.runtime.launch.launchers.detection import SOCKET_VARIABLE, SUPERVISED_SCRIPT, LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import Settings, admit
+from decentral.runtime.launch.rendezvous.job_secret import has_common_secret
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
 from decentral.runtime.launch.rendezvous.meeting import Meeting, get_named_interface, meet
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.transport.authentication import warn_of_short_secret
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.store.timed_store import TimedStore
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
@@ -117,8 +117,6 @@ def arrive(
         MissingEnvironmentError: the others cannot be reached.
     """
     starting_ranks = transport.list_starting_nodes(launched.size)
-    if launched.rank == starting_ranks[0]:
-        warn_of_short_secret()
     if transport.survive:
         return _arrive_at_replica(launched, transport, digest, settings, supervisor)
     meeting = _meet_at_store(launched, transport, mpi_context)
@@ -128,7 +126,12 @@ def arrive(
         link_address = choose_link_address(launched, transport, meeting, met_at)
         return Arrival(meeting.store, supervisor.store, supervisor, link_address, _keep_port, meeting.keeper)
     link_address = choose_link_address(launched, transport, meeting)
-    port = OwnPort(_choose_place(launched, transport, link_address), meeting.store)
+    secret = None
+    if not has_common_secret(launched.one_machine):
+        from decentral.runtime.launch.rendezvous.shared_secret import share_secret
+
+        secret = share_secret(meeting.store, launched.rank, launched.size)
+    port = OwnPort(_choose_place(launched, transport, link_address), meeting.store, secret)
     return Arrival(
         meeting.store,
         meeting.store,

@@ -18,6 +18,7 @@ from decentral.config import Transport
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.groups.transport_choice import init_mpi
 from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank
+from decentral.runtime.launch.rendezvous.job_secret import require_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface, open_meeting, uses_launcher_store
 from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.job_store import JobStore
@@ -40,9 +41,10 @@ def meet_endpoints(
         memory: has the job in which this host has last taken part, which is looked for first.
 
     Raises:
-        ConfigError: the job has another secret, or the variables about ports contradict each other.
+        ConfigError: the secret is missing or not the job's, or the variables about ports contradict each other.
         MissingEnvironmentError: rank 0 cannot be reached.
     """
+    require_secret(launched.one_machine)
     is_direct = launched.master is not None and not has_own_store and not uses_launcher_store()
     place = _choose_place(launched, transport, is_direct)
     if (job := JobStore.rejoin(place, transport.connect_timeout_s, memory)) is not None:

@@ -1,25 +1,42 @@
-"""Make a secret for one job, and keep it in a file that only its owner can read, so that later commands can use it."""
+"""Require a secret for a job, make one, and keep it in a private file, so that later commands can use it."""
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from secrets import token_hex
 from tempfile import TemporaryDirectory
 
+from decentral.errors import ConfigError
+from decentral.runtime.launch.launchers.detection import SOCKET_VARIABLE
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import MAKE_COMMAND, SECRET_VARIABLE, draw_secret, read_secret
 
 MADE_VARIABLE = "DECENTRAL_SECRET_MADE"
 """Variable that is not empty if a job script has made the secret, so that the user does not know it."""
 
 
-@contextmanager
-def provide_secret() -> Iterator[str | None]:
-    """Give the job a secret for the context, and yield it; yield None if the user has given one."""
-    made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
-    with use_environment({SECRET_VARIABLE: made_secret} if made_secret else {}):
-        yield made_secret
+def has_common_secret(one_machine: bool) -> bool:
+    """Whether `find_secret` gives all ranks the same secret. A rank's supervisor has made sure of that.
+
+    Raises:
+        ConfigError: the user's secret is too short.
+    """
+    return read_secret() is not None or one_machine or SOCKET_VARIABLE in os.environ
+
+
+def require_secret(one_machine: bool) -> None:
+    """Raise ConfigError if a job that other hosts are to reach at a port of ours has no secret."""
+    if not has_common_secret(one_machine):
+        raise ConfigError(
+            f"found no {SECRET_VARIABLE}, but this job opens a port to other hosts; make one with {MAKE_COMMAND} and "
+            f"export it on all hosts (mpirun also needs `-x {SECRET_VARIABLE}`), or for a job on one machine set "
+            "MASTER_ADDR=127.0.0.1"
+        )
+
+
+def provide_secret() -> AbstractContextManager[None]:
+    """Return a context in which child processes inherit a new secret, unless the user has given one."""
+    return use_environment({} if read_secret() else {SECRET_VARIABLE: draw_secret()})
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from decentral.patches.error_texts import is_port_in_use
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
 from decentral.runtime.launch.rendezvous.attempts import enter_attempt
+from decentral.runtime.launch.rendezvous.job_secret import require_secret
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.launch.rendezvous.stores import (
     StoreAddress,
@@ -33,6 +34,7 @@ from decentral.runtime.transport.media.interfaces import (
     list_outward_addresses,
 )
 from decentral.runtime.transport.media.mpi_context import MPIContext
+from decentral.runtime.transport.secret import read_secret
 from decentral.runtime.transport.store.timed_store import call_within
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
@@ -56,12 +58,13 @@ def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext |
     """Connect to the job's store, and return the part of it that belongs to this attempt.
 
     torchrun keeps its store when it restarts the ranks, and the addresses of the previous attempt must not be read.
+    Nor must a stranger pass off values of an earlier job, which on one machine has the same secret by default.
     """
     meeting = open_meeting(launched, transport, mpi_context, use_keeper=launched.size > MAX_RANKS_WITHOUT_KEEPER)
-    if not uses_launcher_store():
+    if not uses_launcher_store() and read_secret() is not None:
         return meeting
     attempt = enter_attempt(meeting.store, launched.rank, launched.size, transport.connect_timeout_s)
-    return meeting._replace(store=attempt.store, follows_another=attempt.follows_another)
+    return meeting._replace(store=attempt.store, follows_another=attempt.follows_another and uses_launcher_store())
 
 
 def open_meeting(
@@ -103,14 +106,25 @@ def open_meeting(
 def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public: bool = False) -> Store:
     """Return the job's part of a store: rank 0 prepares it, and the other ranks enter it with the job's secret."""
     if launched.rank == 0:
-        return prepare_store(store)
-    enter = partial(enter_store, store, f"node {launched.rank}", transport.connect_timeout_s, is_public)
+        return prepare_store(store, launched.one_machine)
+    who = f"node {launched.rank}"
+    enter = partial(enter_store, store, who, transport.connect_timeout_s, is_public, launched.one_machine)
     return call_within(transport.connect_timeout_s + _GRACE_S, enter)
 
 
 def uses_launcher_store() -> bool:
     """Whether the launcher has a store at MASTER_PORT, as torchrun has."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
+
+
+def check_secret(launched: LaunchedRank, transport: Transport) -> None:
+    """Raise ConfigError if the secret is too short, or is missing although other hosts are to reach a port of ours.
+
+    Call this before MPI is initialized. After that, a rank that exits waits for the others, which may have the secret.
+    """
+    read_secret()
+    if transport.survive or transport.name == "tcp" or not uses_launcher_store():
+        require_secret(launched.one_machine)
 
 
 def _meet_at_address(
@@ -131,7 +145,7 @@ def _meet_at_address(
     if launched.rank != 0:
         return connect_to_store(address.host, port, timeout_s, launched.size), None
     store, keeper = _start_store(address, timeout_s, port, use_keeper)
-    prepare_store(store)  # at once, since the call below waits for all ranks
+    prepare_store(store, launched.one_machine)  # at once, since the call below waits for all ranks
     if keeper:
         return store, keeper
     return host_store(address, timeout_s, store.port, launched.size), None
@@ -155,7 +169,7 @@ def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
         only_address = select_only_address(hosts)
         hosts = [only_address] if only_address else hosts[:_MAX_ADDRESSES]
         store, keeper = _start_store(StoreAddress(hosts[0], only_address), timeout_s, 0, use_keeper)
-        meeting = Meeting(prepare_store(store), hosts[0], keeper)
+        meeting = Meeting(prepare_store(store, launched.one_machine), hosts[0], keeper)
         mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
         return meeting
     port, *hosts = mpi_context.broadcast_text("").split()

@@ -32,8 +32,8 @@ from decentral.runtime.launch.supervision.script_store import ScriptStore
 from decentral.runtime.launch.supervision.status_service import serve_status
 from decentral.runtime.launch.supervision.supervisor_socket import RankServer
 from decentral.runtime.survival.protocol.liveness import read_ranks_per_node, was_linked
-from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.media.interfaces import list_addresses
+from decentral.runtime.transport.secret import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.mesh import Mesh
 from decentral.runtime.transport.store.operations import read_values

@@ -11,7 +11,6 @@ from decentral.runtime.launch.supervision.host_memory import HostMemory
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.survival.protocol.liveness import Liveness
-from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
 from decentral.runtime.transport.tcp.addresses import Address
 
 _LOOK_S = 0.25
@@ -26,10 +25,6 @@ def find_job(text: str, interface: str, timeout_s: float, memory: HostMemory | N
     address = Address.parse(text)
     if address is None or not address.port:
         raise ConfigError(f"found {text!r} as the address of a job; required: HOST:PORT of any of its hosts")
-    if read_secret() is None:
-        raise ConfigError(
-            f"found no {SECRET_VARIABLE}; set it to the job's secret, since a job without a secret admits no new host"
-        )
     try:
         return JobStore.find(address, interface, timeout_s, memory)
     except ConnectionError as error:

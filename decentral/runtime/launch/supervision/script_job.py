@@ -5,7 +5,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -19,7 +19,6 @@ from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.process_settings import bind_to_parent
 from decentral.runtime.launch.rendezvous.admission import SCRIPT_DIGEST
-from decentral.runtime.launch.rendezvous.job_secret import provide_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.supervision.independent_ranks import Notify, Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
@@ -98,8 +97,7 @@ def supervise_script(
     launched = detect_launcher()
     if address is None:
         script = _Script(command, _count_ranks(launched, nproc, notify), restarts, transport, notify, launched)
-        with provide_secret() if launched is None else nullcontext():
-            return supervise(script, launched).code
+        return supervise(script, launched).code
     if launched is not None:
         raise ConfigError(
             f"found `--join` in rank {launched.rank} of {launched.launcher}, but a joining host gets its rank from the "

@@ -11,7 +11,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.errors import ConfigError
 from decentral.runtime.coordination.ending import Ending
 from decentral.runtime.health.status import Status, StatusBoard
-from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.secret import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place
 from decentral.runtime.transport.tcp.endpoint import Endpoint
 from decentral.runtime.transport.tcp.event_loop import run_in_loop

@@ -1,9 +1,9 @@
-"""A store in which only what was written with the job's secret counts. torch's own takes anything from anybody.
+"""A store that can be read and written only with the job's secret. torch's own takes and shows anything to anybody.
 
-Each value carries a version and an HMAC (RFC 2104, SHA-256) of its key, version and content, and every write is a
-compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by the value
-that it has seen; if there is none, the key counts as missing. So a stranger can read, make a process wait, and show it
-an earlier value that it has not seen replaced, but cannot make up a value.
+A key is stored as its HMAC (RFC 2104, SHA-256). A value carries a version, and is encrypted and bound to its key with
+AES-GCM. Every write is a compare-and-set. A value that is forged, erased or older than one that this process has seen
+is replaced by the value that it has seen; if there is none, the key counts as missing. So a stranger can make a process
+wait, and show it an earlier value that it has not seen replaced, but can neither read a value nor make one up.
 
 A write is repeated until no other write came between. So a distant process can fail to write for as long as near
 processes go on writing. A key that is written again and again should have one writer.
@@ -23,10 +23,10 @@ from decentral.runtime.transport.store.errors import StoreError
 from decentral.runtime.transport.store.timed_store import are_optional, wait_for_keys
 
 _MISSING = token_bytes(16)  # a compare-and-set that expects this reads a key without waiting for it
-# A stored value is a signature, a version, a nonce and the content.
-_SIGNATURE_BYTES = 32
+# A stored value is a random nonce, and the encrypted version and content.
+_NONCE_BYTES = 12
 _VERSION_BYTES = 8
-_NONCE_BYTES = 8  # without a nonce two equal writes would both seem to succeed
+_NAME_BYTES = 16
 
 
 class _Entry(NamedTuple):
@@ -45,11 +45,13 @@ class SignedStore(Store):
     """
 
     def __init__(self, store: Store, secret: bytes) -> None:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         super().__init__()
         self._store = store
         self._secret = secret
         self._per_thread = local()
-        self._prefix = self._sign(b"prefix").hex()[:16]
+        self._cipher = AESGCM(self._sign(b"cipher"))
         self._known = dict[str, _Entry]()  # the latest valid entry that this process has seen of each key
 
     def select(self, name: str) -> "SignedStore":
@@ -59,12 +61,27 @@ class SignedStore(Store):
     def _sign(self, content: bytes) -> bytes:
         return hmac.digest(self._secret, content, "sha256")
 
-    def _seal(self, key: str, body: bytes) -> bytes:
-        """Return `body` behind a signature of the key and the body."""
-        return self._sign(b"value %d %s" % (len(key.encode()), key.encode()) + body) + body
+    def _hide(self, key: str) -> str:
+        """Return the name under which torch's store has a key. Some keys contain messages for the user."""
+        return self._sign(b"key " + key.encode())[:_NAME_BYTES].hex()
+
+    def _seal(self, key: str, version: int, value: bytes) -> bytes:
+        nonce = token_bytes(_NONCE_BYTES)  # it also keeps two equal writes from both seeming to succeed
+        return nonce + self._cipher.encrypt(nonce, version.to_bytes(_VERSION_BYTES) + value, key.encode())
+
+    def _unseal(self, key: str, stored: bytes) -> _Entry:
+        from cryptography.exceptions import InvalidTag
+
+        if stored in (_MISSING, b""):
+            return _Entry(0, None, b"")
+        try:
+            body = self._cipher.decrypt(stored[:_NONCE_BYTES], stored[_NONCE_BYTES:], key.encode())
+        except (InvalidTag, ValueError):  # the latter for a value that is shorter than a nonce
+            return _Entry(0, None, stored)
+        return _Entry(int.from_bytes(body[:_VERSION_BYTES]), body[_VERSION_BYTES:], stored)
 
     def _compare_set_raw(self, key: str, expected: bytes, desired: bytes) -> bytes:
-        return bytes(self._store.compare_set(f"{self._prefix}/{key}", expected, desired))  # type: ignore[arg-type]
+        return bytes(self._store.compare_set(self._hide(key), expected, desired))  # type: ignore[arg-type]
 
     def _read(self, key: str) -> _Entry:
         known = self._known.get(key)
@@ -72,10 +89,7 @@ class SignedStore(Store):
 
     def _verify(self, key: str, stored: bytes, known: _Entry | None) -> _Entry:
         """Return the entry that counts, given the store's answer and what this process knew before it asked."""
-        entry = _Entry(0, None, b"" if stored == _MISSING else stored)
-        body = stored[_SIGNATURE_BYTES:]
-        if hmac.compare_digest(stored, self._seal(key, body)):
-            entry = _Entry(int.from_bytes(body[:_VERSION_BYTES]), body[_VERSION_BYTES + _NONCE_BYTES :], stored)
+        entry = self._unseal(key, stored)
         if known is not None and known.version > entry.version:
             self._compare_set_raw(key, entry.stored, known.stored)
             return known
@@ -87,8 +101,7 @@ class SignedStore(Store):
         """Replace a key's value by `change(value)`, unless that is None. Return the key's value afterwards."""
         old = self._read(key)
         while (value := change(old.value)) is not None:
-            body = (old.version + 1).to_bytes(_VERSION_BYTES) + token_bytes(_NONCE_BYTES) + value
-            stored = self._seal(key, body)
+            stored = self._seal(key, old.version + 1, value)
             known = self._known.get(key)
             answer = self._compare_set_raw(key, old.stored, stored)
             if answer == stored:
@@ -112,7 +125,7 @@ class SignedStore(Store):
         if not are_optional(keys):
             self.wait(keys)
         known = [self._known.get(key) for key in keys]
-        full_keys = [f"{self._prefix}/{key}" for key in keys]
+        full_keys = [*map(self._hide, keys)]
         if not self._store.check(full_keys):
             for full_key in full_keys:  # creates those that torch would wait for; an append awaits no answer
                 self._store.append(full_key, "")  # type: ignore[attr-defined]
@@ -143,13 +156,13 @@ class SignedStore(Store):
         deadline = monotonic() + timeout.total_seconds()
         if not hasattr(self._per_thread, "store"):  # a wait blocks all users of the same client
             self._per_thread.store = self._store.clone()  # type: ignore[attr-defined]
-        self._per_thread.store.wait([f"{self._prefix}/{key}" for key in keys if key not in self._known], timeout)
+        self._per_thread.store.wait([self._hide(key) for key in keys if key not in self._known], timeout)
         if not wait_for_keys(self, keys, deadline - monotonic()):
             raise StoreError(f"wait timeout: {', '.join(keys)}")
 
     def delete_key(self, key: str) -> bool:
         self._known.pop(key, None)
-        return self._store.delete_key(f"{self._prefix}/{key}")
+        return self._store.delete_key(self._hide(key))
 
     deleteKey = delete_key  # noqa: N815  the name by which a PrefixStore calls it
 

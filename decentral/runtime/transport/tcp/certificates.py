@@ -31,13 +31,9 @@ class TlsContexts(NamedTuple):
     listening: ssl.SSLContext
 
 
-def derive_contexts(secret: bytes | None, salt: bytes) -> TlsContexts:
-    """Return the TLS contexts of a job's secret, for the salt of the end that listens.
-
-    Without a secret anybody can derive them, and they protect only against passive eavesdropping.
-    """
-    job_key = b"" if secret is None else derive_key(secret, salt)
-    return _build_contexts(hmac.digest(job_key, b"TLS identity", "sha256"))
+def derive_contexts(secret: bytes, salt: bytes) -> TlsContexts:
+    """Return the TLS contexts of a job's secret, for the salt of the end that listens."""
+    return _build_contexts(hmac.digest(derive_key(secret, salt), b"TLS identity", "sha256"))
 
 
 @lru_cache(maxsize=4)

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from secrets import token_hex
 from typing import Any, NamedTuple
 
-from decentral.runtime.transport.authentication import read_secret
 from decentral.runtime.transport.job_key import adopt_salt, get_salt
+from decentral.runtime.transport.secret import describe_mismatch, find_secret, read_secret
 from decentral.runtime.transport.tcp.addresses import Address, Place
 from decentral.runtime.transport.tcp.certificates import derive_contexts
 from decentral.runtime.transport.tcp.event_loop import Tasks, get_loop, run_in_loop
@@ -64,6 +64,7 @@ class Endpoint:
 
     Args:
         job: a random name that all endpoints of the job share; empty until this endpoint has met another.
+        secret: what the other end of each session must prove; by default that of `find_secret`.
 
     Attributes:
         id: a random name of this endpoint.
@@ -78,19 +79,19 @@ class Endpoint:
         refusals: how many incoming connections have failed the TLS handshake, which proves the secret.
 
     Raises:
+        ConfigError: the user's secret is too short.
         MissingEnvironmentError: the required port is taken or forbidden.
     """
 
-    def __init__(self, place: Place, job: str = "") -> None:
+    def __init__(self, place: Place, job: str = "", secret: bytes | None = None) -> None:
         self.place = place
         self.job = job
         self.id = token_hex(6)
-        self._secret = read_secret()
-        self._has_secret = self._secret is not None
+        self._secret = secret or find_secret()
         derive_contexts(self._secret, get_salt())  # now, so that a failure is not taken for that of a connection
         listening = place.open_socket()
         self.port: int = listening.getsockname()[1]
-        self.listener = Listener(listening, self._has_secret, self._accept_session)
+        self.listener = Listener(listening, read_secret() is not None, self._accept_session)
         self.sessions: list[Session] = []
         self.handlers: dict[str, Callable[..., None]] = {}
         self.on_change: Callable[[], None] = lambda: None
@@ -193,7 +194,7 @@ class Endpoint:
             try:
                 session = await Session.start_tls(dialed.connection, contexts, has_dialed=True)
             except ssl.SSLCertVerificationError:
-                raise WrongSecretError(_describe_secrets(self._has_secret, dialed.has_secret)) from None
+                raise WrongSecretError(describe_mismatch(job_has_variable=dialed.has_secret)) from None
             session.dialed = Address(session.other_host, address.port)
             session.round_trip_s = dialed.round_trip_s
             try:
@@ -319,9 +320,3 @@ class Endpoint:
         await self.listener.close()
         await asyncio.gather(*(session.close() for session in self.sessions))
         await self.tasks.cancel()
-
-
-def _describe_secrets(has_own: bool, has_other: bool) -> str:
-    if not has_own:
-        return "no secret, but the job has one"
-    return "a different secret than the job" if has_other else "a secret, but the job has none"

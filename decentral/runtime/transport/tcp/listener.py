@@ -38,7 +38,7 @@ MOST_PENDING = 128
 MAGIC = b"decentral"
 VERSION = 3
 PREFACE = Struct(f"<{len(MAGIC)}sB{TICKET_BYTES}s")  # magic, version, ticket
-_GREETING = Struct(f"<{len(MAGIC)}sB?")  # magic, version, whether the listener has a secret; its salt follows
+_GREETING = Struct(f"<{len(MAGIC)}sB?")  # magic, version, whether the user has set a secret; the salt follows
 # Keepalive packets are to keep the connection open in routers. The high count prevents them from ending a link.
 # macOS calls the idle time TCP_KEEPALIVE.
 _KEEPALIVE = {"TCP_KEEPIDLE": 25, "TCP_KEEPALIVE": 25, "TCP_KEEPINTVL": 25, "TCP_KEEPCNT": 127}
@@ -76,7 +76,7 @@ class Dialed(NamedTuple):
 
     connection: socket.socket
     round_trip_s: float
-    has_secret: bool  # whether the listener's job has one
+    has_secret: bool  # whether the user has set one for the listener's job
     salt: bytes  # of the listener's certificate
 
 
@@ -120,7 +120,7 @@ async def _dial(family: int, socket_address: tuple[object, ...], ticket: bytes) 
 
 
 async def _read_greeting(connection: socket.socket) -> bool:
-    """Check the listener's greeting, and return whether the listener has a secret."""
+    """Check the listener's greeting, and return whether the user has set a secret for the listener."""
     try:
         async with asyncio.timeout(HANDSHAKE_S):
             magic, version, has_secret = _GREETING.unpack(await _read_exactly(connection, _GREETING.size))

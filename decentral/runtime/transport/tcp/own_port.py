@@ -26,11 +26,13 @@ class OwnPort:
         place: where the endpoint listens.
         store: the job's store, in which its ranks agree on a random name for the job. The first rank that opens its
             port chooses the name, by which an endpoint recognizes and refuses the endpoints of other jobs.
+        secret: as for `Endpoint`.
     """
 
-    def __init__(self, place: Place, store: Store) -> None:
+    def __init__(self, place: Place, store: Store, secret: bytes | None = None) -> None:
         self._place = place
         self._store = store
+        self._secret = secret
         self._lock = Lock()
         self._calls: Calls | None = None
         self._endpoint: Endpoint | None = None
@@ -41,7 +43,7 @@ class OwnPort:
         with self._lock:
             if self._calls is None:
                 job = self._store.compare_set("job of ports", "", token_hex(16)).decode()  # the first rank's wins
-                endpoint = Endpoint(self._place, job)
+                endpoint = Endpoint(self._place, job, self._secret)
                 self._calls = Calls(endpoint)
                 self._endpoint = endpoint
                 finalize(self, endpoint.close, wait=False)

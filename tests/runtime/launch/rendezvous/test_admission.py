@@ -18,6 +18,7 @@ from decentral.runtime.launch.rendezvous import admission, stores
 from decentral.runtime.transport.media import nccl
 from decentral.runtime.transport.media.interfaces import Route
 from tests.cli.commands import start
+from tests.support.job_secrets import SECRET
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -30,7 +31,8 @@ def test_another_secret_is_refused_and_changes_nothing_for_the_others(
     common: bytes | None, other: bytes | None, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known, store = local(), HashStore()
-    monkeypatch.setattr(admission, "read_secret", lambda: known.secret)
+    for module in ("launch.rendezvous.admission", "launch.rendezvous.job_secret", "transport.secret"):
+        monkeypatch.setattr(f"decentral.runtime.{module}.read_secret", lambda: known.secret)
 
     def admit(rank: int, secret: bytes | None) -> None:
         known.secret = secret
@@ -70,7 +72,7 @@ def test_a_first_node_that_has_waited_in_vain_says_how_to_rejoin() -> None:
 def test_a_stranger_that_is_first_in_a_launchers_store_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
     store = HashStore()
     admission.prepare_store(store).set("key", "the stranger's")
-    monkeypatch.setattr(admission, "read_secret", lambda: b"secret")
+    monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
     with ThreadPoolExecutor(1) as pool:
         entered = pool.submit(admission.enter_store, store, "node 1", 30, is_public=True)
         assert not wait([entered], 0.05).done

@@ -1,4 +1,4 @@
-"""A signed store does what torch's does, and nothing that is written without its secret is read."""
+"""A signed store does what torch's does, and nothing is read or written without its secret."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -49,7 +49,7 @@ def test_a_batched_read_takes_only_signed_values_and_waits_only_for_keys_that_ar
     signed = SignedStore(server, b"secret")
     timed = TimedStore(lambda: signed, 30)
     writer.set("set?", "1")
-    server.set(f"{writer._prefix}/unsigned?", "2")
+    server.set(writer._hide("unsigned?"), "2")
     for store in (signed, timed):
         assert store.multi_get(["set?", "unsigned?", "missing?"]) == [b"1", b"", b""]
         assert not store.check(["missing?"])
@@ -79,12 +79,20 @@ def test_what_a_stranger_writes_is_not_read(forgery: str) -> None:
     own, newcomer = (SignedStore(server, b"secret").select("job") for _ in range(2))
     own.set("other", "0")
     own.set("key", "1")
-    seen = {key.rpartition("/")[2]: server.get(key) for key in server.list_keys()}
+    seen = {key: server.get(own._hide(key)) for key in ("other", "key")}
     seen["earlier job"] = earlier.get(*earlier.list_keys())
     assert own.add("key", 1) == 2
-    FORGERIES[forgery](server, next(key for key in server.list_keys() if key.endswith("/key")), seen)
+    FORGERIES[forgery](server, own._hide("key"), seen)
     if forgery != "older":  # which was right once
         assert not newcomer.check(["key"])
         with pytest.raises(DistError, match=r"[Ww]ait timeout"):
             newcomer.wait(["key"], timedelta(seconds=0.01))
     assert own.compare_set("key", "2", "3") == newcomer.get("key") == b"3"
+
+
+@pytest.mark.skipif(not hasattr(HashStore, "list_keys"), reason="the stranger needs a torch that lists keys")
+def test_a_stranger_reads_neither_keys_nor_values(server: Any) -> None:
+    """Any user of the machine could read the settings of an experiment, and the addresses of its ranks."""
+    SignedStore(server, b"secret").set("patients", "diagnosis")
+    seen = b" ".join(key.encode() + server.get(key) for key in server.list_keys())
+    assert (len(seen) > 0, b"patients" in seen, b"diagnosis" in seen) == (True, False, False)

@@ -21,13 +21,14 @@ from decentral.runtime.transport.tcp.event_loop import run_in_loop
 from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 from tests.runtime.transport.tcp.endpoints import PATIENCE_S, open_job, wait_until
 from tests.runtime.transport.tcp.stranger import FOR_SESSION, pester
+from tests.support.job_secrets import OTHER_SECRET, SECRET
 
 pytestmark = pytest.mark.timeout(90)
 
 
 @pytest.fixture(autouse=True)
 def secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DECENTRAL_SECRET", "common")
+    monkeypatch.setenv("DECENTRAL_SECRET", SECRET)
 
 
 @contextmanager
@@ -92,7 +93,8 @@ def test_a_long_link_gets_several_connections_and_bbr_where_the_system_has_it() 
 
 
 @pytest.mark.parametrize(
-    ("common", "own", "fault"), [("a", "b", "a different secret"), ("a", "", "no secret"), ("", "b", "a secret")]
+    ("common", "own", "fault"),
+    [(SECRET, OTHER_SECRET, "a different secret"), (SECRET, "", "no secret"), ("", OTHER_SECRET, "a secret")],
 )
 def test_another_secret_is_refused_and_learns_nothing(
     common: str, own: str, fault: str, monkeypatch: pytest.MonkeyPatch

@@ -15,7 +15,7 @@ from tests.runtime.transport.tcp.endpoints import connect_sockets
 
 async def close_until_reset() -> None:
     """Close a session whose other end reads nothing, and resets the connection after `close` has given up."""
-    contexts = derive_contexts(None, b"")
+    contexts = derive_contexts(b"secret", b"")
     dialing, listening = connect_sockets()
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # its end sends a reset
     own, other = await asyncio.gather(
